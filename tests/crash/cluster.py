@@ -25,7 +25,7 @@ from corfu.sequencer.state.model import decode_image
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import IDENTITY_NAME
-from corfu.tools.cli.goal_client import set_goal
+from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.network import SimNetwork
 from corfu.tools.lab.sim.operator import newest_core
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import corfu
-from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.local.local_cluster import LocalCluster
 from tests.integration.running import DEADLINE_S
 
 GAP_S = 0.01

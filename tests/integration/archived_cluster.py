@@ -8,8 +8,8 @@ from pathlib import Path
 
 import corfu
 from corfu.messages import ArchiveIs
-from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.local.processes import Process
 from tests.integration.running import (
     DEADLINE_S,
     JOURNAL_MB,

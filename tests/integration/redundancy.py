@@ -7,9 +7,9 @@ from collections.abc import Callable
 from corfu.addresses import parse_addresses
 from corfu.health import leader_of
 from corfu.messages import StatusIs
-from corfu.tools.cli.admin_client import ask_replicas
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import Process
 from tests.integration.running import until
 
 WHOLE_S = 90.0

@@ -8,8 +8,8 @@ import sys
 import tarfile
 from pathlib import Path
 
-from corfu.tools.cli.local_cluster import free_base_port, server_program
-from corfu.tools.cli.processes import Process, stop_all
+from corfu.tools.cli.local.local_cluster import free_base_port, server_program
+from corfu.tools.cli.local.processes import Process, stop_all
 from corfu.types import Address
 from tests.integration.running import DEADLINE_S, environment, healthy_status, program_output
 

@@ -20,8 +20,8 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
-from corfu.tools.cli.processes import Program, terminate_with_parent
+from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.local.processes import Program, terminate_with_parent
 from corfu.types import SyncMode
 
 DEADLINE_S = 40.0

@@ -25,8 +25,8 @@ from pathlib import Path
 import pytest
 from obstore.store import S3Store
 
-from corfu.tools.cli.local_cluster import HOST, free_base_port
-from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.local.local_cluster import HOST, free_base_port
+from corfu.tools.cli.local.processes import terminate_with_parent
 from tests.kafka import downloads
 
 KEY_ID, SECRET = "MADEUPKEYID", "made-up-secret-of-the-tests"

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.processes import Process, Program, Role, stop_all
+from corfu.tools.cli.local.processes import Process, Program, Role, stop_all
 from corfu.types import Address
 from tests.integration.deployments import NETWORK
 from tests.integration.running import DEADLINE_S, JOURNAL_MB, command, environment, eventually

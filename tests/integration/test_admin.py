@@ -14,7 +14,7 @@ import pytest
 import corfu
 from corfu.errors import LostError
 from corfu.messages import StatusIs
-from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.local.local_cluster import LocalCluster
 from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.redundancy import status_of
 from tests.integration.running import attempt, command, complaint, environment, local_cluster, run

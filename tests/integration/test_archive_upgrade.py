@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import corfu
-from corfu.tools.cli.processes import Process, Program
+from corfu.tools.cli.local.processes import Process, Program
 from corfu.types import Address
 from tests.integration.archived_cluster import archived_cluster
 from tests.integration.releases import mixed_cluster, old_environment

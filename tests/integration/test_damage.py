@@ -16,8 +16,8 @@ import pytest
 import corfu
 from corfu.journal.format import SECTOR_BYTES, decode_file_header, file_seed
 from corfu.journal.scan import ScannedBatch, scan_file
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import Process
 from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.bad_cases.selection import only
 from tests.integration.redundancy import status_of

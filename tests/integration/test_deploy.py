@@ -15,8 +15,8 @@ import pytest
 import yaml
 
 from corfu.sequencer.state.model import encode_bootstrap
-from corfu.tools.cli.formatting import new_bootstrap
-from corfu.tools.cli.local_cluster import free_base_port
+from corfu.tools.cli.local.formatting import new_bootstrap
+from corfu.tools.cli.local.local_cluster import free_base_port
 from corfu.types import Address, SyncMode
 from tests.integration.deployments import (
     NETWORK,

@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from corfu import connect
-from corfu.tools.cli.arguments import SIZE, TIME
-from corfu.tools.cli.retention import retention
+from corfu.tools.cli.common.arguments import SIZE, TIME
+from corfu.tools.cli.lifecycle.retention import retention
 from tests.integration.running import DEADLINE_S, attempt, complaint, local_cluster, run_json
 
 

@@ -14,8 +14,8 @@ import pytest
 
 import corfu
 from corfu.errors import AppendError
-from corfu.tools.cli.local_cluster import LocalCluster, free_base_port, open_cluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.local.local_cluster import LocalCluster, free_base_port, open_cluster
+from corfu.tools.cli.local.processes import Process
 from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.redundancy import leader_process, whole
 from tests.integration.running import DEADLINE_S, local_cluster

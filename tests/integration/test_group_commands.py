@@ -8,7 +8,7 @@ import pytest
 
 from corfu import connect
 from corfu.messages import OpenGroup
-from corfu.tools.cli.group_client import GroupClient
+from corfu.tools.cli.clients.group_client import GroupClient
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import console, get
 from tests.integration.running import DEADLINE_S, attempt, complaint, local_cluster, run, until

@@ -17,7 +17,7 @@ import pytest
 
 from corfu import connect
 from corfu.errors import AppendUnknownError
-from corfu.tools.cli.local_cluster import LocalCluster, free_base_port
+from corfu.tools.cli.local.local_cluster import LocalCluster, free_base_port
 from tests.integration.appending import ContinuousAppender
 from tests.integration.redundancy import WHOLE_S
 from tests.integration.running import (

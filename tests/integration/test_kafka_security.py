@@ -17,7 +17,7 @@ from scramp import ScramClient
 
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
-from corfu.tools.cli.gateway import MECHANISMS, _authentication
+from corfu.tools.cli.gateways.gateway import MECHANISMS, _authentication
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import MARKUP, console, get
 from tests.integration.gateways import ANY_PORT, certify, gateway, kafka_login, needs_openssl

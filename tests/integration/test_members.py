@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.local_cluster import HOST, LocalCluster, free_base_port
-from corfu.tools.cli.processes import Process, Program
+from corfu.tools.cli.local.local_cluster import HOST, LocalCluster, free_base_port
+from corfu.tools.cli.local.processes import Process, Program
 from corfu.types import Address
 from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.redundancy import status_of

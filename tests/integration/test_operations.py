@@ -16,9 +16,9 @@ from corfu.addresses import parse_addresses
 from corfu.health import Health, assess
 from corfu.runtime.disk import FileDisk
 from corfu.storage_units.storage.identity import read_identity, write_identity
-from corfu.tools.cli.admin_client import ask_replicas
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import Process
 from corfu.types import SyncMode, UnitId
 from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.running import (

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from corfu import connect
-from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.local.local_cluster import LocalCluster
 from tests.integration.running import Result, attempt, local_cluster, until
 
 pytestmark = pytest.mark.processes

@@ -12,7 +12,7 @@ from corfu.keys import ClusterKey, Role, parse_key
 from corfu.runtime.key_files import write_key_file
 from corfu.sequencer.server import main as sequencer
 from corfu.storage_units.server import main as storage
-from corfu.tools.cli.failure import CommandError
+from corfu.tools.cli.common.failure import CommandError
 from tests.integration.releases import mixed_cluster
 from tests.integration.running import DEADLINE_S
 

@@ -13,7 +13,7 @@ import pytest
 
 import corfu
 from corfu.storage_units.server import STATUS_FOLDER
-from corfu.tools.cli.processes import Program
+from corfu.tools.cli.local.processes import Program
 from tests.integration.running import DEADLINE_S, local_cluster
 
 pytestmark = pytest.mark.processes

@@ -10,7 +10,7 @@ import pytest
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.types import UnitId
 from tests.integration.appending import ContinuousAppender
 from tests.integration.redundancy import status_of

@@ -30,7 +30,7 @@ from confluent_kafka.admin import (
 )
 
 import corfu
-from corfu.tools.cli.local_cluster import free_base_port
+from corfu.tools.cli.local.local_cluster import free_base_port
 from corfu.tools.lab.bench.peers.base import Setup
 from corfu.tools.lab.bench.peers.kafka import KafkaServers
 from tests.integration.archived_cluster import archived_cluster, evict_all

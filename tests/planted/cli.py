@@ -15,7 +15,7 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
-from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
+from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 
 from . import found as saved
 from .bug import Bug

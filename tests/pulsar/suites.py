@@ -29,7 +29,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 
-from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.local.processes import terminate_with_parent
 from tests.kafka import downloads
 from tests.kafka.suites import Case, run
 

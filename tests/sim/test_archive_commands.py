@@ -5,10 +5,15 @@ import asyncio
 import pytest
 
 from corfu.messages import ArchiveConfig
-from corfu.tools.cli.archive_settings import ArchiveChange, HotLimits, apply_plan, plan_change
-from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.stream import _last
-from corfu.tools.cli.stream_stats import UNLIMITED, ReadBudget
+from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.lifecycle.archive_settings import (
+    ArchiveChange,
+    HotLimits,
+    apply_plan,
+    plan_change,
+)
+from corfu.tools.cli.streams.stream import _last
 from tests.sim.archive import archive_test
 from tests.sim.test_stream_stats import figures, meter_of, scanned
 

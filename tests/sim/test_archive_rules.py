@@ -21,7 +21,7 @@ from corfu.messages import (
     StreamUpdates,
     UpdateStreams,
 )
-from corfu.tools.cli.goal_client import set_goal
+from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.types import Address, GoalId, State
 from tests.sim.archive import archive_test
 from tests.sim.test_archive import fill, read

@@ -19,7 +19,7 @@ from corfu.errors import (
 from corfu.goals import Goal, GoalKind
 from corfu.messages import STREAMS_MAX, FindStreams, GetDirectory
 from corfu.sequencer.state.directory import Kind
-from corfu.tools.cli.goal_client import set_goal
+from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import GoalId
 from tests.sim.cluster import OPTIONS, ClusterScenario, cluster_test

@@ -17,9 +17,9 @@ from corfu.messages import (
     Shape,
     SlotMapping,
 )
-from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.group import _skipped
-from corfu.tools.cli.group_client import GroupClient
+from corfu.tools.cli.clients.group_client import GroupClient
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.streams.group import _skipped
 from corfu.types import Position
 from tests.sim.test_member import join, produce, simulated
 from tests.unit.corfu.batching import entry_of

@@ -9,7 +9,7 @@ import corfu
 from corfu.messages import Read, ReadFiltered
 from corfu.sequencer.leader.context import TermContext
 from corfu.sequencer.state.groups import ChangeRanges
-from corfu.tools.cli.group_client import GroupClient
+from corfu.tools.cli.clients.group_client import GroupClient
 from tests.sim.test_member import join, produce, rest, simulated
 from tests.size import sized
 

@@ -31,7 +31,7 @@ from corfu.messages import (
     Shape,
 )
 from corfu.sequencer.state.groups import find_group
-from corfu.tools.cli.goal_client import set_goal
+from corfu.tools.cli.clients.goal_client import set_goal
 from tests.sim.cluster import ClusterScenario, cluster_test
 from tests.size import sized
 

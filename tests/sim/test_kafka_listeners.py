@@ -13,7 +13,7 @@ from corfu.gateway.kafka.state.levels import member_label
 from corfu.gateway.kafka.state.listeners import Listener
 from corfu.health import Health
 from corfu.messages import MemberStatus
-from corfu.tools.cli.gateway_status import with_gateways
+from corfu.tools.cli.reports.gateway_status import with_gateways
 from corfu.tools.lab.sim.gateways import PORT, GatewayHost
 from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_admin import about

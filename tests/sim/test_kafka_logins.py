@@ -14,7 +14,7 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role, ScramHash
 from corfu.messages import GATEWAYS_GROUP, GetLogins, GroupHeartbeat
 from corfu.sequencer.state.groups import find_group
-from corfu.tools.cli.gateway import MECHANISMS
+from corfu.tools.cli.gateways.gateway import MECHANISMS
 from corfu.tools.lab.sim.gateways import GatewayHost
 from tests.sim.cluster import keyed_test
 from tests.size import sized

@@ -10,7 +10,7 @@ from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
 from corfu.health import Health
-from corfu.tools.cli.gateway_status import with_gateways
+from corfu.tools.cli.reports.gateway_status import with_gateways
 from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_partitions import batch, produce, producing
 

@@ -22,7 +22,7 @@ from corfu.messages import (
 )
 from corfu.runtime.key_manager import OPEN, RULES_NAME, rules_operations
 from corfu.sequencer.state import credentials
-from corfu.tools.cli.goal_client import set_goal
+from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.types import GoalId
 from tests.sim.cluster import Keyed, keyed_test
 from tests.size import sized

@@ -10,8 +10,8 @@ from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.queues import session, state
 from corfu.queues.ranges import stored_ranges
 from corfu.queues.table import QueueTable, SlotsLostError
-from corfu.tools.cli.group_client import GroupClient
-from corfu.tools.cli.queue_client import (
+from corfu.tools.cli.clients.group_client import GroupClient
+from corfu.tools.cli.clients.queue_client import (
     find_queue,
     is_half_removed,
     queue_status,

@@ -6,9 +6,9 @@ import errno
 import pytest
 
 import corfu
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.group_reading import GroupRead, GroupReader
-from corfu.tools.cli.labelled_records import RecordLabeller
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.data.group_reading import GroupRead, GroupReader
+from corfu.tools.cli.data.labelled_records import RecordLabeller
 from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_transactions import started
 from tests.sim.test_member import simulated

@@ -12,7 +12,7 @@ from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES, encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.value import Value
-from corfu.tools.cli.stream_stats import UNLIMITED, ReadBudget, StreamMeter
+from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget, StreamMeter
 from corfu.types import State
 from tests.sim.test_large import KEY, run_large
 from tests.sim.test_member import simulated

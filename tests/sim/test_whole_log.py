@@ -12,7 +12,7 @@ from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.messages import COMMANDS_STREAM
 from corfu.scans import whole_log
-from corfu.tools.cli.reading import last_place
+from corfu.tools.cli.data.reading import last_place
 from tests.sim.gateways import scenario_test
 from tests.sim.test_kafka_transactions import started
 from tests.sim.test_member import simulated

@@ -13,9 +13,9 @@ import yaml
 from corfu.runtime.sockets import BUFFER_BYTES
 from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
-from corfu.tools.cli.failure import Status
-from corfu.tools.cli.gateway import kafka
-from corfu.tools.cli.listener_option import parse_listener
+from corfu.tools.cli.common.failure import Status
+from corfu.tools.cli.gateways.gateway import kafka
+from corfu.tools.cli.gateways.listener_option import parse_listener
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 COMPOSE: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())

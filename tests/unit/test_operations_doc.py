@@ -12,7 +12,7 @@ import pytest
 
 from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
-from corfu.tools.cli.failure import Status
+from corfu.tools.cli.common.failure import Status
 
 ROOT = Path(__file__).parents[2]
 LOG_MESSAGES = (ROOT / "docs" / "reference" / "log-messages.md").read_text()

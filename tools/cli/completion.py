@@ -13,9 +13,9 @@ from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.runtime.key_files import find_key
 
-from .failure import CommandError
-from .group_client import GroupClient
-from .queue_client import queue_names
+from .clients.group_client import GroupClient
+from .clients.queue_client import queue_names
+from .common.failure import CommandError
 
 LOOKUP_S = 1.0
 """Longest wait for each reply of the cluster. The user's shell is blocked meanwhile."""

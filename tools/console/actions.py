@@ -21,16 +21,21 @@ from corfu.display import timestamp_text
 from corfu.errors import CorfuError
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.messages import StatusIs
-from corfu.tools.cli.admin_client import connect_admin
-from corfu.tools.cli.common_options import CommonOptions
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.goal_client import set_goal, watch
-from corfu.tools.cli.goal_text import outcome_text, progress
-from corfu.tools.cli.goals import WATCH_TIMEOUT_S, new_goal, open_leader_client
-from corfu.tools.cli.options import TIMEOUT_S
-from corfu.tools.cli.scrub import scrub_text, start_scrub
-from corfu.tools.cli.sequencer import transfer_leadership, transfer_plan
-from corfu.tools.cli.trim import plan_sentence, prefix_sentence, reached_sentence, trim_warnings
+from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.clients.goal_client import set_goal, watch
+from corfu.tools.cli.clients.goal_text import outcome_text, progress
+from corfu.tools.cli.cluster.goals import WATCH_TIMEOUT_S, new_goal, open_leader_client
+from corfu.tools.cli.cluster.scrub import scrub_text, start_scrub
+from corfu.tools.cli.cluster.sequencer import transfer_leadership, transfer_plan
+from corfu.tools.cli.common.common_options import CommonOptions
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import TIMEOUT_S
+from corfu.tools.cli.lifecycle.trim import (
+    plan_sentence,
+    prefix_sentence,
+    reached_sentence,
+    trim_warnings,
+)
 from corfu.types import OFFSET_MAX, Offset, ReplicaId
 
 from .monitor import ClusterMonitor

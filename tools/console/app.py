@@ -23,9 +23,9 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response, Strea
 from starlette.routing import Route
 
 from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
-from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.group_listing import NATIVE
-from corfu.tools.cli.table import table_names
+from corfu.tools.cli.clients.group_listing import NATIVE
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.streams.table import table_names
 
 from .access import AccessMiddleware
 from .actions import ActionRequest, ActionRunner

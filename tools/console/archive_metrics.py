@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from corfu.tools.cli.status_archive import ArchiveReport, ArchiveSizes, LastBackup, lag_offsets
+from corfu.tools.cli.reports.status_archive import (
+    ArchiveReport,
+    ArchiveSizes,
+    LastBackup,
+    lag_offsets,
+)
 
 from .metric_types import Metric, single
 

@@ -9,10 +9,10 @@ import click
 from corfu.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
 from corfu.errors import UsageError
 from corfu.keys import Role
-from corfu.tools.cli.compression_options import dictionary_option
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.options import cluster_option, require_role
-from corfu.tools.cli.runner import run
+from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import cluster_option, require_role
+from corfu.tools.cli.common.runner import run
 from corfu.types import Address
 
 

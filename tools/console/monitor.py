@@ -26,10 +26,9 @@ from corfu.messages import (
     ListKeys,
     is_internal,
 )
-from corfu.tools.cli.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.group_client import GroupClient
-from corfu.tools.cli.group_listing import (
+from corfu.tools.cli.clients.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
+from corfu.tools.cli.clients.group_client import GroupClient
+from corfu.tools.cli.clients.group_listing import (
     KAFKA,
     NATIVE,
     GroupListing,
@@ -37,15 +36,21 @@ from corfu.tools.cli.group_listing import (
     kafka_group_json,
     summary_json,
 )
-from corfu.tools.cli.group_starts import passed_starts
-from corfu.tools.cli.key_status import has_keys, key_lines, listed_json
-from corfu.tools.cli.layout import epoch_details, history_json
-from corfu.tools.cli.options import STATUS_TIMEOUT_S
-from corfu.tools.cli.polling import KAFKA_TIMEOUT_S, ClusterPoller, ClusterSnapshot, GatewayPoller
-from corfu.tools.cli.snapshot_json import snapshot_json
-from corfu.tools.cli.status_archive import ArchiveSizes, archive_json, read_sizes
-from corfu.tools.cli.status_reports import report_json
-from corfu.tools.cli.stream_stats import ReadBudget, StreamMeter, StreamReport
+from corfu.tools.cli.clients.group_starts import passed_starts
+from corfu.tools.cli.clients.stream_stats import ReadBudget, StreamMeter, StreamReport
+from corfu.tools.cli.cluster.layout import epoch_details, history_json
+from corfu.tools.cli.cluster.polling import (
+    KAFKA_TIMEOUT_S,
+    ClusterPoller,
+    ClusterSnapshot,
+    GatewayPoller,
+)
+from corfu.tools.cli.cluster.snapshot_json import snapshot_json
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
+from corfu.tools.cli.reports.key_status import has_keys, key_lines, listed_json
+from corfu.tools.cli.reports.status_archive import ArchiveSizes, archive_json, read_sizes
+from corfu.tools.cli.reports.status_reports import report_json
 from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus
 from corfu.types import Address, ClusterId, Offset
 

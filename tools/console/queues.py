@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.messages import QUEUE_GROUP_SUFFIX, GroupSummary
-from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.queue_client import QueueStatus, list_queues
+from corfu.tools.cli.clients.queue_client import QueueStatus, list_queues
+from corfu.tools.cli.common.failure import CommandError
 
 from .metric_types import Metric
 

@@ -31,7 +31,7 @@ from corfu.formats.value import Value
 from corfu.places import EARLIEST, end_of
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector, StreamRecord
-from corfu.tools.cli.stream_sample import stream_runs
+from corfu.tools.cli.clients.stream_sample import stream_runs
 from corfu.types import Offset, Position, State, StreamId
 
 SEARCH_COST_MAX = 64 << 20

@@ -18,7 +18,7 @@ from corfu.messages import GuardedInfo
 from corfu.runtime.event_loop import background_task, retrieve_error
 from corfu.stream_records import StreamRecord
 from corfu.table_follower import GAP_ERRORS
-from corfu.tools.cli.table import find_table
+from corfu.tools.cli.streams.table import find_table
 from corfu.types import Offset
 
 from .records import RECORDS_MAX, match_json

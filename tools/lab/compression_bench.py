@@ -24,9 +24,9 @@ import click
 import corfu
 from corfu.formats.compression import ZSTD_LEVEL, CodecName, Compression, EntryCodec
 from corfu.formats.entry import encode_entry
-from corfu.tools.cli.dictionary_training import entries_of, train
-from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tables import plain_table, table_console
+from corfu.tools.cli.data.dictionary_training import entries_of, train
 
 _SEED = 5
 _ENTRY_BYTES = 60_000

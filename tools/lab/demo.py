@@ -33,12 +33,12 @@ from rich.text import Text
 from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError
 from corfu.health import leader_of
-from corfu.tools.cli.admin_client import ask_replicas
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
-from corfu.tools.cli.options import use_key
-from corfu.tools.cli.processes import Process, last_line, terminate_with_parent
-from corfu.tools.cli.tables import new_console
+from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import use_key
+from corfu.tools.cli.common.tables import new_console
+from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.local.processes import Process, last_line, terminate_with_parent
 
 from .demo_clients import follow, lines_of, produce, sources
 from .demo_records import MismatchError

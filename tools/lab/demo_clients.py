@@ -17,9 +17,9 @@ from itertools import islice
 from pathlib import Path
 
 import corfu
-from corfu.tools.cli.appending import AppendPipeline, Totals
-from corfu.tools.cli.record_writers import line_writer
-from corfu.tools.cli.splitting import BATCH_LINES, Lines
+from corfu.tools.cli.data.appending import AppendPipeline, Totals
+from corfu.tools.cli.data.record_writers import line_writer
+from corfu.tools.cli.data.splitting import BATCH_LINES, Lines
 
 from .demo_records import OrderChecker, ProducerSummary, numbered_records
 

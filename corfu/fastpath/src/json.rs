@@ -1,4 +1,4 @@
-//! The JSON text of record fields. The Python fallback is in `tools/cli/record_json.py`.
+//! The JSON text of record fields. The Python fallback is in `tools/cli/data/record_json.py`.
 
 const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 

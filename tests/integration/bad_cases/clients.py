@@ -15,9 +15,9 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.config import LinkSettings
 from corfu.errors import AppendUnknownError, NotAppendedError
-from corfu.tools.cli.admin_client import connect_admin
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import terminate_with_parent
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.files import decode_history
 from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome

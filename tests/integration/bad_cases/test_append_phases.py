@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 import corfu
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import Process
 from corfu.tools.lab.history.operations import Operation
 from corfu.tools.lab.history.options import CheckOptions
 from tests.integration.bad_cases.clients import ClientProcess, Clients, judge

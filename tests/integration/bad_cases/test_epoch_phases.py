@@ -27,9 +27,9 @@ from corfu.messages import (
     Seal,
     Sealed,
 )
-from corfu.tools.cli.admin_client import ask_replicas
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import Process
 from corfu.tools.lab.history.options import CheckOptions
 from tests.integration.bad_cases.clients import ClientProcess, Clients, judge
 from tests.integration.bad_cases.network import Cut, OwnNetwork

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from corfu.messages import Heartbeat
-from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.local.local_cluster import LocalCluster
 from tests.integration.bad_cases.clients import Clients, judge
 from tests.integration.bad_cases.network import Cut, OwnNetwork
 from tests.integration.redundancy import status_of, whole

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from corfu.messages import Entries, StatusIs
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import Process
 from corfu.tools.lab.history.options import CheckOptions
 from tests.integration.bad_cases.clients import ClientProcess, Clients, judge
 from tests.integration.bad_cases.network import Cut, OwnNetwork

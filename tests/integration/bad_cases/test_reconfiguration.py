@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from corfu.messages import StatusIs
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.local.processes import Process
 from tests.integration.bad_cases.clients import Clients, judge
 from tests.integration.redundancy import leader_process, status_of
 from tests.integration.running import DEADLINE_S, local_cluster

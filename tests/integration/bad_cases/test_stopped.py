@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import Process
 from tests.integration.bad_cases.clients import Clients, judge
 from tests.integration.redundancy import leader_process, status_of
 from tests.integration.running import local_cluster

@@ -6,8 +6,8 @@ import asyncio
 
 from corfu.addresses import parse_addresses
 from corfu.messages import Inspect, Inspected, InspectedOffset
-from corfu.tools.cli.admin_client import connect_admin
-from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.types import Offset, State
 
 INSPECT_S = 0.5

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.local.processes import terminate_with_parent
 from tests.integration.bad_cases.network import OwnNetwork
 from tests.integration.hostile.proxy import MARK, Chaos, as_json
 from tests.integration.running import DEADLINE_S, ROOT

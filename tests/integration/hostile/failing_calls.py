@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.processes import Process, Program, Role
+from corfu.tools.cli.local.processes import Process, Program, Role
 from tests.integration.running import DEADLINE_S
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.local.processes import terminate_with_parent
 from tests.integration.running import DEADLINE_S, ROOT
 
 

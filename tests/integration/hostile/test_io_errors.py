@@ -10,8 +10,8 @@ import pytest
 
 from corfu.sequencer.server import STATUS_DISK_FAILED as REPLICA_STATUS
 from corfu.storage_units.server import STATUS_DISK_FAILED as UNIT_STATUS
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import Process
 from tests.integration.bad_cases.clients import Clients, judge
 from tests.integration.hostile.failing_calls import FailingCalls, require_failing_calls
 from tests.integration.hostile.figures import Figures

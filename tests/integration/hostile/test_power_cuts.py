@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import Process
 from corfu.types import SyncMode
 from tests.integration.bad_cases.clients import Clients, findings, judge
 from tests.integration.hostile.figures import Figures

@@ -19,7 +19,7 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kinesis.errors import ErrorType
 from corfu.gateway.pulsar.protocol.errors import ServerError
 from corfu.journal.format import RecordHeader
-from corfu.tools.cli.failure import Status
+from corfu.tools.cli.common.failure import Status
 from corfu.types import Address, Offset, Position
 
 SAMPLES: dict[object, object] = {

@@ -3,7 +3,7 @@
 import random
 
 from corfu.streams import StreamRecord
-from corfu.tools.cli.record_json import python_json_objects
+from corfu.tools.cli.data.record_json import python_json_objects
 from corfu.types import Position, Record
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.tools.cli.failure import CommandError
+from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.lab.bench.commands.idle import IdleUsage, ProcessCounters, idle_usage, total
 
 BEFORE = {"sequencer-1": ProcessCounters(1.5, 100), "storage-1": ProcessCounters(0.25, 8)}

@@ -14,7 +14,7 @@ import corfu
 from corfu.client.log_client import LogClient
 from corfu.errors import JunkError, LostError
 from corfu.read_batch import EntrySlice
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.jobs.follow import FollowJob
 from corfu.tools.lab.bench.jobs.read import RandomReadJob, ScanJob

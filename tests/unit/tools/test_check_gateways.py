@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.tools.cli.failure import CommandError
+from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.gateways import (
     CORRUPT,

@@ -7,7 +7,7 @@ import random
 import pytest
 from click.testing import CliRunner
 
-from corfu.tools.cli.dictionary_training import entries_of, train
+from corfu.tools.cli.data.dictionary_training import entries_of, train
 from corfu.tools.lab.compression_bench import large_event, main, make_codecs, measure, small_event
 
 

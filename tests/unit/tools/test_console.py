@@ -14,13 +14,13 @@ from msgspec import structs
 
 from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
 from corfu.messages import RebuildStatus
-from corfu.tools.cli.hole_search import Age, Diagnosis, HoleRun, HoleState
-from corfu.tools.cli.snapshot_json import snapshot_json
+from corfu.tools.cli.clients.hole_search import Age, Diagnosis, HoleRun, HoleState
+from corfu.tools.cli.cluster.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.types import Offset, UnitId
 from tests.rules import ROOT
-from tests.unit.tools.test_status_archive import SIZES, archive_snapshot
-from tests.unit.tools.test_top import snapshot_at
+from tests.unit.tools.cli.cluster.test_top import snapshot_at
+from tests.unit.tools.cli.reports.test_status_archive import SIZES, archive_snapshot
 
 SAMPLE = re.compile(r'(corfu_[a-z0-9_]+)(\{([a-z_]+="[^"\n]*",?)+\})? [0-9.e+-]+')
 

@@ -16,7 +16,7 @@ from corfu.health import (
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.placement import location_counters
-from corfu.tools.cli.placement_status import with_placement, zone_lines
+from corfu.tools.cli.reports.placement_status import with_placement, zone_lines
 from corfu.types import (
     NO_INCARNATION,
     Address,

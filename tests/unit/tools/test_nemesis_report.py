@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
-from corfu.tools.cli.failure import Status
+from corfu.tools.cli.common.failure import Status
 from corfu.tools.lab.history.gateways import GatewayTotals
 from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome, Scan
 from corfu.tools.lab.nemesis.delays import AppendDelays

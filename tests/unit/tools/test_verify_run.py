@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.failure import Status
+from corfu.tools.cli.common.failure import Status
 from corfu.tools.lab.history.violations import Violation
 from corfu.tools.lab.workload.clients import OPTIONS, Settings
 from corfu.tools.lab.workload.load import Clients

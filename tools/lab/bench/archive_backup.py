@@ -6,7 +6,7 @@ import asyncio
 import json
 import time
 
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 
 from .archive_goals import longest_lag_s
 from .archive_target import STALL_S_MAX, ArchiveTarget

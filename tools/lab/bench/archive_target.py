@@ -13,9 +13,9 @@ from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.formats.labels import NewRecord
 from corfu.messages import ArchiveConfig, CountsAre, GetCounts
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.options import own_key
-from corfu.tools.cli.processes import Process, exit_text, last_line
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import own_key
+from corfu.tools.cli.local.processes import Process, exit_text, last_line
 
 from .archive_goals import ArchiverUsage
 from .stats.usage import cpu_s, memory_bytes

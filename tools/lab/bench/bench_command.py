@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP
+from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.cli.main import LazyGroup
 
 COMMANDS: dict[str, str] = {

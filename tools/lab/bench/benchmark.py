@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 import corfu
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 
 from .jobs.base import JobSpec
 from .stats.machine import machine

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import IO
 
-from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
+from corfu.tools.cli.local.processes import exit_text, last_line, terminate_with_parent
 
 _LINE_BYTES_MAX = 4 << 20
 """Maximum length of a child's output line. A report has thousands of histogram buckets."""

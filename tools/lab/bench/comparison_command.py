@@ -7,9 +7,9 @@ from functools import partial
 
 import click
 
-from corfu.tools.cli.failure import CommandError, SilentExit, Status
-from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import table_console
+from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tables import table_console
 
 from .comparison import Comparison, ComparisonPlan, ComparisonResults
 from .comparison_report import note_lines, summary_table

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 from rich.table import Table
 
-from corfu.tools.cli.tables import counted, plain_table
+from corfu.tools.cli.common.tables import counted, plain_table
 
 from .comparison import ComparisonResults
 from .peers.base import Workload

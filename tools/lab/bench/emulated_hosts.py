@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.local.processes import terminate_with_parent
 
 from .network_emulator import TUN, LinkProperties
 from .peers.base import Host

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from rich.table import Table
 
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.tables import plain_table
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.tables import plain_table
 
 from .stats.formatting import count_text
 

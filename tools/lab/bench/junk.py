@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from corfu import codec
 from corfu.config import CIPHER_OVERHEAD_BYTES
 from corfu.link.cipher import CONTROL, CONTROL_BYTES, HEAD, MAGIC, PLAINTEXT_MAGIC, TO_SERVER
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.local.processes import terminate_with_parent
 
 HOST = "127.0.0.1"
 JUNK_BYTES = CIPHER_OVERHEAD_BYTES + codec.HEADER_BYTES

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.local.local_cluster import LocalCluster
 
 from .goals import Figures, Goal, percentile_figures
 from .peers.base import PeerError

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import corfu
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import SyncMode
 
 from .benchmark import count_records, prepare, run_jobs

@@ -12,8 +12,8 @@ import click
 from corfu.client.directory import checked_name
 from corfu.client.settings import ClientSettings
 from corfu.config import Scalar, parse_settings
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.options import key_option, output_option
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import key_option, output_option
 from corfu.types import SyncMode
 
 from .target import ClusterSpec

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from corfu.formats.labels import SLOTS, slot_of
-from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.local.local_cluster import LocalCluster
 
 from .goals import Figures, Goal, percentile_figures
 from .peers.base import PeerError

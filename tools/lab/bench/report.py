@@ -12,9 +12,9 @@ import click
 import msgspec
 from rich.table import Table
 
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import new_console, plain_table, table_console
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tables import new_console, plain_table, table_console
 
 from .goals import Figures, Goal, goal_table, judge
 from .peers.base import PeerError

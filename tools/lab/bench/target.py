@@ -12,12 +12,12 @@ from pathlib import Path
 from corfu.addresses import parse_addresses
 from corfu.health import Health
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
-from corfu.tools.cli.admin_client import ask_health
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
-from corfu.tools.cli.options import own_key, use_key
-from corfu.tools.cli.processes import Process
-from corfu.tools.cli.runner import exit_on_sigterm
+from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import own_key, use_key
+from corfu.tools.cli.common.runner import exit_on_sigterm
+from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.local.processes import Process
 from corfu.types import Address, SyncMode
 
 from .stats.usage import ServerProcess, local_processes

@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.stream_records import StreamRecord
-from corfu.tools.cli.admin_client import ask_health
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.options import own_key
+from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import own_key
 from corfu.transactions import Transaction
 
 from .benchmark import WARMUP_S, count_records, merge_reports, run_jobs, sum_counters

@@ -21,7 +21,7 @@ from corfu.messages import (
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import client_driver
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import (
     Address,
     EntryId,

@@ -21,7 +21,7 @@ import msgspec
 
 from corfu.errors import CorfuError
 from corfu.runtime.serving import new_loop
-from corfu.tools.cli.failure import CommandError, status_of, text_of
+from corfu.tools.cli.common.failure import CommandError, status_of, text_of
 
 from .jobs.append import AppendJob
 from .jobs.base import Counters, Job, JobKind, JobReport, JobSpec, Schedule

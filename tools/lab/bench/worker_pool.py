@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 
 from .children import Child, run_module
 from .jobs.base import JobReport, JobSpec, Schedule

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import output_option
-from corfu.tools.cli.tables import new_console
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.tables import new_console
 
 from .checker import check
 from .generator import generate_history

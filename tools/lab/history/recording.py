@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 
 from .files import HistoryFormatError, HistoryReader, encode_history
 from .operations import FinalLog, Operation

@@ -14,10 +14,16 @@ import sys
 import time
 from collections.abc import Iterable
 
-from corfu.tools.cli.admin_client import ask_health
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process, Role, exit_text, last_line, terminate_with_parent
+from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import (
+    Process,
+    Role,
+    exit_text,
+    last_line,
+    terminate_with_parent,
+)
 from corfu.tools.lab.workload.clients import GROUP
 from corfu.tools.lab.workload.load import Load
 from corfu.tools.lab.workload.members import GroupAdminClient

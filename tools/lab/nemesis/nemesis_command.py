@@ -16,17 +16,17 @@ from pathlib import Path
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, SilentExit, Status
-from corfu.tools.cli.local_cluster import (
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, SilentExit, Status
+from corfu.tools.cli.common.options import output_option, use_key
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tables import new_console
+from corfu.tools.cli.local.local_cluster import (
     LocalCluster,
     Shape,
     free_base_port,
     open_cluster,
     set_option,
 )
-from corfu.tools.cli.options import output_option, use_key
-from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import new_console
 from corfu.tools.lab.history.check_command import check_files
 from corfu.tools.lab.history.recording import write_recording
 from corfu.tools.lab.workload.load import Clients

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 
 from rich.table import Table
 
-from corfu.tools.cli.failure import Status
+from corfu.tools.cli.common.failure import Status
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.gateways import GatewayTotals
 from corfu.tools.lab.history.operations import (

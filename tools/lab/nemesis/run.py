@@ -15,10 +15,10 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError, UnavailableError
 from corfu.health import Health, assess
-from corfu.tools.cli.admin_client import ask_replicas, connect_admin
-from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import exit_text, last_line
+from corfu.tools.cli.clients.admin_client import ask_replicas, connect_admin
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.local.local_cluster import LocalCluster
+from corfu.tools.cli.local.processes import exit_text, last_line
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.tools.lab.history.own_entries import with_own_entries
 from corfu.tools.lab.workload.bank import audit_bank

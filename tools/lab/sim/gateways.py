@@ -18,7 +18,7 @@ from corfu.gateway.kafka.messages import Buffer, ProduceRequest, Request
 from corfu.gateway.kafka.router import RequestRouter
 from corfu.gateway.kafka.state.listeners import Listener
 from corfu.keys import Role
-from corfu.tools.cli.listener_option import MECHANISMS
+from corfu.tools.cli.gateways.listener_option import MECHANISMS
 
 from .gateway_machines import GatewayMachine, SimTransport
 from .invariants import RuleBroken

@@ -20,7 +20,7 @@ from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.state.model import ReplicaState
 from corfu.storage_units.process import UnitProcess
-from corfu.tools.cli.goal_client import set_goal, watch
+from corfu.tools.cli.clients.goal_client import set_goal, watch
 from corfu.tools.lab.history.options import LostChain
 from corfu.types import GoalId, Offset, UnitId
 

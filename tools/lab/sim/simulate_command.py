@@ -20,11 +20,11 @@ from functools import partial
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.gateway import require_extra
-from corfu.tools.cli.gateway_pulsar import require_pulsar_extra
-from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
-from corfu.tools.cli.tables import new_console
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.tables import new_console
+from corfu.tools.cli.gateways.gateway import require_extra
+from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
+from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 
 from .features import FEATURES, draw_features, draw_with_features, with_low_cost
 from .options import Options

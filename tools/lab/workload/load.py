@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from corfu.formats.compression import CodecName
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.lab.history.files import decode_history
 from corfu.tools.lab.history.operations import Operation, Outcome
 

@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.processes import (
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.local.processes import (
     POLL_S,
     READY_S_MAX,
     exit_text,

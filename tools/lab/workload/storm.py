@@ -17,8 +17,8 @@ from dataclasses import dataclass
 
 import corfu
 from corfu.runtime.portability import raise_open_files_limit
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.local.processes import terminate_with_parent
 
 KINDS = ("scan", "stream", "group", "follow", "kafka")
 """What each reader does: scan the log, scan `STREAM`, consume it as a member of a group,

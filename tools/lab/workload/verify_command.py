@@ -13,11 +13,11 @@ import click
 
 from corfu.formats.compression import LEVELS_MAX
 from corfu.keys import Role
-from corfu.tools.cli.compression_options import compression_of_options, dictionary_option
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import cluster_option, output_option, require_role
-from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import new_console
+from corfu.tools.cli.common.compression_options import compression_of_options, dictionary_option
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import cluster_option, output_option, require_role
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tables import new_console
 from corfu.tools.lab.history.recording import write_recording
 from corfu.tools.lab.history.summary import (
     NO_VIOLATIONS,

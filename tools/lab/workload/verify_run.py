@@ -13,7 +13,7 @@ from pathlib import Path
 import corfu
 from corfu.errors import CorfuError, UnavailableError
 from corfu.formats.compression import CodecName
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.tools.lab.history.options import CheckOptions

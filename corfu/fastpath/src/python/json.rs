@@ -1,4 +1,4 @@
-//! Native version of `json_objects` in `tools/cli/record_json.py`.
+//! Native version of `json_objects` in `tools/cli/data/record_json.py`.
 
 use pyo3::intern;
 use pyo3::prelude::*;

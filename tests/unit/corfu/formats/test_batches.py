@@ -30,7 +30,7 @@ from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import headers_of
 from corfu.formats.labels import BatchLabel, Label, batch_labels, encode_headers
 from corfu.formats.large import LARGE_BYTES_MAX
-from corfu.tools.cli.entry import batches_text, entry_info
+from corfu.tools.cli.cluster.entry import batches_text, entry_info
 from tests.unit.corfu.batching import RECORDS, entry_of, signed, with_body, xerial, xerial_frame
 
 SOUND = make_batch(RECORDS)

@@ -12,7 +12,7 @@ from corfu.client.cluster import Cluster
 from corfu.errors import UnavailableError
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.messages import GoalIs
-from corfu.tools.cli.goal_client import set_goal, watch
+from corfu.tools.cli.clients.goal_client import set_goal, watch
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import Offset

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP
+from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.lab.bench.benchmark import make_plan, measure
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.options import (

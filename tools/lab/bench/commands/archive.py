@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from corfu.messages import ARCHIVERS_MAX
-from corfu.tools.cli.failure import STATUS_HELP
-from corfu.tools.cli.options import output_option
+from corfu.tools.cli.common.failure import STATUS_HELP
+from corfu.tools.cli.common.options import output_option
 from corfu.tools.lab.bench.archive_backup import measure_backup
 from corfu.tools.lab.bench.archive_goals import GOALS
 from corfu.tools.lab.bench.archive_target import archive_target

@@ -11,9 +11,9 @@ from types import CodeType, FrameType
 import click
 
 from corfu.client.log_client import LogClient
-from corfu.tools.cli.failure import STATUS_HELP
-from corfu.tools.cli.options import output_option
-from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.cli.common.failure import STATUS_HELP
+from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.tables import plain_table, table_console
 from corfu.tools.lab.bench.options import number_option, option, sync_option
 from corfu.tools.lab.sim.loop import GROUP
 from corfu.tools.lab.sim.options import Options

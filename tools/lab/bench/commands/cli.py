@@ -12,9 +12,9 @@ from typing import Any, BinaryIO
 import click
 
 import corfu
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import output_option
-from corfu.tools.cli.tables import plain_table
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.lab.bench.children import run_module
 from corfu.tools.lab.bench.goals import Figures, median_figures, require_count
 from corfu.tools.lab.bench.options import number_option, target_options

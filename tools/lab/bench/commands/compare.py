@@ -10,8 +10,8 @@ import click
 import msgspec
 from msgspec import structs
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import output_option
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side, cases_for
 from corfu.tools.lab.bench.comparison_command import (
     libs_option,

@@ -11,7 +11,7 @@ import click
 from corfu.messages import (
     GROUP_SLOTS,
 )
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.lab.bench.benchmark import make_plan, measure
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.jobs.cursors import CURSORS_STREAM

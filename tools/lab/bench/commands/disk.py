@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from corfu.storage_units.settings import UnitSettings
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.lab.bench.benchmark import make_plan, measure_workers
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.jobs.disk import FILES

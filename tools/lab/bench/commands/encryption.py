@@ -21,8 +21,8 @@ import click
 
 from corfu.runtime.event_loop import shielded
 from corfu.runtime.serving import new_loop
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import own_key, use_key
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import own_key, use_key
 from corfu.tools.lab.bench.benchmark import first_interrupt
 from corfu.tools.lab.bench.jobs.append import AppendJob
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec

@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.gateway_kinesis import require_kinesis_extra
-from corfu.tools.cli.options import output_option
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.gateways.gateway_kinesis import require_kinesis_extra
 from corfu.tools.lab.bench.goals import Figures, side_by_side
 from corfu.tools.lab.bench.kinesis_workloads import (
     GOALS,

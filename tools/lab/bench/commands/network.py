@@ -9,9 +9,9 @@ from typing import Any
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import output_option
-from corfu.tools.cli.tables import plain_table
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side
 from corfu.tools.lab.bench.comparison_command import (
     parse_numbers,

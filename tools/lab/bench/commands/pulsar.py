@@ -10,10 +10,10 @@ from typing import Any
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP
-from corfu.tools.cli.gateway_options import require_packages
-from corfu.tools.cli.gateway_pulsar import require_pulsar_extra
-from corfu.tools.cli.options import output_option
+from corfu.tools.cli.common.failure import STATUS_HELP
+from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.gateways.gateway_options import require_packages
+from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.lab.bench.goals import Figures, median_figures, side_by_side
 from corfu.tools.lab.bench.options import (
     FOLDER,

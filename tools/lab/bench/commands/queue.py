@@ -11,8 +11,8 @@ import click
 
 import corfu
 import corfu.sync
-from corfu.tools.cli.failure import STATUS_HELP
-from corfu.tools.cli.options import output_option, own_key
+from corfu.tools.cli.common.failure import STATUS_HELP
+from corfu.tools.cli.common.options import output_option, own_key
 from corfu.tools.lab.bench.goals import Figures, Goal, require_count
 from corfu.tools.lab.bench.options import (
     number_option,

@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.lab.bench.benchmark import make_plan, measure, prepare
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.options import (

@@ -17,10 +17,10 @@ from rich.table import Table
 import corfu
 from corfu.client.settings import ClientSettings
 from corfu.storage_units.settings import UnitSettings
-from corfu.tools.cli.admin_client import ask_health
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import output_option
-from corfu.tools.cli.tables import plain_table
+from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.lab.bench.options import number_option, option, parse_names, target_options
 from corfu.tools.lab.bench.report import on_cluster, print_report, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec, StatusCallback, Target

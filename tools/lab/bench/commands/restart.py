@@ -17,10 +17,10 @@ from typing import NamedTuple
 import click
 
 from corfu.addresses import parse_addresses
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import output_option, use_key
-from corfu.tools.cli.progress import progress_line
-from corfu.tools.cli.tables import plain_table
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option, use_key
+from corfu.tools.cli.common.progress import progress_line
+from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.lab.bench.jobs.standalone_unit import StandaloneUnit
 from corfu.tools.lab.bench.options import data_option, number_option, option
 from corfu.tools.lab.bench.report import print_report

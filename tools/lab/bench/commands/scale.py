@@ -9,10 +9,10 @@ from typing import Any
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import output_option
-from corfu.tools.cli.runner import run
-from corfu.tools.cli.tables import counted, plain_table
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tables import counted, plain_table
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side
 from corfu.tools.lab.bench.comparison_command import (
     run_comparison,

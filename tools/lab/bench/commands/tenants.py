@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP
-from corfu.tools.cli.options import output_option
+from corfu.tools.cli.common.failure import STATUS_HELP
+from corfu.tools.cli.common.options import output_option
 from corfu.tools.lab.bench.comparison_command import unavailable
 from corfu.tools.lab.bench.goals import Figures
 from corfu.tools.lab.bench.options import (

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.options import output_option
+from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option
 from corfu.tools.lab.bench import transaction_workloads as workloads
 from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
 from corfu.tools.lab.bench.goals import Figures

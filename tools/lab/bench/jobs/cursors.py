@@ -19,8 +19,8 @@ from corfu.messages import (
     RangeCursor,
     RemoveGroup,
 )
-from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.group_client import GroupClient, expected
+from corfu.tools.cli.clients.group_client import GroupClient, expected
+from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset, Position
 

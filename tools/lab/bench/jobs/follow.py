@@ -8,7 +8,7 @@ import time
 from contextlib import aclosing
 
 from corfu.errors import CorfuError
-from corfu.tools.cli.reading import Batches
+from corfu.tools.cli.data.reading import Batches
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset
 

@@ -10,8 +10,8 @@ from contextlib import aclosing
 
 import corfu
 from corfu.errors import CorfuError, JunkError
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.reading import Batches
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.data.reading import Batches
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset
 

@@ -33,7 +33,7 @@ from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity, read_identity
 from corfu.storage_units.storage.recovery import recover_store
 from corfu.storage_units.unit import StorageUnit
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import (
     Address,
     Ballot,

@@ -22,9 +22,9 @@ from corfu.link import Link
 from corfu.messages import GetToken, Grant, Message, NotLeader, Rejected, Rejection
 from corfu.runtime.committer import CommitLog
 from corfu.runtime.endpoint import ClientEndpoint, open_client_endpoint
-from corfu.tools.cli.admin_client import ask_health
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.options import own_key
+from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import own_key
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Address, ClusterId, Epoch
 

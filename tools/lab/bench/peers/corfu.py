@@ -14,12 +14,12 @@ import corfu
 import corfu.sync
 from corfu.client.appends.packing import Submitted
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
-from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.formatting import format_folders
-from corfu.tools.cli.local_cluster import free_base_port, server_program, wait_until_serving
-from corfu.tools.cli.options import use_key
-from corfu.tools.cli.processes import Process, Role, stop_all
-from corfu.tools.cli.tables import counted
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.common.options import use_key
+from corfu.tools.cli.common.tables import counted
+from corfu.tools.cli.local.formatting import format_folders
+from corfu.tools.cli.local.local_cluster import free_base_port, server_program, wait_until_serving
+from corfu.tools.cli.local.processes import Process, Role, stop_all
 from corfu.types import Address, Position
 
 from .base import TIMEOUT_S, Host, PeerClient, PeerError, PeerJob, PeerServers

@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.tables import counted
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.tables import counted
 from corfu.types import SyncMode
 
 from .base import PeerError, PeerJob, PeerServers, Setup

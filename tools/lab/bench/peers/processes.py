@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
-from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
+from corfu.tools.cli.local.processes import exit_text, last_line, terminate_with_parent
 
 from .base import INSTALL_HINT, PeerError
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from rich.console import Console
 from rich.table import Table
 
-from corfu.tools.cli.tables import counted
+from corfu.tools.cli.common.tables import counted
 
 from .formatting import count_text, stats_table
 from .usage import RoleUsage

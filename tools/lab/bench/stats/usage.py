@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import Address
 
 PROC = Path("/proc")

@@ -1,0 +1,139 @@
+"""`corfu top`: rates between two snapshots, and key handling."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+from rich.console import Console
+
+from corfu.health import assess
+from corfu.messages import TailIs
+from corfu.tools.cli.cluster.polling import (
+    ClusterSnapshot,
+    Latency,
+    ServerSample,
+    entries_rate,
+    rate,
+    response_latency,
+)
+from corfu.tools.cli.cluster.top import View, Viewport, keys_of, screen
+from corfu.types import NO_INCARNATION, Address, Epoch, Offset, RequestId
+from tests.unit.tools.test_health import ASKED, HEALTHY
+
+HERE = Address("127.0.0.1", 9700)
+
+
+def server(counts: Mapping[str, int] | None) -> ServerSample:
+    return ServerSample("unit 1", HERE, counts, 0.002)
+
+
+def snapshot_at(at: float, tail: int | None, counts: Mapping[str, int] | None) -> ClusterSnapshot:
+    health = assess(ASKED, HEALTHY)
+    tail_reply = None
+    if tail is not None:
+        request = RequestId(NO_INCARNATION, 1)
+        tail_reply = TailIs(request, Epoch(4), Offset(tail), Offset(0), Offset(tail - 3), 1500, 0)
+    return ClusterSnapshot(at, health, tail_reply, (server(counts),))
+
+
+def shown(before: ClusterSnapshot, after: ClusterSnapshot, *sections: str) -> str:
+    console = Console(width=80)
+    with console.capture() as captured:
+        console.print(screen([before, after], View(set(sections))))
+    return captured.get()
+
+
+def test_rates_are_counter_deltas_between_two_snapshots() -> None:
+    before = snapshot_at(10.0, 100, {"bytes_out": 0, "dropped_late": 1, "retransmits": 5})
+    counts = {"bytes_out": 8_000_000, "dropped_late": 5, "dropped_kind": 2, "retransmits": 25}
+    text = shown(before, snapshot_at(12.0, 300, counts), "servers")
+    assert "appends: 100 entries/s, p99 1.5 ms; tail 300, 3 open" in text
+    assert "4.0 MB/s" in text
+    assert "10 retransmits/s, 3 drops/s" in text
+    assert max(map(len, text.splitlines())) <= 80
+
+
+@pytest.mark.parametrize("counts", [None, {"commits": 1}])
+def test_unresponsive_or_restarted_server_has_no_rate(
+    counts: Mapping[str, int] | None,
+) -> None:
+    assert rate(server({"commits": 7}), server(counts), "commits", 1.0) is None
+    assert rate(None, server({"commits": 7}), "commits", 1.0) is None
+
+
+def test_median_write_latency_comes_from_the_leader() -> None:
+    snapshot = snapshot_at(2.0, 300, {"write_p50_us": 800})
+    assert "p99 1.5 ms" in shown(snapshot, snapshot)
+    leader = assess(ASKED, HEALTHY).leader_address
+    assert leader is not None
+    snapshot = replace(snapshot, servers=(replace(snapshot.servers[0], address=leader),))
+    assert "p50 0.8, p99 1.5 ms" in shown(snapshot, snapshot)
+
+
+def test_appends_are_shown_as_unavailable_without_a_leader() -> None:
+    assert "appends: unavailable" in shown(snapshot_at(1, 5, {}), snapshot_at(2, None, {}))
+
+
+def test_rate_across_a_new_epoch_is_unknown() -> None:
+    # A new epoch starts after the old reserved window, so the tail jumps.
+    before, after = snapshot_at(10.0, 100, {}), snapshot_at(11.0, 2048, {})
+    assert after.tail is not None
+    after = replace(after, tail=structs.replace(after.tail, epoch=Epoch(5)))
+    assert entries_rate(before, after) is None
+    assert "appends: unknown entries/s" in shown(before, after)
+
+
+def test_server_that_answers_has_a_median_and_a_p99() -> None:
+    snapshots = [
+        replace(snapshot_at(at, 5, {}), servers=(replace(server({}), answer_s=at / 1000),))
+        for at in range(1, 101)
+    ]
+    assert response_latency(snapshots, HERE) == Latency(0.051, 0.1)
+    assert response_latency(snapshots, Address("127.0.0.1", 1)) is None
+    silent = replace(snapshot_at(1, 5, {}), servers=(server(None),))
+    assert response_latency([silent], HERE) is None
+
+
+def test_problems_are_a_line_each_and_the_keys_p_j_k_show_the_rest() -> None:
+    snapshot = snapshot_at(1.0, 300, {})
+    problem = "unit 9 " + "is silent " * 20
+    snapshot = replace(snapshot, health=replace(snapshot.health, problems=(problem,) * 40))
+    assert len(shown(snapshot, snapshot).splitlines()) == 3 + 40
+    assert len(shown(snapshot, snapshot, "problems").splitlines()) == 3 + 3 * 40
+
+    view, console = View(), Console(width=80, height=20)
+
+    def first_line() -> str:
+        with console.capture() as captured:
+            console.print(Viewport(screen([snapshot], view), view), height=20)
+        lines = captured.get().splitlines()
+        assert len(lines) == 20
+        return lines[0]
+
+    assert first_line().startswith("epoch 4")
+    for _ in range(100):
+        view.press("j")
+    assert first_line().startswith("unit 9")
+    # Scrolling stops at the last line, so a few presses return to the top.
+    for _ in range(10):
+        view.press("k")
+    assert first_line().startswith("epoch 4")
+
+
+@pytest.mark.parametrize(
+    ("typed", "keys"), [("sj", "sj"), ("\x1b", "\x1b"), ("\x1b[A", "k"), ("\x1b[C", "")]
+)
+def test_arrow_keys_are_not_mistaken_for_escape(typed: str, keys: str) -> None:
+    assert keys_of(typed) == keys
+
+
+def test_keys_toggle_sections_pause_and_quit() -> None:
+    view = View()
+    for key in "gcs x":
+        view.press(key)
+    assert (view.sections, view.paused, view.quit) == ({"servers"}, True, False)
+    view.press("q")
+    assert view.quit

@@ -1,0 +1,39 @@
+"""Where `corfu read --last` begins, and where `--to-time` ends."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import corfu
+from corfu.tools.cli.data.reading import end_at_time, last_place
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("trimmed", [0, 50, 80, 97])
+@pytest.mark.parametrize("count", [0, 10, 90])
+async def test_last_records_are_found_however_much_is_trimmed(
+    tmp_path: Path, trimmed: int, count: int
+) -> None:
+    async with corfu.local(tmp_path / "log") as log:
+        places = [await log.append(b"%d" % number) for number in range(100)]
+        await log.trim(trimmed)
+        start = await last_place(log, count, "raise")
+        found = [record.position async for record in log.scan(start)]
+        assert found == places[max(trimmed, 100 - count) :]
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+async def test_end_at_a_time_is_exact_even_if_seek_is_early(tmp_path, monkeypatch, is_early):
+    async def earliest(_time):
+        return 0
+
+    async with corfu.local(tmp_path / "log") as log:
+        for _ in range(3):
+            await log.append(b"")
+        times = [record.time async for record in log.scan()]
+        if is_early:
+            monkeypatch.setattr(log, "seek", earliest)
+        ends = [await end_at_time(log, time) for time in (*times, times[-1] + 1)]
+    assert ends == [*map(times.index, times), 3]

@@ -1,0 +1,109 @@
+"""The input of `corfu append` as editors save it, and separators that do not occur in it."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.data.separators import LINES_CHECKED, check_delimiter, check_key_separator
+from corfu.tools.cli.data.splitting import split
+from corfu.tools.cli.data.text_input import decode_text, normalize_line_endings, warn_of_bom
+
+LINES = ["user-9,mug", "", "日本,a\rb \U0001f600", "last"]
+
+
+def _read(content, size):
+    """Return the lines and messages of an input that arrives in chunks of `size` bytes."""
+    said = []
+    chunks = (content[at : at + size] for at in range(0, len(content), size))
+    text = normalize_line_endings(decode_text(chunks, said.append), said.append)
+    return [line for batch in split(text) for line in batch], said
+
+
+@pytest.mark.parametrize("ending", ["\n", "\r\n"])
+@pytest.mark.parametrize("encoding", ["UTF-8", "UTF-16-LE", "UTF-16-BE", "UTF-32-LE", "UTF-32-BE"])
+def test_text_with_a_bom_gives_its_lines_in_utf8(encoding, ending):
+    for end in ("", ending):
+        for size in (1, 2, 3, 11, 1000):
+            found, said = _read(("\ufeff" + ending.join(LINES) + end).encode(encoding), size)
+            assert found == [line.encode() for line in LINES]
+            assert [each.split(":")[0] for each in said] == ["note"] * len(ending)
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b"\xef", b"a\r", b"a\nb\r", b"a\n\xff\xfe\n\0", b"\xff\xfe\x00\xd8\n\x00"]
+)
+def test_other_input_is_stored_unchanged_without_a_message(content):
+    assert _read(content, 100) == (content.split(b"\n") if content else [], [])
+
+
+@pytest.mark.parametrize("size", [1, 100])
+def test_crlf_after_a_first_line_with_lf_is_stored_with_one_warning(size):
+    found, (said,) = _read(b"a\nb\r\nc\r\n", size)
+    assert found == [b"a", b"b\r", b"c\r"]
+    assert said.startswith("warning: the first line ends with LF")
+
+
+@pytest.mark.parametrize("encoding", ["UTF-16LE", "UTF-16BE"])
+def test_utf16_without_a_bom_gives_a_warning_with_the_remedy(encoding):
+    assert f"iconv -f {encoding}" in _read("one\ntwo\n".encode(encoding), 100)[1][0]
+
+
+@pytest.mark.parametrize("rest", [b"\x00\xdc", b"x"])
+def test_invalid_utf16_names_its_line_after_the_earlier_ones(rest):
+    text = decode_text(iter(["a\n".encode("UTF-16"), b"b\0\n\0" + rest]), lambda _: None)
+    found = []
+    with pytest.raises(CommandError, match="line 3 is not valid UTF-16-LE"):
+        found += text
+    assert b"".join(found) == b"a\nb\n"
+
+
+def test_complete_line_is_available_before_more_input():
+    def chunks():
+        yield b"\xef\xbb\xbfa\r\n"
+        pytest.fail("the reader waited for more input")
+
+    ignore = [].append
+    text = normalize_line_endings(decode_text(chunks(), ignore), ignore)
+    batches = check_key_separator(split(check_delimiter(text, b"\n", ignore)), b",", ignore)
+    assert next(batches) == [b"a"]
+
+
+def test_bom_before_an_explicit_delimiter_is_kept_with_a_warning():
+    said = []
+    assert b"".join(warn_of_bom(iter([b"\xef", b"\xbb\xbfa"]), said.append)) == b"\xef\xbb\xbfa"
+    assert "byte order mark of UTF-8" in said[0]
+
+
+@pytest.mark.parametrize(
+    ("batches", "expected"),
+    [
+        ([], None),
+        ([[b'"a","b"']], "CSV quoting"),
+        ([[b"a"], [b"b,c"], [b"d"]], None),
+        ([[b"", b"a;b"], [b"c;d"]], "no line contains the key separator ',', .* --key-sep ';'"),
+        ([[b"a"] * LINES_CHECKED, [b"b,c"]], "none of the first 1,000 lines"),
+    ],
+)
+def test_key_separator_in_no_line_gives_a_warning(batches, expected):
+    said = []
+    assert list(check_key_separator(iter(batches), b",", said.append)) == batches
+    assert len(said) == (expected is not None)
+    assert all(re.search(expected, each) for each in said)
+
+
+@pytest.mark.parametrize(
+    ("chunks", "delimiter", "suggested"),
+    [
+        ([b"a\r", b"b\r"], b"\n", r"'\r'"),
+        ([b"a\nb\n"], b"\0", r"'\n'"),
+        ([b"a\nb", b"\0", b"c"], b"\0", None),
+        ([b"one line\n"], b"\0", None),
+    ],
+)
+def test_delimiter_that_does_not_occur_gives_a_warning(chunks, delimiter, suggested):
+    said = []
+    assert list(check_delimiter(iter(chunks), delimiter, said.append)) == chunks
+    assert [each.split()[-1] for each in said] == ([f"{suggested}?"] if suggested else [])

@@ -1,0 +1,113 @@
+"""The directory of a restored cluster, and the files of a deployment that restores."""
+
+import json
+import struct
+from pathlib import Path
+
+import pytest
+import yaml
+
+from corfu.gateway.kafka.broker import checkpoints
+from corfu.messages import (
+    COMMANDS_STREAM,
+    GATEWAYS_VERSION,
+    Cell,
+    KeyHash,
+    Shape,
+    ShapedStream,
+)
+from corfu.sequencer.state.directory import Directory, Kind
+from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateways, cell_of, shape_of
+from corfu.sequencer.state.retention import RecordTailSample, samples_of
+from corfu.tools.backup.directory import adapt_to_new_cluster, drop_keys, gateway_era, merge_later
+from corfu.tools.cli.deployment.deploy import _WRITERS, _load
+from corfu.tools.cli.deployment.deploy_restore import RestoreSource, restore_in
+from corfu.trim_holds import POINTER_CELL
+
+PLAN = """\
+chains = 1
+copies = 1
+keys = false
+archive_store = "s3://bucket/new"
+[machines]
+"10.0.0.1" = {replica = true, units = 1, archiver = true}
+"""
+SOURCE = RestoreSource("s3://bucket/backup", 1234, 77, "s3://bucket/new", 1)
+
+
+def pointer(*, floor, at):
+    return checkpoints._POINTER.pack(2, 3, floor, at, at + 1, 0)
+
+
+def directory_with(*commands):
+    directory = Directory()
+    for slot, command in enumerate((OpenGateways(GATEWAYS_VERSION), *commands), 5):
+        assert directory.execute(slot, command) is None
+    return directory
+
+
+def shaped(name, partitions, revision):
+    return ChangeShapes((ShapedStream(name, Shape(partitions, KeyHash.NATIVE, False, revision)),))
+
+
+def test_checkpoint_is_from_before_the_end_and_the_floor_from_after_it():
+    directory = directory_with(ChangeCell(Cell(POINTER_CELL, 1, pointer(floor=255, at=10))))
+    later = directory_with(ChangeCell(Cell(POINTER_CELL, 2, pointer(floor=256, at=60))))
+    merge_later(directory, later, 50)
+    assert cell_of(directory, POINTER_CELL).value == pointer(floor=256, at=10)
+    assert gateway_era(directory) == 3
+
+
+def test_later_names_keep_their_ids_but_no_shape_is_from_beyond_the_end():
+    first = shaped("old", 1, 5)
+    directory = directory_with(first)
+    later = directory_with(first, shaped("old", 4, 60), shaped("new", 2, 40), shaped("last", 3, 70))
+    merge_later(directory, later, 50)
+    for name in (COMMANDS_STREAM, "old", "new", "last"):
+        assert directory.stream_id(name) == later.stream_id(name)
+    assert directory.new_id() == later.new_id()
+    shapes = [shape_of(directory, name) for name in ("old", "new", "last")]
+    assert [shape and shape.partitions for shape in shapes] == [1, 2, None]
+
+
+def test_new_cluster_has_no_keys_no_old_ballot_and_no_sample_above_the_end():
+    samples = (RecordTailSample(10 * n, 10 * n + 10, 20 * n + 20, 0) for n in range(4))
+    directory = directory_with(*samples)
+    for kind in (Kind.KEY, Kind.RULE, Kind.KEY_SETTINGS):
+        directory.put(kind, b"name", b"a key")
+    directory.put(Kind.OWN, b"round", struct.pack("<Q", 900))
+    drop_keys(directory)
+    adapt_to_new_cluster(directory, 50)
+    assert samples_of(directory) == [(10, 20), (20, 40), (30, 50)]
+    assert (directory.entries(Kind.KEY), directory.get(Kind.OWN, b"round")) == ({}, None)
+    assert not directory.entries(Kind.RULE)
+    assert not directory.entries(Kind.KEY_SETTINGS)
+    assert directory.opened_at == 1
+
+
+def written(tmp_path: Path, how: str) -> Path:
+    (file := tmp_path / "new.toml").write_text(PLAN)
+    _WRITERS[how](*_load(file, how, "new"), tmp_path / "new", SOURCE)
+    return tmp_path / "new"
+
+
+@pytest.mark.parametrize("how", ["systemd", "compose"])
+def test_machine_gets_the_restore_and_its_credentials_when_it_formats(tmp_path, how):
+    machine = written(tmp_path, how) / "10.0.0.1"
+    assert restore_in((machine / "bootstrap.json").read_text()) == SOURCE
+    if how == "systemd":
+        assert "RESTORE_S3=true" in (machine / "install.env").read_text()
+    else:
+        services = yaml.safe_load((machine / "compose.yaml").read_text())["services"]
+        assert services["format-storage-1"]["env_file"] == ["./s3.env"]
+        assert "env_file" not in services["storage-1"]
+
+
+def test_pod_gets_the_restore_and_its_credentials_when_it_formats(tmp_path):
+    text = (written(tmp_path, "kubernetes") / "kubernetes.yaml").read_text()
+    named = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(text)}
+    bootstrap = named["ConfigMap", "new-bootstrap"]["data"]["bootstrap.json"]
+    assert json.loads(bootstrap)["restore"]["end"] == 77
+    pod = named["StatefulSet", "new-sequencer"]["spec"]["template"]["spec"]
+    assert pod["initContainers"][0]["envFrom"][0]["secretRef"]["name"] == "new-s3"
+    assert "envFrom" not in pod["containers"][0]

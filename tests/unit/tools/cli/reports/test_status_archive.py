@@ -1,0 +1,249 @@
+"""The archive and the last backup in `corfu status`, `corfu top` and the metrics."""
+
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from msgspec import structs
+
+from corfu.formats.archive_results import ArchiveUsage, StreamUsage
+from corfu.health import assess
+from corfu.layout import Segment
+from corfu.messages import (
+    UNKNOWN_STREAM,
+    ArchiveConfig,
+    ArchiveIs,
+    ArchiverInfo,
+    ArchiveRun,
+    ArchiveStatus,
+)
+from corfu.messages.keys import Presence, ServerKeys
+from corfu.tools.cli.cluster.snapshot_json import snapshot_json
+from corfu.tools.cli.reports.key_status import key_lines
+from corfu.tools.cli.reports.status_archive import (
+    LAG_S_MAX,
+    ArchiveLoss,
+    ArchiveReport,
+    LastBackup,
+    archive_json,
+    archive_lines,
+    last_backup,
+    read_archive,
+    sizes_of,
+    with_archive,
+    without_archived,
+)
+from corfu.tools.cli.reports.version_status import Versions, version_lines
+from corfu.tools.console.archive_metrics import STREAM_SERIES_MAX
+from corfu.tools.console.metrics import exposition
+from corfu.types import Address, Range
+from tests.unit.tools.cli.cluster.test_top import shown, snapshot_at
+from tests.unit.tools.test_health import ASKED, HEALTHY
+
+HEALTH = assess(ASKED, HEALTHY)
+CONFIG = ArchiveConfig(1, "", 0, 0, 3)
+STATUS = ArchiveStatus(
+    config=CONFIG, log_start=0, trim_mark=50, archived=80, closed_until=100, evict_until=0,
+    uncounted_until=0, lag_s=42, number=500, manifest=None, revision=0, stream_count=0,
+    run=ArchiveRun(), finished_run=0, abandoned=(), copies_min=2, keys_revision=0,
+    has_gateways=False,
+)  # fmt: skip
+IN_S3 = structs.replace(CONFIG, store="s3://bucket/shop")
+
+
+def usage(sizes):
+    streams = tuple(StreamUsage(id_, size, 0, 0) for id_, size in sizes.items())
+    return ArchiveUsage(4, 9_000_000, 1000, streams)
+
+
+SIZES = sizes_of(usage({0: 10, 1: 2000, 2: 7_000_000, 3: 0}), {1: "clicks", 2: "orders", 3: "old"})
+
+
+def archiver(number, **changes):
+    info = ArchiverInfo(bytes([number]) * 16, Address("a", number), "1.0", 500, 0, 9, 10**9, "")
+    return structs.replace(info, **changes)
+
+
+def report(count=3, last=None, **status):
+    """Return an archive with `count` archivers, of which the last has the changes in `last`."""
+    archivers = [archiver(n, **(last or {} if n == count else {})) for n in range(1, count + 1)]
+    return ArchiveReport(structs.replace(STATUS, **status), tuple(archivers))
+
+
+def archive_snapshot(counts=None):
+    counts = {"backup_age_s": 300, "backup_offset": 70, **(counts or {})}
+    return replace(snapshot_at(1.0, 300, counts), archive=report())
+
+
+@pytest.mark.parametrize(
+    ("archive", "copies", "problem"),
+    [
+        (report(), 3, None),
+        (report(4), 4, None),
+        (report(lag_s=LAG_S_MAX), 3, None),
+        (report(last={"manifest": 498}), 3, None),
+        (ArchiveReport(STATUS, None), None, None),
+        (report(0), 0, "no archiver is running"),
+        (report(2), 2, "only 2 of 3 archivers are running: start"),
+        (report(1), 1, "only 1 of 3 archivers is running, so nothing is archived"),
+        (report(1, config=IN_S3), 1, "only 1 of 3 archivers is running: start"),
+        (report(last={"missing_files": 2}), 2, "a:3 lacks 2 files of the archive: wait"),
+        (report(last={"missing_files": 1}, config=IN_S3), 2, "1 file missing or damaged in the"),
+        (report(last={"manifest": 0}), 2, "a:3 has not loaded the current manifest"),
+        (report(last={"problem": "cut: no\nspace"}), 3, r"a:3 reports: cut: no\x0aspace"),
+        (report(last={"problem": "files: full", "manifest": 499}), 2, "a:3 reports: files: full"),
+        (report(lag_s=7200), 3, "2 h 0 min behind, and the units keep all offsets from 80 on"),
+    ],
+)
+def test_archive_is_degraded_by_missing_copies_lag_and_problems(archive, copies, problem):
+    problems = with_archive(HEALTH, archive).problems
+    assert archive.copies == copies
+    assert [problem in each for each in problems] == ([True] if problem else [])
+
+
+def test_paused_archive_is_a_note():
+    health = with_archive(HEALTH, report(config=structs.replace(CONFIG, is_paused=True)))
+    assert not health.problems
+    assert "paused" in health.remarks[0]
+
+
+class Replicas:
+    """An admin client whose replicas all report the archive."""
+
+    def __init__(self):
+        self.asked = []
+
+    def new_request(self):
+        return None
+
+    async def ask(self, to, message, _budget_s):
+        self.asked.append(to)
+        return ArchiveIs(message.request, 1, STATUS, ())
+
+
+def test_replicas_without_an_archive_are_not_asked():
+    client = Replicas()
+    counts = {ASKED[0]: {"has_archive": 0}, ASKED[1]: {}}
+    assert asyncio.run(read_archive(client, HEALTH, counts)) is None
+    assert not client.asked
+
+
+def test_archivers_are_unknown_without_a_leader():
+    counts = {address: {"has_archive": 1} for address in ASKED}
+    assert asyncio.run(read_archive(Replicas(), HEALTH, counts)).archivers == ()
+    leaderless = replace(HEALTH, leader=None)
+    assert asyncio.run(read_archive(Replicas(), leaderless, counts)).archivers is None
+
+
+def test_last_backup_is_the_newest_that_a_replica_knows():
+    old, new = {"backup_age_s": 900, "backup_offset": 5}, {"backup_age_s": 7, "backup_offset": 9}
+    assert last_backup(dict(zip(ASKED, [old, new, {}], strict=True))) == LastBackup(7, 9)
+    assert last_backup({ASKED[0]: {"has_archive": 1}}) is None
+
+
+def test_text_lists_the_largest_streams_and_the_versions():
+    assert archive_lines(report(), SIZES) == [
+        "archive: archived below 80, lag 42 s, evicted below 50, copies: 3 of 3",
+        "archive size: 9 MB in 4 files, of which 1 kB are deleted records",
+        "archived streams: orders 7 MB, clicks 2 kB, (no stream) 10 B",
+    ]
+    many = sizes_of(usage({UNKNOWN_STREAM: 99, **{n: n for n in range(1, 8)}}), {})
+    last = archive_lines(report(), many)[-1]
+    assert "(unreadable entries) 99 B, (stream 7) 7 B" in last
+    assert "and 3 more" in last
+    assert "size: unknown" in archive_lines(report(), None)[1]
+    archivers = report(last={"version": "2.0"}).archivers
+    assert version_lines(HEALTH, Versions({}, {}), archivers)[:2] == [
+        "version 1.0: archivers a:1, a:2",
+        "version 2.0: archiver a:3",
+    ]
+
+
+def test_json_has_lag_copies_archivers_and_streams():
+    found = archive_json(report(last={"missing_files": 2}), SIZES, 1)
+    assert [found[name] for name in ("lag_s", "lag_offsets", "copies")] == [42, 20, 2]
+    assert [(each["worker"], each["state"]) for each in found["archivers"]] == [
+        (True, "up"),
+        (False, "up"),
+        (False, "lacks 2 files"),
+    ]
+    assert found["size"]["stream_count"] == 3
+    assert [(each["name"], each["bytes"]) for each in found["size"]["streams"]] == [
+        ("orders", 7_000_000)
+    ]
+
+
+def test_top_and_metrics_show_the_archive_and_the_backup():
+    snapshot = archive_snapshot()
+    text = shown(snapshot, snapshot)
+    assert "lag 42 s, evicted below 50, copies: 3 of 3" in text
+    assert "last backup: 5 min ago, below offset 70" in text
+    assert snapshot_json([snapshot])["backup"] == {"age_s": 300, "offset": 70}
+    assert {
+        "corfu_archive_lag_seconds 42",
+        "corfu_archive_copies 3",
+        'corfu_archiver_info{archiver="a:1",version="1.0"} 1',
+        'corfu_archive_stream_bytes{stream="orders"} 7000000',
+        "corfu_backup_age_seconds 300",
+    } <= set(exposition(snapshot, sizes=SIZES).splitlines())
+
+
+def test_cluster_without_archive_or_backup_mentions_neither():
+    snapshot = snapshot_at(1.0, 300, {"has_archive": 0})
+    text = shown(snapshot, snapshot) + exposition(snapshot)
+    assert "archiv" not in text
+    assert "backup" not in text
+
+
+def test_metrics_have_no_duplicate_series_and_a_bounded_number_of_streams():
+    twice = ArchiveReport(STATUS, (archiver(1), archiver(1, id=bytes(16))))
+    sizes = sizes_of(usage({n: n for n in range(1, STREAM_SERIES_MAX + 9)}), {})
+    lines = exposition(replace(archive_snapshot(), archive=twice), sizes=sizes).splitlines()
+    assert len(lines) == len(set(lines))
+    assert sum(each.startswith("corfu_archive_stream_bytes") for each in lines) == STREAM_SERIES_MAX
+
+
+@pytest.mark.parametrize(
+    ("loss", "lost"),
+    [
+        (ArchiveLoss(), ["lost: offsets 80 to 89"]),
+        (None, ["lost: offsets 60 to 89"]),
+        (
+            ArchiveLoss((Range(7, 9),), is_all=False),
+            [
+                "lost in the archive: offsets 7 to 8, and later ones",
+                "lost: offsets 80 to 89",
+            ],
+        ),
+    ],
+)
+def test_offsets_that_units_lost_after_they_were_archived_are_not_lost(loss, lost):
+    answers = [structs.replace(each, lost=(Range(60, 90),)) for each in HEALTHY]
+    health = with_archive(assess(ASKED, answers), replace(report(), loss=loss))
+    assert list(health.problems) == list(health.lost) == lost
+
+
+def test_abandoned_chain_is_not_reported_once_its_offsets_are_archived():
+    layout = HEALTHY[0].layout
+    segments = Segment(0, 70, ((),)), structs.replace(layout.open_segment, start=70)
+    layout = structs.replace(layout, segments=segments)
+    health = assess(ASKED, [structs.replace(each, layout=layout) for each in HEALTHY])
+    assert health.lost
+    assert not with_archive(health, replace(report(), loss=ArchiveLoss())).problems
+
+
+def test_lost_ranges_omit_only_what_the_archive_is_known_to_have():
+    lost = (Range(52, 55), Range(60, 90))
+    archive = replace(report(), loss=ArchiveLoss((Range(3, 5), Range(61, 63))))
+    assert without_archived(lost, archive) == (Range(61, 63), Range(80, 90))
+    assert without_archived(lost, report()) == lost
+
+
+def test_unfinished_key_rollout_mentions_the_archivers():
+    server = ServerKeys("unit 1", Address("a", 1), Presence.ANSWERS, (bytes(4),), True)
+    keys = SimpleNamespace(servers=[server], required=True, current=bytes(4), retired=())
+    assert key_lines(keys, has_archive=True) == ["required"]
+    keys.required, keys.keyless, keys.watched_s = False, (), 5
+    assert "archivers" in key_lines(keys, has_archive=True)[-1]
+    assert "archivers" not in key_lines(keys)[-1]

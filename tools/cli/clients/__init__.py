@@ -1,0 +1,1 @@
+"""Queries and admin actions that the commands and the console share."""

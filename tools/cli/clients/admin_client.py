@@ -1,0 +1,405 @@
+"""Client that sends single requests to replicas and units without opening the log."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from statistics import median
+
+from corfu.addresses import format_tried, parse_addresses
+from corfu.client.directory import VersionSurvey, replica_names
+from corfu.client.keys import key_status
+from corfu.client.stream_listing import StreamListing
+from corfu.errors import OldReplicaError, UsageError
+from corfu.health import Health, assess
+from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
+from corfu.layout import Layout
+from corfu.messages import (
+    CellsAre,
+    CountsAre,
+    GetCells,
+    GetCounts,
+    GetHistory,
+    GetReasons,
+    GetServer,
+    GetSpace,
+    GetStatus,
+    GetTimes,
+    HistoryIs,
+    KeysAre,
+    ListStreams,
+    Message,
+    NamedStream,
+    ReasonsAre,
+    Retention,
+    ServerIs,
+    SpaceIs,
+    StatusIs,
+    StreamsAre,
+    TimesAre,
+)
+from corfu.ports import DeniedError, Network, UnansweredError
+from corfu.runtime.driver import Driver
+from corfu.runtime.endpoint import client_driver
+from corfu.runtime.key_files import find_cluster_keys
+from corfu.tools.cli.common.common_options import CommonOptions
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import own_key, warn
+from corfu.tools.cli.common.runner import Result, run
+from corfu.trim_holds import TrimHolds
+from corfu.types import Address, ClusterId, Epoch, RequestId
+
+SERVER_TIMEOUT_S = 0.3
+"""Timeout of requests that servers of earlier versions may ignore."""
+
+KEYS_TIMEOUT_S = 1.5
+"""Timeout of a key status request, for which the replica queries every server."""
+
+LATENCY_PROBE_TIMEOUT_S = 1.0
+_LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
+
+COMMIT_US = "commit_us"
+"""Name of the server counter with the recent mean commit time, in microseconds."""
+
+Counts = Mapping[Address, Mapping[str, int]]
+"""The counters of each server."""
+
+
+class AdminClient:
+    """Sends status and admin requests to replicas and units. Created by `connect_admin`."""
+
+    def __init__(self, driver: Driver, key: AccessKey | None = None) -> None:
+        self._driver = driver
+        self.key = key
+        self.denials: dict[Address, DeniedError] = {}
+        """The replicas that denied the last status request, with their errors."""
+
+    @property
+    def driver(self) -> Driver:
+        """The driver, for procedures that are written against ports."""
+        return self._driver
+
+    @property
+    def may_lack_key(self) -> bool:
+        """Whether a replica does not recognise the key. A revoked key is recognised."""
+        return any(not each.certain for each in self.denials.values())
+
+    def new_request(self) -> RequestId:
+        """Return the id for the next message."""
+        return self._driver.new_request()
+
+    async def ask(self, to: Address, message: Message, budget_s: float) -> Message | None:
+        """Send a request and return the reply, or None if none arrives within `budget_s`.
+
+        Call `statuses` first: every request but `GetStatus` needs the cluster id.
+        """
+        try:
+            return await self._driver.ask(to, message, budget_s)
+        except UnansweredError:
+            return None
+
+    async def statuses(self, replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
+        """Return the status from each replica that responds.
+
+        Raises:
+            UsageError: The replicas belong to different clusters.
+            DeniedError: No replica responds, and at least one rejects the key.
+        """
+        found = await self._statuses(replicas, budget_s)
+        if not found and self.denials:
+            raise next(iter(self.denials.values()))
+        return found
+
+    async def _statuses(self, replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
+        requests = (_ask(self._driver, to, budget_s, self.denials) for to in replicas)
+        answers = await asyncio.gather(*requests)
+        found = [answer for answer in answers if answer is not None]
+        if len({answer.layout.cluster for answer in found}) > 1:
+            owners = ", ".join(
+                f"{to} belongs to {answer.layout.cluster.hex()}"
+                for to, answer in zip(replicas, answers, strict=True)
+                if answer is not None
+            )
+            raise UsageError(f"the addresses must all belong to one cluster: {owners}")
+        if found:
+            self._driver.link.cluster = found[0].layout.cluster
+        return found
+
+    async def compiled(self, servers: Sequence[Address]) -> dict[Address, bool]:
+        """Return whether each responding server uses the Rust fast path."""
+        answers = await self._ask_each(servers, GetServer)
+        return {to: each.compiled for to, each in answers if isinstance(each, ServerIs)}
+
+    async def refused(self, servers: Sequence[Address]) -> dict[Address, str]:
+        """Return the servers that cannot create a journal file, each with the reason."""
+        answers = await self._ask_each(servers, GetSpace)
+        return {
+            to: each.refused for to, each in answers if isinstance(each, SpaceIs) and each.refused
+        }
+
+    async def response_times(self, servers: Sequence[Address]) -> dict[Address, float]:
+        """Return each server's median response time over several probes, in seconds."""
+
+        async def one(to: Address) -> float | None:
+            took: list[float] = []
+            for _ in range(_LATENCY_PROBES):
+                began = time.monotonic()
+                if (
+                    await self.ask(to, GetServer(self.new_request()), LATENCY_PROBE_TIMEOUT_S)
+                    is None
+                ):
+                    return None
+                took.append(time.monotonic() - began)
+                await asyncio.sleep(_PROBE_INTERVAL_S)
+            return median(took)
+
+        found = zip(servers, await asyncio.gather(*map(one, servers)), strict=True)
+        return {to: took_s for to, took_s in found if took_s is not None}
+
+    async def counts(self, servers: Sequence[Address]) -> dict[Address, dict[str, int]]:
+        """Return the counters of each server that responds."""
+        answers = await self._ask_each(servers, GetCounts)
+        return {
+            to: {count.name: count.value for count in each.counts}
+            for to, each in answers
+            if isinstance(each, CountsAre)
+        }
+
+    async def streams(self, leader: Address) -> list[NamedStream] | None:
+        """Return all streams, oldest first; None if the leader does not list them in time."""
+        listing = StreamListing()
+        while True:
+            request = ListStreams(self.new_request(), listing.skip)
+            page = await self.ask(leader, request, SERVER_TIMEOUT_S)
+            if not isinstance(page, StreamsAre):
+                return None
+            if listing.add_page(page):
+                return listing.found
+
+    async def with_trim_holds(self, health: Health, counts: Counts) -> Health:
+        """Return `health` with what holds back trims or retention, if the leader reports any."""
+        if (leader := leader_with(health, counts, "trim_held")) is None:
+            return health
+        found = ["trims or retention are held back for Kafka gateways: see corfu retention show"]
+        answer = await self.ask(leader, GetCells(self.new_request()), LATENCY_PROBE_TIMEOUT_S)
+        if isinstance(answer, CellsAre):
+            cells = {cell.name: cell for cell in answer.cells}
+            retention = Retention(
+                0, counts[leader]["retention_s"], counts[leader]["retention_bytes"]
+            )
+            found = TrimHolds.from_cells(cells, health.best.trim_mark).descriptions(retention)
+        return replace(health, trim_holds=tuple(found), remarks=(*health.remarks, *found))
+
+    async def with_outdated_replicas(self, health: Health) -> Health:
+        """Return `health` with a problem or remark for replicas too old to support streams."""
+        up, versions = _live_replicas(health), VersionSurvey()
+        await versions.survey(
+            self._driver, [each for each in health.best.layout.replicas if each.address in up]
+        )
+        names = replica_names(versions.old)
+        if versions.is_open:
+            found = (
+                f"{name} runs a version without streams, which this cluster uses, so it cannot "
+                "follow the others: upgrade it"
+                for name in names
+            )
+            return replace(health, problems=(*health.problems, *found))
+        remarks = (str(OldReplicaError(names)),) if names else ()
+        return replace(health, remarks=(*health.remarks, *remarks))
+
+    async def _ask_each(
+        self, servers: Sequence[Address], request_type: type[GetServer | GetSpace | GetCounts]
+    ) -> list[tuple[Address, Message | None]]:
+        asked = (self.ask(to, request_type(self.new_request()), SERVER_TIMEOUT_S) for to in servers)
+        return list(zip(servers, await asyncio.gather(*asked), strict=True))
+
+    async def past(self, health: Health, budget_s: float) -> tuple[Layout, ...]:
+        """Return the retained history of activated layouts, oldest first.
+
+        Raises:
+            CommandError: No replica returns the history.
+        """
+        # Prefer the replica that `health` is based on: another may have applied fewer slots.
+        best = health.best.replica
+        for replica in sorted(health.replicas, key=lambda each: each.id != best):
+            if replica.answer is None:
+                continue
+            reply = await self.ask(replica.address, GetHistory(self.new_request()), budget_s)
+            if isinstance(reply, HistoryIs):
+                return reply.layouts
+        raise CommandError("no replica returned the layout history", Status.UNAVAILABLE)
+
+    async def epoch_times(self, health: Health) -> dict[Epoch, float]:
+        """Return the Unix time at which each epoch became active, where a replica knows it."""
+
+        async def one(to: Address) -> None:
+            answer = await self.ask(to, GetTimes(self.new_request()), SERVER_TIMEOUT_S)
+            now = time.time()
+            if isinstance(answer, TimesAre):
+                for each in answer.epochs:
+                    # Take the earliest: a partitioned replica learned of the epoch late.
+                    at = now - each.ago_ms / 1000
+                    found[each.epoch] = min(at, found.get(each.epoch, at))
+
+        found: dict[Epoch, float] = {}
+        await asyncio.gather(*map(one, _live_replicas(health)))
+        return found
+
+    async def epoch_reasons(self, health: Health) -> dict[Epoch, str]:
+        """Return the reason for each epoch change, where a replica knows it."""
+        requests = (
+            self.ask(to, GetReasons(self.new_request()), SERVER_TIMEOUT_S)
+            for to in _live_replicas(health)
+        )
+        answers = await asyncio.gather(*requests)
+        reason_lists = [each.reasons for each in answers if isinstance(each, ReasonsAre)]
+        return {reason.epoch: reason.text for reasons in reason_lists for reason in reasons}
+
+    async def health(self, cluster: str, budget_s: float) -> Health:
+        """Query the replicas of a cluster string and assess the cluster's health.
+
+        Raises:
+            UsageError: `cluster` is not a list of addresses.
+            CommandError: No replica responds.
+        """
+        asked = parse_addresses(cluster)
+        answers = await self.statuses(asked, budget_s)
+        if not answers:
+            raise CommandError(
+                f"no replica answers at {format_tried(asked, self._driver.resolve)}",
+                Status.UNAVAILABLE,
+            )
+        # Also query replacement replicas that the cluster string does not list.
+        members = {each.address for answer in answers for each in answer.replicas}
+        # A host name and its IP address identify the same replica.
+        resolve = self._driver.resolve
+        member_by_address = {resolve(member) or member: member for member in members}
+        asked = tuple(member_by_address.get(resolve(each) or each, each) for each in asked)
+        more = tuple(sorted(members - {*asked}))
+        health = assess(asked, [*answers, *await self._statuses(more, budget_s)])
+        return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
+
+    async def keys(self, health: Health) -> KeysAre | None:
+        """Return the cluster's key status; None if the queried replica is too old to report it."""
+        return await key_status(
+            self._driver, health.leader_address or _live_replicas(health)[0], KEYS_TIMEOUT_S
+        )
+
+
+def connect_admin(
+    replicas: tuple[Address, ...], cluster: ClusterId | None = None
+) -> contextlib.AbstractAsyncContextManager[AdminClient]:
+    """Open an admin client for these replicas and their units, with the command's access key."""
+    return connect_admin_with_key(own_key(), replicas, cluster)
+
+
+@contextlib.asynccontextmanager
+async def connect_admin_with_key(
+    key: AccessKey | None, replicas: tuple[Address, ...], cluster: ClusterId | None = None
+) -> AsyncIterator[AdminClient]:
+    """Open an admin client with the given access key, or none, ignoring the command's key."""
+    async with client_driver(replicas, cluster, key=key) as driver:
+        yield AdminClient(driver, key)
+
+
+async def with_any_key(
+    replicas: tuple[Address, ...], query: Callable[[AdminClient], Awaitable[Result]]
+) -> Result:
+    """Run `query` against a cluster whose replicas may not have our cluster key yet.
+
+    While a replica lacks the key, this retries with the older cluster keys in the file, and finally
+    with no key. An attacker on the network path could force that fallback and forge the reply. Use
+    it only for the health checks of a rolling restart, never for records or admin requests.
+
+    Raises:
+        DeniedError: Every attempt was denied. The error is that of the first attempt.
+    """
+    key = own_key()
+    keys = [] if key is None else [key]
+    if key is not None and number_of(key.name) == OWN_NUMBER:
+        keys = [each.key(Role.ADMIN) for each in reversed(find_cluster_keys(warn=warn))]
+    partial: list[Result] = []
+    errors: list[DeniedError | CommandError] = []
+    for each in (*keys, None):
+        async with connect_admin_with_key(each, replicas) as client:
+            try:
+                found = await query(client)
+            except (DeniedError, CommandError) as error:
+                errors.append(error)
+            else:
+                if not client.denials:
+                    return found
+                partial.append(found)
+            if not client.may_lack_key:
+                break
+    if partial:
+        return partial[0]
+    raise errors[0]
+
+
+async def statuses(
+    network: Network, replicas: tuple[Address, ...], budget_s: float
+) -> list[StatusIs]:
+    """Return the status from each replica that responds within `budget_s`."""
+    answers = await asyncio.gather(*(_ask(network, to, budget_s, {}) for to in replicas))
+    return [answer for answer in answers if answer is not None]
+
+
+async def ask_replicas(replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
+    """Open an admin client and return the status from each replica that responds."""
+    async with connect_admin(replicas) as client:
+        return await client.statuses(replicas, budget_s)
+
+
+async def ask_health(cluster: str, budget_s: float) -> Health:
+    """Open an admin client and assess the cluster once. See `AdminClient.health`."""
+    async with connect_admin(parse_addresses(cluster)) as client:
+        return await client.health(cluster, budget_s)
+
+
+def run_admin(
+    opts: CommonOptions, work: Callable[[AdminClient, Health], Awaitable[Result]]
+) -> Result:
+    """Open an admin client, assess the cluster, and return the result of `work`."""
+
+    async def connected() -> Result:
+        async with connect_admin(parse_addresses(opts.cluster)) as client:
+            return await work(client, await client.health(opts.cluster, opts.status_timeout_s))
+
+    return run(connected())
+
+
+def cluster_health(opts: CommonOptions) -> Health:
+    """Assess the cluster of a command once."""
+    return run(ask_health(opts.cluster, opts.status_timeout_s))
+
+
+def leader_with(health: Health, counts: Counts, counter: str) -> Address | None:
+    """Return the leader's address if this counter of its is above 0.
+
+    The counter shows that the leader has something to report, and is new enough to be asked.
+    """
+    leader = health.leader_address
+    return leader if leader is not None and counts.get(leader, {}).get(counter) else None
+
+
+async def _ask(
+    network: Network, to: Address, budget_s: float, denials: dict[Address, DeniedError]
+) -> StatusIs | None:
+    denials.pop(to, None)
+    try:
+        answer = await network.ask(to, GetStatus(network.new_request()), budget_s)
+    except DeniedError as error:
+        denials[to] = error
+        return None
+    except UnansweredError:
+        return None
+    return answer if isinstance(answer, StatusIs) else None
+
+
+def _live_replicas(health: Health) -> list[Address]:
+    """Return the addresses of the replicas that responded."""
+    return [replica.address for replica in health.replicas if replica.answer is not None]

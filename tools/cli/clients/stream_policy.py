@@ -1,0 +1,128 @@
+"""The policies of streams, as commands describe them, measure them and take them from topics."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from corfu.client.archive import NO_ARCHIVER
+from corfu.client.log_client import LogClient
+from corfu.client.trim_holds import read_trim_holds
+from corfu.display import retention_text, size_text
+from corfu.errors import UnavailableError
+from corfu.formats.archive_results import ArchiveUsage
+from corfu.messages import PolicyOwner, Retention, StreamPolicy, StreamState
+from corfu.tools.cli.common.common_options import request_deadline
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import warn
+from corfu.types import StreamId
+
+PAUSED = "retention and compaction are paused: resume them with corfu archive on"
+
+_OWNER_TEXTS = {
+    PolicyOwner.TOPIC: " (Kafka configs)",
+    PolicyOwner.UNADOPTED: " (Kafka configs, not adopted)",
+    PolicyOwner.GATEWAY: " (Kinesis or Pulsar retention)",
+}
+
+
+def policy_text(state: StreamState) -> str:
+    """Describe what a stream keeps, as the object of the verb "keeps"."""
+    policy = state.policy
+    text = retention_text(policy.time_s, policy.size_bytes)
+    if policy.inherits:
+        text = "what the log keeps"
+    if policy.compacts:
+        tombstones = retention_text(max(1, policy.tombstones_s), 0).removeprefix("the last ")
+        limit = "" if text == "everything" else f" within {text}"
+        text = f"the last record of each key{limit}, and tombstones for {tombstones}"
+    return text + _OWNER_TEXTS.get(state.owner, "")
+
+
+def policy_json(state: StreamState) -> dict[str, object]:
+    """Return a stream's policy and start as JSON values."""
+    policy = state.policy
+    return {
+        "set_by": None if state.owner is PolicyOwner.NOBODY else state.owner.name.lower(),
+        "inherits": policy.inherits,
+        "time_s": policy.time_s or None,
+        "bytes": policy.size_bytes or None,
+        "compact": policy.compacts,
+        "tombstones_s": policy.tombstones_s if policy.compacts else None,
+        "start": state.start,
+    }
+
+
+async def read_states(log: LogClient) -> dict[StreamId, StreamState]:
+    """Return the states of the streams that were ever changed. The archive must be on."""
+    states, _ = await log.archive.states(request_deadline(log))
+    return {state.stream: state for state in states}
+
+
+async def read_state(log: LogClient, name: str) -> StreamState:
+    """Return a stream's state. Raises UsageError if the archive is off, or the name is unknown."""
+    await log.archive.status(request_deadline(log))
+    (id_,) = await log.directory.stream_ids([name], request_deadline(log), create=False)
+    return await log.archive.state_of(id_, request_deadline(log))
+
+
+async def measure(
+    log: LogClient, trial: StreamState | None = None, retention: Retention | None = None
+) -> ArchiveUsage | None:
+    """Return `ArchiveClient.usage`. If no archiver reports it, print a warning and return None."""
+    try:
+        if (await log.archive.report(request_deadline(log))).archivers:
+            return await log.archive.usage(request_deadline(log), trial, retention)
+        why = NO_ARCHIVER
+    except UnavailableError as error:
+        why = str(error)
+    warn(f"the sizes in the archive are unknown: {why}")
+    return None
+
+
+class StreamBytes(NamedTuple):
+    """The archived bytes of a stream, and those that a policy deletes. None means unknown."""
+
+    kept: int | None
+    due: int | None
+
+    @staticmethod
+    def of(usage: ArchiveUsage | None, stream: StreamId) -> StreamBytes:
+        """Return one stream's part of a measurement."""
+        if usage is None:
+            return StreamBytes(None, None)
+        found = next((each for each in usage.streams if each.stream == stream), None)
+        return StreamBytes(found.kept_bytes, found.due_bytes) if found else StreamBytes(0, 0)
+
+    @property
+    def due_text(self) -> str:
+        """The deleted part of the archived bytes, in words."""
+        if self.kept is None or self.due is None:
+            return "an unknown amount"
+        if not self.due:
+            return "nothing"
+        return f"about {size_text(self.due)} of {size_text(self.kept)}"
+
+
+async def topic_policies(log: LogClient) -> dict[str, StreamPolicy]:
+    """Return the policy that the configs of each Kafka topic describe. No gateway needs to run."""
+    # There is no limit before the first gateway, or after `corfu gateway release`.
+    if (await read_trim_holds(log, request_deadline(log))).limit is None:
+        return {}
+    # Imported late because they are slow to load, and `corfu --help` loads this module.
+    from corfu.gateway.core.tasks import run_until_first
+    from corfu.gateway.kafka.broker.replay import StateReplayer
+    from corfu.gateway.kafka.broker.topic_policies import policy_of
+
+    replayer = StateReplayer(log)
+    try:
+        async with asyncio.timeout(log.settings.timeout_s):
+            await run_until_first(replayer.run(), replayer.catch_up())
+    except (TimeoutError, UnavailableError) as error:
+        raise CommandError(
+            "the configs of the Kafka topics could not be read in time: make sure that a gateway "
+            "is running, and try again",
+            Status.UNAVAILABLE,
+        ) from error
+    topics = replayer.state.topics.values()
+    return {each.name: policy_of(each.configs, len(each.partitions)) for each in topics}

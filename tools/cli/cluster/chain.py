@@ -1,0 +1,363 @@
+"""`corfu chain`: list, compare, add and abandon chains."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from dataclasses import dataclass
+from functools import partial
+
+import click
+from rich.table import Table
+
+from corfu.display import duration_text
+from corfu.goals import GoalKind
+from corfu.health import Health, percent
+from corfu.messages import RebuildStatus, StatusIs, UnitStatus
+from corfu.tools.cli.clients.admin_client import AdminClient, cluster_health, run_admin
+from corfu.tools.cli.clients.chain_compare import Difference, compare
+from corfu.tools.cli.common.arguments import OFFSET, range_options
+from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
+from corfu.tools.cli.common.progress import progress_bar
+from corfu.tools.cli.common.prompts import prompt
+from corfu.tools.cli.common.tables import (
+    chain_text,
+    counted,
+    gigabytes,
+    offsets_text,
+    place_text,
+    plain_table,
+    table_console,
+)
+from corfu.tools.cli.reports.status_archive import find_archive
+from corfu.types import Offset, Range, UnitId
+
+from .goals import GOAL_HELP, goal_options, new_goal, run_goal, wanted_replicas
+from .unit import state_of
+
+_ID = click.IntRange(0)
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu chain ls                   list the chains that accept appends
+  corfu chain show 0               show the units of chain 0
+  corfu chain check                compare the units of each chain
+  corfu chain add 7 8 9            add a chain of these spares
+  corfu chain abandon 4 5 6        declare the data of these units lost
+"""
+)
+def chain() -> None:
+    """Inspect chains, add a chain, or abandon one whose disks are lost."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChainUnit:
+    """A unit of a chain, and the number of the chain's newest offsets that it lacks."""
+
+    status: UnitStatus
+    state: str
+    behind: int
+
+
+def chain_units(status: StatusIs, number: int) -> tuple[ChainUnit, ...]:
+    """Return the units of a chain of the open segment, head first."""
+    chains = status.layout.open_segment.chains
+    known = {each.unit: each for each in status.units}
+    units = [known[id_] for id_ in chains[number]]
+    tail = max((each.local_tail for each in units), default=Offset(0))
+    return tuple(
+        ChainUnit(each, state_of(status, each), -(-(tail - each.local_tail) // len(chains)))
+        for each in units
+    )
+
+
+Rebuilds = list[tuple[RebuildStatus, float | None]]
+"""Rebuilds with their estimated seconds remaining; None if a rebuild made no progress."""
+
+
+def rebuilds_of(before: StatusIs, after: StatusIs, elapsed_s: float) -> Rebuilds:
+    """Return the rebuilds in progress, with time estimates from two status replies."""
+    older = {(each.unit, each.start, each.end): each.reached for each in before.rebuilds}
+    found: Rebuilds = []
+    for each in after.rebuilds:
+        done = each.reached - older.get((each.unit, each.start, each.end), each.reached)
+        found.append((each, None if done <= 0 else (each.end - each.reached) * elapsed_s / done))
+    return found
+
+
+@chain.command(
+    "ls",
+    epilog="""\
+\b
+Examples:
+  corfu chain ls
+  corfu chain ls -o json
+
+"Behind" is the number of the chain's offsets that its slowest unit lacks, as last reported to the
+leader. A few are normal while writes are in flight. `corfu layout show` also lists the chains of
+older offsets.
+""",
+)
+@common_options
+def ls(opts: CommonOptions) -> None:
+    """List the chains that accept appends, head to tail."""
+    status = cluster_health(opts).best
+    if opts.as_json:
+        numbers = range(len(status.layout.open_segment.chains))
+        click.echo(json.dumps([_as_json(each, chain_units(status, each)) for each in numbers]))
+    else:
+        table_console().print(chain_table(status))
+
+
+def chain_table(status: StatusIs) -> Table:
+    """Return a table of the chains that accept appends."""
+    table = plain_table("chain", "head to tail", "state", "holds up to>", "behind>", "free disk>")
+    for number, ids in enumerate(status.layout.open_segment.chains):
+        units = chain_units(status, number)
+        unhealthy = ", ".join(
+            f"{each.status.unit} {each.state}" for each in units if each.state != "up"
+        )
+        table.add_row(
+            str(number),
+            chain_text(ids),
+            unhealthy or "up",
+            f"{max((each.status.local_tail for each in units), default=0):,}",
+            f"{max((each.behind for each in units), default=0):,}",
+            gigabytes(min((each.status.free_bytes for each in units), default=0)),
+        )
+    return table
+
+
+def _as_json(number: int, units: tuple[ChainUnit, ...]) -> dict[str, object]:
+    return {
+        "chain": number,
+        "units": [
+            {
+                "unit": each.status.unit,
+                "address": str(each.status.address),
+                "state": each.state,
+                "holds_up_to": each.status.local_tail,
+                "behind": each.behind,
+                "free_bytes": each.status.free_bytes,
+            }
+            for each in units
+        ],
+    }
+
+
+_RATE_INTERVAL_S = 1.0
+
+
+@chain.command(
+    epilog="""\
+\b
+Examples:
+  corfu chain show 0
+  corfu chain show 0 -o json
+
+During a rebuild, this command takes a second longer to estimate the remaining time.
+""",
+)
+@click.argument("number", type=click.IntRange(0), metavar="N")
+@common_options
+def show(number: int, opts: CommonOptions) -> None:
+    """Show each unit of chain N: its progress, free disk space and rebuilds."""
+    status, rebuilds = run_admin(opts, partial(_status_with_rebuilds, opts))
+    chains = status.layout.open_segment.chains
+    if number >= len(chains):
+        raise CommandError(
+            f"there is no chain {number}: the cluster has {counted(len(chains), 'chain')}",
+            Status.NO,
+        )
+    units = chain_units(status, number)
+    if opts.as_json:
+        members = set(chains[number])
+        rebuild_rows = [
+            {"unit": each.unit, "start": each.start, "end": each.end, "reached": each.reached}
+            | {"left_s": left}
+            for each, left in rebuilds
+            if each.unit in members
+        ]
+        click.echo(json.dumps(_as_json(number, units) | {"rebuilds": rebuild_rows}))
+        return
+    console = table_console()
+    table = plain_table("unit", "place", "address", "state", "holds up to", "behind", "free disk")
+    for index, each in enumerate(units):
+        table.add_row(
+            str(each.status.unit),
+            place_text(number, index, chains[number]),
+            str(each.status.address),
+            each.state,
+            f"{each.status.local_tail:,}",
+            f"{each.behind:,}",
+            gigabytes(each.status.free_bytes),
+        )
+    console.print(table)
+    for rebuild, left in rebuilds:
+        if rebuild.unit in chains[number]:
+            console.print(rebuild_text(rebuild, left), soft_wrap=True)
+
+
+def rebuild_text(rebuild: RebuildStatus, left: float | None) -> str:
+    """Describe the progress of a rebuild."""
+    done = percent(rebuild.reached - rebuild.start, rebuild.end - rebuild.start)
+    span = offsets_text(rebuild.start, rebuild.end)
+    if rebuild.reached >= rebuild.end:
+        rest = "waiting for the next layout"
+    elif left is None:
+        rest = "no progress at the moment"
+    else:
+        rest = f"about {duration_text(left)} to go"
+    return f"unit {rebuild.unit} is being rebuilt: offsets {span}, {done} %, {rest}"
+
+
+async def _status_with_rebuilds(
+    opts: CommonOptions, client: AdminClient, health: Health
+) -> tuple[StatusIs, Rebuilds]:
+    """Return the status and the rebuilds. Polls twice if a rebuild needs a time estimate."""
+    if not health.best.rebuilds:
+        return health.best, []
+    began = time.monotonic()
+    await asyncio.sleep(_RATE_INTERVAL_S)
+    after = (await client.health(opts.cluster, opts.status_timeout_s)).best
+    return after, rebuilds_of(health.best, after, time.monotonic() - began)
+
+
+CHECKED_OFFSETS = 100_000
+
+
+@chain.command(
+    epilog=f"""\
+\b
+Examples:
+  corfu chain check                        the newest {CHECKED_OFFSETS:,} closed offsets, all chains
+  corfu chain check 0 --from 0             all offsets of chain 0
+  corfu chain check --from 5000 --to 6000
+
+Units report their stored digests without reading the records; `corfu scrub` reads them all. Exit
+status: 1 the units differ or one has a damaged entry, 3 a unit did not respond.
+""",
+)
+@click.argument("number", type=click.IntRange(0), metavar="[N]", required=False)
+@range_options(OFFSET, None, "closed_until")
+@common_options
+def check(
+    number: int | None, start: Offset | None, end: Offset | None, opts: CommonOptions
+) -> None:
+    """Compare the units of each chain, or of chain N, offset by offset."""
+    span, found, silent = run_admin(opts, partial(_check, number, start, end))
+    if opts.as_json:
+        rows = [
+            {"offset": each.offset, "chain": each.chain, "units": each.by_unit} for each in found
+        ]
+        click.echo(
+            json.dumps({"looked_at": list(span), "silent_units": silent, "differences": rows})
+        )
+    else:
+        for each in found:
+            units = ", ".join(f"unit {id_}: {text}" for id_, text in each.by_unit.items())
+            click.echo(f"offset {each.offset} (chain {each.chain}): {units}")
+        compared = offsets_text(*span) if span.start < span.end else "none"
+        click.echo(f"compared offsets {compared}: {counted(len(found), 'difference')}")
+    if found:
+        raise SilentExit(Status.NO)
+    if silent:
+        names = ", ".join(map(str, silent))
+        raise CommandError(
+            f"the comparison is incomplete; units that did not respond: {names}", Status.UNAVAILABLE
+        )
+
+
+async def _check(
+    number: int | None,
+    start: Offset | None,
+    end: Offset | None,
+    client: AdminClient,
+    health: Health,
+) -> tuple[Range, list[Difference], list[UnitId]]:
+    status, archive = health.best, await find_archive(client, health)
+    last = min(status.closed_until, status.closed_until if end is None else end)
+    newest = Offset(max(0, last - CHECKED_OFFSETS))
+    first = max(status.trim_mark, newest if start is None else start)
+    if archive is not None and first < archive.status.trim_mark:
+        first = archive.status.trim_mark
+        click.echo(f"offsets below {first:,} are not compared: only the archive has them", err=True)
+    span = Range(first, max(first, last))
+    with progress_bar("querying the units", span.end - span.start) as advance:
+        found, silent = await compare(client, status.layout, span, number, advance)
+    return span, found, sorted(silent)
+
+
+@chain.command(
+    short_help="Add a chain for new entries.",
+    epilog=f"""\
+\b
+Examples:
+  corfu chain add 7 8 9 --dry-run
+  corfu chain add 7 8 9            stripe new entries over this chain too
+
+{GOAL_HELP}
+""",
+)
+@click.argument("units", type=_ID, nargs=-1, required=True, metavar="UNIT...")
+@click.option("--force", is_flag=True, help="Allow fewer units than the other chains have.")
+@click.option("--undo", is_flag=True, help="Cancel a pending chain addition.")
+@goal_options
+def add(
+    units: tuple[int, ...], force: bool, undo: bool, no_wait: bool, opts: CommonOptions
+) -> None:
+    """Add a chain of spare units and stripe new entries over it too.
+
+    Existing entries are not moved. The first unit becomes the head, and the last one serves reads.
+    """
+    wanted = len(units) if force or undo else wanted_replicas(opts)
+    if len(units) < wanted:
+        raise CommandError(
+            f"refused: chains in this cluster have {wanted} units, not {len(units)}: "
+            "name more units, or add --force",
+            Status.NO,
+        )
+    run_goal(new_goal(GoalKind.ADD_CHAIN, *units), opts, undo=undo, no_wait=no_wait)
+
+
+@chain.command(
+    short_help="Abandon a chain whose disks are lost.",
+    epilog=f"""\
+\b
+Examples:
+  corfu chain abandon 4 5 6 --dry-run     show which offsets would be lost
+  corfu chain abandon 4 5 6               confirm by typing the ids again
+  corfu chain abandon 4 5 6 --yes
+
+{GOAL_HELP}
+""",
+)
+@click.argument("units", type=_ID, nargs=-1, required=True, metavar="UNIT...")
+@click.option("--yes", is_flag=True, help="Confirm that the units are off and their disks lost.")
+@goal_options
+def abandon(units: tuple[int, ...], no_wait: bool, opts: CommonOptions) -> None:
+    """Abandon the data that only these units stored, because their disks are lost.
+
+    Use this when no unit of a chain will ever return. Its entries then read as LOST, and the log
+    continues on the other chains or on spares. Make sure that the units are off: one that still
+    serves a client would not learn that it was abandoned. They must be formatted before they
+    rejoin. Entries that are already in the archive stay readable.
+    """
+    ids = " ".join(map(str, units))
+
+    def confirm() -> None:
+        if opts.yes:
+            return
+        typed = prompt(
+            f"Their data will be LOST permanently. To confirm that the units are off and will not "
+            f"return, type their ids ({ids})"
+        )
+        if typed.split() != ids.split():
+            raise CommandError("not confirmed: nothing was done", Status.NO)
+
+    run_goal(new_goal(GoalKind.ABANDON_CHAIN, *units), opts, no_wait=no_wait, confirm=confirm)

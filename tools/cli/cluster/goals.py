@@ -1,0 +1,176 @@
+"""Shared flow of the commands that submit a goal: print the plan, submit it, and wait."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import click
+
+from corfu.addresses import parse_addresses
+from corfu.client.cluster import Cluster
+from corfu.client.settings import ClientSettings
+from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.messages import GoalIs, StatusIs
+from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
+from corfu.tools.cli.clients.goal_text import goal_as_json, outcome_text, progress
+from corfu.tools.cli.common.common_options import CommonOptions, common_options, dry_run_option
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.progress import spinner
+from corfu.tools.cli.common.runner import Result, run
+from corfu.tools.cli.common.tables import numbered_steps
+from corfu.types import ClusterId, GoalId, UnitId
+
+WATCH_TIMEOUT_S = 30.0
+"""How long to keep waiting for a goal while no replica responds. Elections take less."""
+
+GOAL_HELP = """\
+Exit status: 0 done (for a dry run: possible), 1 refused or cancelled, 2 invalid usage, 3 no leader
+responded and nothing was done, 4 no leader responded and the request may have been accepted."""
+
+
+def goal_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Like `common_options`, with `--dry-run` and `--no-wait`."""
+    text = "Return as soon as the cluster accepts the request."
+    no_wait_option = click.option("--no-wait", is_flag=True, help=text)
+    return dry_run_option(no_wait_option(common_options(command)))
+
+
+def new_goal(kind: GoalKind, *units: int) -> Goal:
+    """Return a goal with a new random id."""
+    return Goal(GoalId(os.urandom(16)), kind, tuple(UnitId(id_) for id_ in units))
+
+
+def run_goal(
+    goal: Goal,
+    opts: CommonOptions,
+    *,
+    no_wait: bool,
+    undo: bool = False,
+    confirm: Callable[[], None] = lambda: None,
+) -> None:
+    """Print a goal's plan, submit the goal and wait for it. Raises CommandError if rejected."""
+
+    def submit(*, dry_run: bool) -> GoalIs:
+        reply = run_at_leader(
+            opts, lambda cluster: set_goal(cluster, goal, opts.timeout, dry_run=dry_run, undo=undo)
+        )
+        if not reply.accepted:
+            _report(reply, opts)
+            raise CommandError(f"refused: {reply.reason}", Status.NO)
+        return reply
+
+    plan = submit(dry_run=True)
+    if not opts.as_json:
+        _print_plan(goal, plan, undo=undo)
+    if opts.dry_run:
+        _report(plan, opts)
+        return
+    record = None if undo else plan.record
+    if record is None:
+        confirm()
+    try:
+        if record is None:
+            plan = submit(dry_run=False)
+            record = plan.record
+        assert record is not None
+        if record.status is GoalStatus.ACTIVE and not (no_wait or undo):
+            record = _wait(record, opts)
+    except KeyboardInterrupt:
+        click.echo(_interruption_text(goal, record), err=True)
+        raise
+    _report(plan, opts, record)
+    if record.status is GoalStatus.CANCELLED and not undo:
+        raise CommandError(f"{record.goal}: cancelled: {record.detail}", Status.NO)
+
+
+@contextlib.asynccontextmanager
+async def open_leader_client(opts: CommonOptions) -> AsyncIterator[Cluster]:
+    """Yield a `Cluster` that is connected to the replicas and has fetched a layout."""
+    replicas = parse_addresses(opts.cluster)
+    async with connect_admin(replicas) as client:
+
+        def learn(cluster: ClusterId) -> None:
+            client.driver.link.cluster = cluster
+
+        rng = random.Random()  # noqa: S311 - jitter
+        cluster = Cluster(client.driver, ClientSettings(), rng, replicas, learn)
+        try:
+            await cluster.open(opts.timeout)
+            yield cluster
+        finally:
+            cluster.close()
+
+
+def run_at_leader(opts: CommonOptions, work: Callable[[Cluster], Awaitable[Result]]) -> Result:
+    """Open a leader client, and return the result of `work`."""
+
+    async def connected() -> Result:
+        async with open_leader_client(opts) as cluster:
+            return await work(cluster)
+
+    return run(connected())
+
+
+def wanted_replicas(opts: CommonOptions) -> int:
+    """Return the configured number of units per chain."""
+    if (status := run_at_leader(opts, newest_status)) is None:
+        raise CommandError("no replica answers", Status.UNAVAILABLE)
+    return status.wanted_replicas
+
+
+def _interruption_text(goal: Goal, record: GoalRecord | None) -> str:
+    if record is None:
+        return (
+            f"the {goal} may have been accepted; `corfu status` shows whether it was, "
+            "and the same command waits for it"
+        )
+    return (
+        f"the cluster continues with the {record.goal}; `corfu status` shows the progress, "
+        "the same command waits again, and --undo cancels it where possible"
+    )
+
+
+def _wait(record: GoalRecord, opts: CommonOptions) -> GoalRecord:
+    with spinner("...") as show:
+
+        def on_status(status: StatusIs) -> None:
+            show(f"{record.goal}: {progress(status)}")
+
+        return run_at_leader(
+            opts, lambda cluster: watch(cluster, record.goal.id, on_status, WATCH_TIMEOUT_S)
+        )
+
+
+def _print_plan(goal: Goal, plan: GoalIs, *, undo: bool) -> None:
+    record = plan.record
+    if undo:
+        click.echo("plan:")
+    elif record is None:
+        click.echo(f"plan for the {goal}:")
+    elif record.status is GoalStatus.ACTIVE:
+        click.echo(f"the {record.goal} is in progress; remaining steps:")
+    else:
+        return
+    if plan.steps:
+        click.echo(numbered_steps(plan.steps))
+
+
+def _report(plan: GoalIs, opts: CommonOptions, record: GoalRecord | None = None) -> None:
+    if opts.as_json:
+        click.echo(json.dumps(_as_json(plan, record), indent=2))
+    elif record is not None:
+        click.echo(outcome_text(record))
+
+
+def _as_json(plan: GoalIs, record: GoalRecord | None) -> dict[str, object]:
+    return {
+        "accepted": plan.accepted,
+        "reason": plan.reason or None,
+        "steps": list(plan.steps),
+        "goal": None if record is None else goal_as_json(record),
+    }

@@ -1,0 +1,312 @@
+"""`corfu sequencer`: show the replicas, transfer leadership, and replace a replica."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from dataclasses import dataclass
+
+import click
+
+from corfu.addresses import parse_addresses, parse_reachable
+from corfu.errors import UsageError
+from corfu.goals import Goal, GoalKind
+from corfu.health import Health, leader_of
+from corfu.layout import Replica
+from corfu.messages import ReplicaRole, ReplicaStatus, StatusIs, Transfer
+from corfu.tools.cli.clients.admin_client import ask_replicas, cluster_health, connect_admin
+from corfu.tools.cli.common.arguments import ParsedType
+from corfu.tools.cli.common.common_options import CommonOptions, common_options, dry_run_option
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tables import plain_table, short, table_console
+from corfu.types import Address, Epoch, GoalId, ReplicaId, Slot
+
+from .goals import GOAL_HELP, goal_options, run_goal
+
+_TRANSFER_ASK_S = 0.5
+_TRANSFER_POLL_S = 0.1
+
+_ROLES = {
+    ReplicaRole.LEADS: "leads",
+    ReplicaRole.FOLLOWS: "follows",
+    ReplicaRole.ELECTING: "electing",
+    ReplicaRole.IN_DOUBT: "in doubt",
+}
+
+
+def _parse_address(text: str) -> Address:
+    try:
+        return parse_reachable(text)
+    except UsageError as error:
+        raise ValueError(f"{error} (such as 10.0.0.4:9700)") from None
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu sequencer status                     show the leader and each replica's progress
+  corfu sequencer transfer 2                 make replica 2 the leader
+  corfu sequencer replace 3 10.0.0.4:9700    replace replica 3 with the one at that address
+"""
+)
+def sequencer() -> None:
+    """Inspect the replicas, transfer leadership, or replace a replica."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaRow:
+    """One row of the replica table. `answer` is the replica's status, or None if it is down."""
+
+    member: ReplicaStatus
+    answer: StatusIs | None
+    role: str
+    behind: int | None
+    """Number of chosen Paxos slots that the replica has not applied yet."""
+
+
+def replica_rows(health: Health) -> tuple[ReplicaRow, ...]:
+    """Return a row for each replica, based on its own status reply.
+
+    Replies are matched by id and incarnation, because a process with the same id but another data
+    folder is not part of the cluster, and its status is meaningless.
+    """
+    answers = {
+        (replica.answer.replica, replica.answer.incarnation): replica.answer
+        for replica in health.replicas
+        if replica.answer is not None
+    }
+    chosen = max((answer.chosen_until for answer in answers.values()), default=Slot(0))
+    lines: list[ReplicaRow] = []
+    for member in health.best.replicas:
+        answer = answers.get((member.replica, member.incarnation))
+        behind = None if answer is None else chosen - answer.applied
+        role = "down" if answer is None else _ROLES[answer.role]
+        lines.append(ReplicaRow(member, answer, role, behind))
+    return tuple(lines)
+
+
+@sequencer.command(
+    "status",
+    epilog="""\
+\b
+Examples:
+  corfu sequencer status
+  corfu sequencer status -o json | python -m json.tool
+
+Roles: leads, follows, electing (requesting promises), in doubt (its journal may lack votes, so it
+does not vote until it has caught up from the others), down. "behind" is the number of chosen Paxos
+slots that the replica has not applied yet.
+""",
+)
+@common_options
+def status(opts: CommonOptions) -> None:
+    """Show the role, ballot and progress of each replica."""
+    health = cluster_health(opts)
+    if opts.as_json:
+        click.echo(json.dumps(as_json(health), indent=2))
+    else:
+        _print(health)
+
+
+def as_json(health: Health) -> dict[str, object]:
+    """Return what `-o json` prints."""
+    leader = health.leader
+    return {
+        "leader": None if leader is None else leader.replica,
+        "epoch": health.best.layout.epoch,
+        "members": [member.replica for member in health.best.replicas],
+        "majority": len(health.best.replicas) // 2 + 1,
+        "replicas": [_line_json(line) for line in replica_rows(health)],
+    }
+
+
+def _line_json(line: ReplicaRow) -> dict[str, object]:
+    member, answer = line.member, line.answer
+    row: dict[str, object] = {
+        "id": member.replica,
+        "incarnation": member.incarnation.hex(),
+        "address": str(member.address),
+        "role": line.role,
+    }
+    if answer is None:
+        return row
+    return row | {
+        "grants": answer.granting,
+        "votes": answer.votes,
+        "ballot": [answer.ballot.round, answer.ballot.replica],
+        "leader": answer.leader,
+        "leader_heard_ms": answer.leader_heard_ms,
+        "chosen": answer.chosen_until,
+        "applied": answer.applied,
+        "behind": line.behind,
+        "snapshot": answer.snapshot,
+    }
+
+
+def _print(health: Health) -> None:
+    console = table_console()
+    lines = replica_rows(health)
+    up = sum(line.answer is not None for line in lines)
+    leader = "none" if health.leader is None else f"replica {health.leader.replica}"
+    console.print(
+        f"leader: {leader}, epoch {health.best.layout.epoch}, {up} of {len(lines)} members answer "
+        f"(a majority is {len(lines) // 2 + 1})",
+        soft_wrap=True,
+    )
+    table = plain_table(
+        *("replica", "incarnation", "address", "role", "ballot", "chosen", "applied", "behind"),
+        *("snapshot", "leader seen"),
+    )
+    for line in lines:
+        member, answer = line.member, line.answer
+        row = [str(member.replica), short(member.incarnation), str(member.address), line.role]
+        if answer is not None:
+            row += [
+                f"{answer.ballot.round}.{answer.ballot.replica}",
+                str(answer.chosen_until),
+                str(answer.applied),
+                str(line.behind),
+                str(answer.snapshot),
+                _leader_text(answer.leader, answer.leader_heard_ms, member.replica),
+            ]
+        table.add_row(*row)
+    console.print(table)
+    for line in lines:
+        if line.answer is not None and not line.answer.votes:
+            console.print(f"replica {line.member.replica} does not vote", style="red")
+
+
+def _leader_text(leader: ReplicaId | None, heard_ms: int | None, own: ReplicaId) -> str:
+    if leader is None or heard_ms is None:
+        return "none"
+    return "itself" if leader == own else f"{leader}, {heard_ms} ms ago"
+
+
+@sequencer.command(
+    "replace",
+    epilog=f"""\
+\b
+Examples:
+  corfu-sequencer format /data/replica-4 --id 4 --join 10.0.0.1:9700,10.0.0.2:9700
+  corfu-sequencer start /data/replica-4 --listen 10.0.0.4:9700
+  corfu sequencer replace 3 10.0.0.4:9700 --dry-run
+  corfu sequencer replace 3 10.0.0.4:9700
+
+The new replica must already be running, formatted with --join and an id that has never been used.
+Only one replica can be replaced at a time. The old replica leaves the cluster; if it is still
+running, it exits with status 4. Update the options of clients and units that list the old address.
+
+{GOAL_HELP}
+""",
+)
+@click.argument("old", type=click.IntRange(1))
+@click.argument("address", type=ParsedType("address", _parse_address), metavar="NEW-ADDRESS")
+@click.option(
+    "--undo", is_flag=True, help="Cancel the replacement if the new replica has not joined."
+)
+@goal_options
+def replace(old: int, address: Address, undo: bool, no_wait: bool, opts: CommonOptions) -> None:
+    """Replace the replica OLD with the replica that runs at NEW-ADDRESS."""
+    answer = run(_new_replica_status(address, opts.status_timeout_s))
+    new = Replica(answer.replica, answer.incarnation, address)
+    goal = Goal(GoalId(os.urandom(16)), GoalKind.REPLACE_REPLICA, (), new, ReplicaId(old))
+    run_goal(goal, opts, undo=undo, no_wait=no_wait)
+
+
+async def _new_replica_status(address: Address, budget_s: float) -> StatusIs:
+    answers = await ask_replicas((address,), budget_s)
+    if not answers:
+        raise CommandError(
+            f"no replica answers at {address}: format one with --join and start it (see --help)",
+            Status.UNAVAILABLE,
+        )
+    return answers[0]
+
+
+@sequencer.command(
+    "transfer",
+    epilog="""\
+\b
+Examples:
+  corfu sequencer transfer 2 --dry-run
+  corfu sequencer transfer 2
+
+The leader asks replica 2 to start an election, and keeps serving until that replica has won.
+Appends pause for one epoch change. Use this before stopping the leader's machine: it is faster than
+a failover.
+
+Exit status: 0 the replica leads (for a dry run: the transfer is possible), 1 refused, 2 invalid
+usage, 3 no leader responds, 4 the transfer was requested but did not finish in time.
+""",
+)
+@click.argument("replica", type=click.IntRange(1))
+@dry_run_option
+@common_options
+def transfer(replica: int, opts: CommonOptions) -> None:
+    """Transfer leadership to REPLICA."""
+    before, epoch = run(
+        transfer_leadership(opts.cluster, ReplicaId(replica), opts.timeout, dry_run=opts.dry_run)
+    )
+    if opts.as_json:
+        row = {
+            "leader_before": before,
+            "leader": before if opts.dry_run else replica,
+            "epoch": epoch,
+        }
+        click.echo(json.dumps(row, indent=2))
+    elif before == replica:
+        click.echo(f"replica {replica} leads already")
+    elif opts.dry_run:
+        click.echo(f"plan: {transfer_plan(before, replica)}")
+    else:
+        click.echo(f"replica {replica} leads, epoch {epoch}; the previous leader was {before}")
+
+
+def transfer_plan(before: int, to: int) -> str:
+    """Describe the steps of a leadership transfer."""
+    return f"replica {before} asks replica {to} to lead; a new epoch begins"
+
+
+async def transfer_leadership(
+    cluster: str, to: ReplicaId, timeout_s: float, *, dry_run: bool
+) -> tuple[ReplicaId, Epoch]:
+    """Make replica `to` the leader. Return the previous leader and the current epoch.
+
+    Raises:
+        CommandError: The replica is unknown, does not respond, or did not become leader in time.
+    """
+    loop = asyncio.get_running_loop()
+    until = loop.time() + timeout_s
+    async with connect_admin(parse_addresses(cluster)) as client:
+        health = await client.health(cluster, min(timeout_s, STATUS_TIMEOUT_S))
+        leader = health.leader
+        if leader is None:
+            raise CommandError("no replica leads", Status.UNAVAILABLE)
+        before = leader.replica
+        if before == to:
+            return before, leader.layout.epoch
+        line = next((each for each in replica_rows(health) if each.member.replica == to), None)
+        if line is None:
+            raise CommandError(
+                f"replica {to} is not a member: see corfu sequencer status", Status.NO
+            )
+        if line.answer is None or not line.answer.votes:
+            raise CommandError(f"replica {to} does not answer, or does not vote", Status.NO)
+        if dry_run:
+            return before, leader.layout.epoch
+        # The cluster string may not list a replacement replica.
+        members = tuple({*parse_addresses(cluster), *(each.address for each in health.replicas)})
+        while loop.time() < until:
+            # Ask each leader in turn, because another replica may win an election first.
+            if leader is not None and leader.replica == to:
+                return before, leader.layout.epoch
+            if leader is not None:
+                at = leader.layout.replica(leader.replica).address
+                await client.ask(at, Transfer(client.new_request(), to), _TRANSFER_ASK_S)
+            await asyncio.sleep(_TRANSFER_POLL_S)
+            leader = leader_of(await client.statuses(members, _TRANSFER_ASK_S))
+    raise CommandError(f"replica {to} does not lead after {timeout_s:g} s", Status.UNKNOWN)

@@ -1,0 +1,395 @@
+"""`corfu status`: show the leader, the state of each server and the extent of the log."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING
+
+import click
+
+from corfu.addresses import parse_addresses
+from corfu.client.gateway_level import gateway_level
+from corfu.departures import Departure, departure_text, departures
+from corfu.goals import GoalStatus
+from corfu.health import (
+    Health,
+    is_up,
+    with_disk_usage,
+    with_overload,
+    with_refused,
+    with_slow,
+    with_socket_buffers,
+)
+from corfu.messages import KeysAre, KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
+from corfu.placement import UnitLocation
+from corfu.tools.cli.clients.admin_client import COMMIT_US, AdminClient, with_any_key
+from corfu.tools.cli.clients.goal_text import goal_as_json
+from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.failure import Status
+from corfu.tools.cli.common.options import own_key
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tables import (
+    gigabytes,
+    name_cell,
+    place_text,
+    plain_table,
+    table_console,
+)
+from corfu.tools.cli.reports.gateway_status import (
+    gateway_lines,
+    gateways_json,
+    read_cells,
+    read_gateways,
+    with_gateways,
+    with_level,
+)
+from corfu.tools.cli.reports.key_status import key_lines, keys_json
+from corfu.tools.cli.reports.placement_status import with_placement, zone_lines
+from corfu.tools.cli.reports.status_archive import (
+    ArchiveReport,
+    ArchiveSizes,
+    LastBackup,
+    archive_json,
+    archive_lines,
+    backup_text,
+    last_backup,
+    read_archive,
+    read_loss,
+    read_sizes,
+    with_archive,
+)
+from corfu.tools.cli.reports.status_mirrors import read_mirrors
+from corfu.tools.cli.reports.status_reports import (
+    kinesis_line,
+    pulsar_line,
+    read_kinesis_gateways,
+    read_pulsar_gateways,
+    report_json,
+)
+from corfu.tools.cli.reports.version_status import Versions, find_versions, version_lines
+from corfu.types import Address, UnitId
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+    from corfu.tools.mirror.status import MirrorStatus
+
+Compiled = Mapping[Address, bool]
+"""Whether each server that replied uses the Rust fast path."""
+
+DepartedUnit = tuple[Departure, float | None]
+"""A unit that left the layout and has not returned, with the Unix time it left, if known."""
+
+_UNAUTHENTICATED_NOTE = (
+    "a replica does not know your key, so this was asked without one, and could be forged: "
+    "if all servers have cluster.key by now, check your key"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class StatusReport:
+    """The data that `corfu status` prints."""
+
+    health: Health
+    compiled: Compiled
+    answer_s: Mapping[Address, float]
+    commit_s: Mapping[Address, float]
+    left: tuple[DepartedUnit, ...]
+    keys: KeysAre | None
+    versions: Versions
+    gateway_level: int | None = None
+    gateways: tuple[MemberStatus, ...] = ()
+    archive: ArchiveReport | None = None
+    archive_sizes: ArchiveSizes | None = None
+    backup: LastBackup | None = None
+    mirrors: tuple[MirrorStatus, ...] = ()
+    kinesis: tuple[KinesisGatewayStatus, ...] = ()
+    pulsar: tuple[PulsarGatewayStatus, ...] = ()
+
+
+@click.command(
+    epilog="""\
+\b
+Examples:
+  corfu status
+  corfu status -o json | python -m json.tool
+
+Each "degraded" or "note" line ends with the remedy. The tail is as reported by the leader, and is
+not confirmed by a majority. Exit status: 0 healthy, possibly with notes, 1 degraded (a server is
+down, there is no leader, copies could be spread better, or the archive lacks copies or lags), 2
+invalid usage or key, 3 no replica responds.
+"""
+)
+@common_options
+def status(opts: CommonOptions) -> None:
+    """Show the leader, the chains, the tail, the archive, the versions and any problems."""
+    budget_s = opts.status_timeout_s
+    report = run(
+        with_any_key(
+            parse_addresses(opts.cluster), lambda client: _collect(client, opts.cluster, budget_s)
+        )
+    )
+    if opts.as_json:
+        click.echo(json.dumps(as_json(report), indent=2))
+    else:
+        _print(report)
+    sys.exit(Status.NO if report.health.problems else Status.OK)
+
+
+async def _collect(client: AdminClient, cluster: str, budget_s: float) -> StatusReport:
+    health = await client.health(cluster, budget_s)
+    replicas = [each.address for each in health.replicas if each.answer is not None]
+    units = [each.address for each in health.best.units if is_up(each)]
+    servers = [*replicas, *units]
+    compiled, refused = await asyncio.gather(client.compiled(servers), client.refused(servers))
+    answer_s, counts, left, keys, health = await asyncio.gather(
+        client.response_times(units),
+        client.counts(servers),
+        missing_units(client, health, budget_s),
+        client.keys(health),
+        client.with_outdated_replicas(health),
+    )
+    commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
+    health = with_overload(with_disk_usage(health, counts), counts)
+    health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
+    health = with_slow(with_refused(health, refused), answer_s, commit_s)
+    gateways = await read_gateways(client, health, counts)
+    health = with_gateways(health, gateways)
+    cells = await read_cells(client, health, counts)
+    level = None if cells is None else gateway_level(cells)
+    versions = find_versions(counts, gateways, cells or ())
+    health = await client.with_trim_holds(with_level(health, level), counts)
+    archive = await read_loss(client, await read_archive(client, health, counts))
+    health, sizes = with_archive(health, archive), await read_sizes(client, health, archive)
+    health, mirrors = await read_mirrors(client, cluster, health, counts)
+    if client.key is None and own_key() is not None:
+        health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
+    return StatusReport(
+        health, compiled, answer_s, commit_s, left, keys, versions, level, gateways,
+        archive, sizes, last_backup(counts), mirrors,
+        await read_kinesis_gateways(client, health, counts),
+        await read_pulsar_gateways(client, health, counts),
+    )  # fmt: skip
+
+
+async def missing_units(
+    client: AdminClient, health: Health, budget_s: float
+) -> tuple[DepartedUnit, ...]:
+    """Return the units that left the layout, except those that an operator drained."""
+    gone = set(health.best.gone) - set(health.best.drained)
+    if not gone:
+        return ()
+    found = departures(await client.past(health, budget_s), gone)
+    times = await client.epoch_times(health)
+    return tuple((each, times.get(each.epoch)) for each in found)
+
+
+def as_json(report: StatusReport) -> dict[str, object]:
+    """Return what `-o json` prints."""
+    health, compiled = report.health, report.compiled
+    best, leader = health.best, health.leader
+    return {
+        "healthy": not health.problems,
+        "problems": list(health.problems),
+        "remarks": list(health.remarks),
+        "cluster_id": best.layout.cluster.hex(),
+        "leader": None if leader is None else leader.replica,
+        "epoch": best.layout.epoch,
+        "sync": str(best.layout.sync),
+        "tail": best.tail,
+        "trim_mark": best.trim_mark,
+        "trim_held_back": list(health.trim_holds),
+        "closed_until": best.closed_until,
+        "replicas": [
+            {
+                "id": replica.id,
+                "address": str(replica.address),
+                "up": replica.answer is not None,
+                "overloaded": replica.address in health.overloaded,
+                "applied": None if replica.answer is None else replica.answer.applied,
+                "compiled": compiled.get(replica.address),
+                "version": report.versions.servers.get(replica.address),
+            }
+            for replica in health.replicas
+        ],
+        "units": [
+            {
+                "id": unit.unit,
+                "address": str(unit.address),
+                "up": is_up(unit),
+                "overloaded": unit.address in health.overloaded,
+                **_location_json(health.locations.get(unit.unit)),
+                "heard_ms": unit.heard_ms,
+                "epoch": unit.epoch,
+                "local_tail": unit.local_tail,
+                "free_bytes": unit.free_bytes,
+                "compiled": compiled.get(unit.address),
+                "version": report.versions.servers.get(unit.address),
+                "answer_s": report.answer_s.get(unit.address),
+                "commit_s": report.commit_s.get(unit.address),
+            }
+            for unit in best.units
+        ],
+        "left": [_departure_json(*each) for each in report.left],
+        "segments": [
+            {
+                "start": segment.start,
+                "end": segment.end,
+                "chains": [list(chain) for chain in segment.chains],
+            }
+            for segment in best.layout.segments
+        ],
+        "misplaced": list(health.misplaced),
+        "wanted": {"chains": best.wanted_chains, "replicas": best.wanted_replicas},
+        "rebuilds": [
+            {"unit": each.unit, "start": each.start, "end": each.end, "reached": each.reached}
+            for each in best.rebuilds
+        ],
+        "lost": [list(lost) for lost in best.lost],
+        "goals": [
+            goal_as_json(record) for record in best.goals if record.status is GoalStatus.ACTIVE
+        ],
+        "drained": list(best.drained),
+        "keys": None if report.keys is None else keys_json(report.keys),
+        "gateway_level": report.gateway_level,
+        "gateways": gateways_json(report.gateways, report.versions.gateways),
+        "kinesis_gateways": list(map(report_json, report.kinesis)),
+        "pulsar_gateways": list(map(report_json, report.pulsar)),
+        "archive": report.archive and archive_json(report.archive, report.archive_sizes),
+        "backup": report.backup and asdict(report.backup),
+        "mirrors": [each.as_json() for each in report.mirrors],
+    }
+
+
+def _departure_json(departure: Departure, at: float | None) -> dict[str, object]:
+    return {
+        "id": departure.unit.id,
+        "address": str(departure.unit.address),
+        "epoch": departure.epoch,
+        "at": at,
+        "abandoned": departure.abandoned,
+    }
+
+
+def _location_json(location: UnitLocation | None) -> dict[str, str | None]:
+    if location is None:
+        return {"machine": None, "zone": None}
+    return {"machine": location.machine, "zone": location.zone}
+
+
+def _print(report: StatusReport) -> None:
+    console, health, compiled = table_console(), report.health, report.compiled
+    best = health.best
+    leader = "none" if health.leader is None else f"replica {health.leader.replica}"
+    tail = "unknown" if best.tail is None else f"{best.tail:,}"
+    console.print(
+        f"epoch {best.layout.epoch}, leader: {leader}, tail: {tail}, trimmed below "
+        f"{best.trim_mark:,}, closed below {best.closed_until:,}, sync {best.layout.sync}",
+        soft_wrap=True,
+    )
+    console.print(_replica_table(health, compiled))
+    console.print(_unit_table(health, compiled))
+    archive = report.archive
+    archivers = () if archive is None else archive.archivers or ()
+    if archive is not None and archivers:
+        console.print(_archiver_table(archive))
+    for line in (
+        *zone_lines(health),
+        *(() if archive is None else archive_lines(archive, report.archive_sizes)),
+        *(() if report.backup is None else [backup_text(report.backup)]),
+        *(f"mirror {each.name}: {each.progress}" for each in report.mirrors),
+        *version_lines(health, report.versions, archivers),
+    ):
+        console.print(line, soft_wrap=True, emoji=False, markup=False)
+    for line in () if report.keys is None else key_lines(report.keys, has_archive=bool(archive)):
+        console.print(f"keys: {line}", soft_wrap=True, emoji=False)
+    if report.gateway_level is not None:
+        console.print(f"gateway level: {report.gateway_level}")
+    reported = *map(kinesis_line, report.kinesis), *map(pulsar_line, report.pulsar)
+    for line in (*gateway_lines(report.gateways), *reported):
+        console.print(line, soft_wrap=True, emoji=False, markup=False)
+    for record in best.goals:
+        if record.status is GoalStatus.ACTIVE:
+            console.print(f"under way: {record.goal}", style="yellow", soft_wrap=True)
+    for remark in (*health.remarks, *(departure_text(each, at) for each, at in report.left)):
+        console.print(f"note: {remark}", style="yellow", soft_wrap=True)
+    for problem in health.problems:
+        console.print(
+            f"degraded: {problem}", style="red", soft_wrap=True, emoji=False, markup=False
+        )
+    if not health.problems:
+        console.print("healthy", style="green")
+
+
+def _replica_table(health: Health, compiled: Compiled) -> Table:
+    table = plain_table("replica", "address", "state", "applied slot", "compiled")
+    for replica in health.replicas:
+        answer = replica.answer
+        state = "down" if answer is None else "leads" if answer is health.leader else "up"
+        if replica.address in health.overloaded:
+            state = "leads, overloaded" if state == "leads" else "overloaded"
+        table.add_row(
+            str(replica.id),
+            str(replica.address),
+            state,
+            "" if answer is None else str(answer.applied),
+            _yes_no(compiled.get(replica.address)),
+        )
+    return table
+
+
+def _unit_table(health: Health, compiled: Compiled) -> Table:
+    table = plain_table("chain", "unit", "address", "state", "holds up to", "free disk", "compiled")
+    units = {unit.unit: unit for unit in health.best.units}
+    layout = health.best.layout
+    places = [
+        (place_text(number, index, chain), id_)
+        for number, chain in enumerate(layout.open_segment.chains)
+        for index, id_ in enumerate(chain)
+    ]
+    in_chains = {id_ for _, id_ in places}
+    listed = {unit.id for unit in layout.units}
+    places += [
+        (_role_outside_chains(id_, listed, health), id_) for id_ in units if id_ not in in_chains
+    ]
+    for place, id_ in places:
+        unit = units.get(id_)
+        address: Address = layout.unit(id_).address if unit is None else unit.address
+        if unit is None:
+            table.add_row(place, str(id_), str(address), "unknown", "", "", "")
+        else:
+            state = "up" if is_up(unit) else "down"
+            table.add_row(
+                place,
+                str(id_),
+                str(address),
+                "overloaded" if address in health.overloaded else state,
+                f"{unit.local_tail:,}",
+                gigabytes(unit.free_bytes),
+                _yes_no(compiled.get(unit.address)),
+            )
+    return table
+
+
+def _archiver_table(archive: ArchiveReport) -> Table:
+    table = plain_table("archiver", "role", "state", "free disk")
+    for number, each in enumerate(archive.archivers or ()):
+        role = "follower" if number else "worker"
+        address = name_cell(str(each.address))
+        table.add_row(address, role, archive.state_of(each), gigabytes(each.free_bytes))
+    return table
+
+
+def _yes_no(known: bool | None) -> str:
+    return "" if known is None else "yes" if known else "no"
+
+
+def _role_outside_chains(id_: UnitId, listed: set[UnitId], health: Health) -> str:
+    """Return the role of a unit that is in no chain of the open segment."""
+    if id_ in listed:
+        return "old entries"
+    return "drained" if id_ in health.best.drained else "spare"

@@ -1,0 +1,160 @@
+"""Parsing of the input of `corfu append --jsonl`: the objects that `corfu read -o jsonl` prints."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from functools import lru_cache
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType
+
+from corfu.client.directory import checked_name
+from corfu.errors import UsageError
+from corfu.formats.labels import Headers
+from corfu.stream_records import TIME_RANGE_US
+from corfu.tools.cli.common.failure import CommandError, Status
+
+from .splitting import Lines
+from .text_input import Report
+
+JSON_EXPANSION_MAX = 8
+"""A bound on the bytes of JSON per byte of a record. A control character takes six."""
+
+
+class InputRecord(Struct, frozen=True, gc=False):
+    """A record to append. Without a `stream`, it has only data. `time` is in Unix seconds."""
+
+    stream: str | None
+    data: bytes | None
+    key: bytes | None = None
+    headers: Headers = ()
+    time: float | None = None
+
+    def __len__(self) -> int:
+        """Return the bytes of the key and the data."""
+        return len(self.data or b"") + len(self.key or b"")
+
+
+class _JsonHeader(Struct, forbid_unknown_fields=True, gc=False):
+    name: str
+    value: str | UnsetType | None = UNSET
+    base64: bytes | None = None
+
+
+class _JsonRecord(Struct, forbid_unknown_fields=True, gc=False):
+    """One line. msgspec decodes a field of the type `bytes` from base64."""
+
+    data: str | UnsetType | None = UNSET
+    base64: bytes | None = None
+    stream: str | None = None
+    key: str | UnsetType | None = UNSET
+    key_base64: bytes | None = None
+    headers: list[_JsonHeader] | dict[str, str | None] | None = None
+    time: str | float | None = None
+    # The log assigns these when it appends the record.
+    position: object = None
+    offset: object = None
+    index: object = None
+    slot: object = None
+
+
+_decode = msgspec.json.Decoder(_JsonRecord).decode
+_checked_stream = lru_cache(maxsize=1024)(checked_name)
+
+_FORMAT = (
+    '--jsonl reads one object per line, such as {"stream": "a", "key": "k", "data": "text"}; '
+    "to store each line as it is, omit --jsonl"
+)
+
+
+def parse_json_lines(
+    batches: Iterator[Lines], stream: str | None, headers: Headers, report: Report
+) -> Iterator[list[InputRecord]]:
+    """Convert lines to records, skipping blank lines.
+
+    Args:
+        batches: The lines.
+        stream: Replaces the stream of every record, unless it is None.
+        headers: Added after each record's own headers.
+        report: Receives a note if the time of a record cannot be kept.
+
+    Raises:
+        CommandError: A line is invalid. The earlier records have been yielded.
+    """
+    number, has_reported = 0, False
+    for lines in batches:
+        records: list[InputRecord] = []
+        for line in lines:
+            number += 1
+            if not line or line.isspace():
+                continue
+            try:
+                record = _convert(_decode(line), stream, headers)
+            except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+                yield records
+                raise CommandError(f"line {number:,}: {error}; {_FORMAT}", Status.USAGE) from None
+            except UsageError as error:
+                yield records
+                raise CommandError(f"line {number:,}: {error}", Status.USAGE) from None
+            if record.stream is None and record.time is not None and not has_reported:
+                has_reported = True
+                report(
+                    "note: records without a stream get the time of this append, because only "
+                    "the records of a stream have an event time"
+                )
+            records.append(record)
+        yield records
+
+
+def _convert(found: _JsonRecord, stream: str | None, added: Headers) -> InputRecord:
+    if found.data is UNSET and found.base64 is None:
+        raise UsageError(f'the object has neither "data" nor "base64"; {_FORMAT}')
+    data = _bytes_of(found.data, found.base64, '"data" and "base64"')
+    key = _bytes_of(found.key, found.key_base64, '"key" and "key_base64"')
+    headers = _headers_of(found.headers) + added if found.headers else added
+    if stream is None and found.stream is not None:
+        stream = _checked_stream(found.stream)
+    if stream is None and (data is None or key is not None or headers):
+        raise UsageError(
+            'only the records of a stream have keys, headers or null data: add "stream" to the '
+            "object, or use --stream"
+        )
+    time = None if found.time is None else _seconds_of(found.time)
+    return InputRecord(stream, data, key, headers, time)
+
+
+def _bytes_of(text: str | UnsetType | None, binary: bytes | None, names: str) -> bytes | None:
+    if not isinstance(text, str):
+        return binary
+    if binary is not None:
+        raise UsageError(f"{names} cannot be combined")
+    return text.encode()
+
+
+def _headers_of(found: list[_JsonHeader] | dict[str, str | None]) -> Headers:
+    if isinstance(found, dict):
+        found = [_JsonHeader(name, value) for name, value in found.items()]
+    names = 'a header\'s "value" and "base64"'
+    return tuple([(each.name, _bytes_of(each.value, each.base64, names)) for each in found])
+
+
+@lru_cache(maxsize=1)
+def _seconds_of(time: str | float) -> float:
+    """Return a time in Unix seconds. Consecutive records often have the same time."""
+    seconds = _parse_time(time) if isinstance(time, str) else time
+    if not TIME_RANGE_US.start <= seconds * 1e6 < TIME_RANGE_US.stop:
+        raise UsageError(f"the time {time} is not in the years 1 to 9999: a number is Unix seconds")
+    return seconds
+
+
+def _parse_time(text: str) -> float:
+    year, dash, rest = text.partition("-")
+    try:
+        # Earlier versions print years before 1000 without leading zeros.
+        moment = datetime.fromisoformat(year.zfill(4) + dash + rest)
+    except ValueError:
+        raise UsageError(f"{text!r:.60} is not a time such as 2026-05-01T12:00:00Z") from None
+    if moment.tzinfo is None:
+        raise UsageError(f"the time {text!r} has no time zone: add Z or an offset such as +02:00")
+    return moment.timestamp()

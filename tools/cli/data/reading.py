@@ -1,0 +1,338 @@
+"""Implementation of `corfu read`: print a range of records in log order."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import click
+
+import corfu
+from corfu.client.log_client import LogClient
+from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError
+from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import warn
+from corfu.tools.cli.common.output import Output
+from corfu.types import Offset, Position
+
+from .group_reading import GroupRead, GroupReader, find_group
+from .labelled_records import RecordLabeller
+from .parquet import ParquetTarget, write_parquet
+from .record_formats import AnyRecord, RecordFormat
+
+if TYPE_CHECKING:
+    from pyarrow import RecordBatch
+
+Batches = AsyncGenerator[Sequence[AnyRecord], None]
+
+
+FLUSH_S = 0.05
+"""Longest time for which a record stays in the output buffer."""
+
+_RECORDS_PER_WRITE = 256
+"""Records that are encoded together."""
+
+TAIL_TIMEOUT_S = 1.0
+"""Longest wait for a confirmed tail before printing what the units have without one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    """The options of `corfu read`."""
+
+    start: Place | None
+    since: float | None
+    last: int | None
+    end: Place | None
+    count: int | None
+    follow: bool
+    on_lost: OnLost
+    verbose: bool
+    dictionaries: tuple[bytes, ...]
+    form: RecordFormat
+    streams: tuple[str, ...] = ()
+    raw: bool = False
+    until: float | None = None
+    labelled: bool = False
+    """Whether a read of the whole log needs the streams, keys, headers and times of records."""
+    group: str | None = None
+    parquet: ParquetTarget | None = None
+
+
+async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
+    """Connect to the cluster and print the records that `options` selects."""
+    async with corfu.connect(cluster, timeout=timeout_s, dictionary=options.dictionaries) as log:
+        began = time.monotonic()
+        # A time or a count asks for the records that are kept. Only a position can miss some.
+        log._accepts_starts = options.start is None
+        try:
+            if options.until is not None:
+                options = replace(options, end=await end_at_time(log, options.until))
+            if options.parquet is not None:
+                await write_parquet(
+                    await _record_batches(log, options), options.parquet, options.count
+                )
+            elif options.group is not None:
+                await _read_as_member(log, options.group, options)
+            elif options.follow:
+                await _follow(log, options)
+            else:
+                await _read(log, options, timeout_s)
+        finally:
+            if options.verbose:
+                stats = log.stats
+                lookups = stats.cache_hits + stats.cache_misses
+                click.echo(
+                    f"{time.monotonic() - began:.3f} s; {stats.cache_hits:,} of {lookups:,} "
+                    f"offsets ({stats.cache_hit_ratio:.0%}) were in memory",
+                    err=True,
+                )
+
+
+def _scan(
+    log: corfu.Log,
+    start: Place | Edge,
+    end: Place | None,
+    on_lost: OnLost,
+    streams: Sequence[str],
+    raw: bool,
+) -> Batches:
+    if streams:
+        return log.scan_batches(start, end, streams=streams, on_lost=on_lost)
+    return log.scan_batches(start, end, on_lost=on_lost, raw=raw)
+
+
+async def _start_place(log: corfu.Log, options: ReadOptions) -> Place | Edge:
+    if options.since is not None:
+        return await log.seek(options.since)
+    if options.last is not None:
+        return await last_place(
+            log, options.last, options.on_lost, options.streams, raw=options.raw
+        )
+    return corfu.EARLIEST if options.start is None else options.start
+
+
+async def end_at_time(log: corfu.Log, until: float) -> Offset:
+    """Return the offset of the first entry that is not older than `until`, or else the tail."""
+    start = await log.seek(until)
+    end = max(start, await log.tail(linearizable=False))
+    # Near a long run of filled offsets, `seek` may return too early an offset. That is safe for
+    # the start of a range, but at its end it would omit records.
+    accepted, log._accepts_starts = log._accepts_starts, True
+    try:
+        async with aclosing(log.scan_batches(start, end, on_lost="skip", raw=True)) as batches:
+            async for batch in batches:
+                for record in batch:
+                    if time_us(record.time) >= time_us(until):
+                        return record.position.offset
+    finally:
+        log._accepts_starts = accepted
+    return end
+
+
+_BACK_OFFSETS = 64
+"""Fewest offsets scanned per step when searching backwards for the last records."""
+
+
+async def last_place(
+    log: corfu.Log, count: int, on_lost: OnLost, streams: Sequence[str] = (), *, raw: bool = False
+) -> Place | Edge:
+    """Return the position of the `count`-th last record; EARLIEST if there are fewer."""
+    try:
+        end = await log.tail(timeout=TAIL_TIMEOUT_S)
+    except UnavailableError:
+        end = await log.tail(linearizable=False)
+    return await place_before(log, end, count, on_lost, streams, raw=raw)
+
+
+async def place_before(
+    log: corfu.Log,
+    end: Place,
+    count: int,
+    on_lost: OnLost,
+    streams: Sequence[str] = (),
+    *,
+    raw: bool = False,
+) -> Place | Edge:
+    """Return the position `count` records before `end`; EARLIEST if there are fewer."""
+    place, until = end, end_of(end)
+    earliest, reach = Offset(0), _BACK_OFFSETS
+    while count and until > earliest:
+        start = Offset(max(earliest, until - max(reach, count)))
+        places: deque[Position] = deque(maxlen=count)
+        try:
+            async with aclosing(_scan(log, start, end, on_lost, streams, raw)) as batches:
+                async for batch in batches:
+                    places.extend(record.position for record in batch)
+        except TrimmedError as error:
+            # The trim mark lies within the scanned range.
+            earliest = error.trim_mark
+            continue
+        place = places[0] if places else place
+        count -= len(places)
+        end = until = start
+        # The records of a low-traffic stream may be far back, as may those before internal entries.
+        reach *= 2 if streams or not places else 1
+    return corfu.EARLIEST if count else place
+
+
+def _selected(
+    log: LogClient, options: ReadOptions, start: Place | Edge, end: Place | None = None
+) -> Batches:
+    """Scan or follow the records that `options` selects."""
+    streams, on_lost, raw = options.streams, options.on_lost, options.raw
+    if streams and options.follow:
+        return log.follow_batches(start, streams=streams, on_lost=on_lost)
+    if streams:
+        return log.scan_batches(start, end, streams=streams, on_lost=on_lost)
+    batches = (
+        log.follow_batches(start, on_lost=on_lost, raw=raw)
+        if options.follow
+        else log.scan_batches(start, end, on_lost=on_lost, raw=raw)
+    )
+    if not options.labelled:
+        return batches
+    return RecordLabeller(log, warn, waits=options.follow).labelled(batches)
+
+
+async def _read_as_member(log: LogClient, group: str, options: ReadOptions) -> None:
+    existing = await find_group(log, group)
+    if existing is None and not options.streams:
+        raise CommandError(f"there is no group {group!r}: add --stream to create it", Status.USAGE)
+    start: Place | Edge = corfu.EARLIEST
+    if existing is None:
+        start = await _start_place(log, options)
+    elif (options.start, options.since, options.last) != (None, None, None):
+        warn(f"group {group} exists and continues from its cursors: corfu group reset moves them")
+    streams = options.streams if options.streams or existing is None else existing.streams
+    printing = _RecordPrinter(options)
+    read = GroupRead(group, streams, start, options.count, options.follow, options.on_lost)
+    await GroupReader(log, read, printing.write).run()
+    await printing.end()
+
+
+async def _record_batches(
+    log: LogClient, options: ReadOptions
+) -> AsyncGenerator[RecordBatch, None]:
+    place, streams = await _start_place(log, options), options.streams or None
+    if options.follow:
+        return log.follow_arrow(place, streams=streams, on_lost=options.on_lost)
+    return log.scan_arrow(place, options.end, streams=streams, on_lost=options.on_lost)
+
+
+async def _follow(log: LogClient, options: ReadOptions) -> None:
+    batches = _selected(log, options, await _start_place(log, options))
+    printing = _RecordPrinter(options)
+    await printing.print(batches)
+    await printing.end()
+
+
+async def _read(log: LogClient, options: ReadOptions, timeout_s: float) -> None:
+    place, printing = await _start_place(log, options), _RecordPrinter(options)
+    try:
+        tail = await log.tail(timeout=min(timeout_s, TAIL_TIMEOUT_S))
+    except UnavailableError:
+        # Units serve reads without a leader. Only the true end of the log is unknown.
+        unconfirmed_tail = await log.tail(linearizable=False)
+        if isinstance(place, Edge) or offset_of(place) < unconfirmed_tail:
+            is_all = options.end is not None and end_of(options.end) <= unconfirmed_tail
+            end = options.end if is_all else unconfirmed_tail
+            await printing.print(_selected(log, options, place, end))
+            if is_all or printing.is_done:
+                await printing.end()
+                return
+            place = unconfirmed_tail
+        tail = await _confirmed_tail(log, unconfirmed_tail)
+    if not isinstance(place, Edge) and offset_of(place) > tail:
+        # Empty output would wrongly suggest that nothing has been appended.
+        raise UnwrittenError(offset_of(place), f"the tail is {tail}")
+    await printing.print(_selected(log, options, place, options.end))
+    await printing.end()
+
+
+async def _confirmed_tail(log: corfu.Log, unconfirmed_tail: Offset) -> Offset:
+    try:
+        return await log.tail()
+    except UnavailableError as error:
+        text = (
+            f"the end is not confirmed: no majority of the replicas answers. Units hold entries "
+            f"below offset {unconfirmed_tail}; whether more were appended is not known"
+        )
+        raise CommandError(text, Status.UNAVAILABLE) from error
+
+
+class _RecordPrinter:
+    """Prints records in the requested format, up to the requested count."""
+
+    def __init__(self, options: ReadOptions) -> None:
+        self._left = options.count
+        self._form = options.form
+        self._before = options.form.begin
+        """Bytes to print before the next record."""
+        self._output = Output(sys.stdout.fileno())
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the requested number of records has been printed."""
+        return self._left == 0
+
+    async def print(self, batches: Batches) -> None:
+        """Print these records, flushing regularly so that none waits for the next one."""
+        printing = asyncio.create_task(self._put(batches))
+        flushing = asyncio.create_task(self._flush_regularly())
+        try:
+            await asyncio.wait({printing, flushing}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            printing.cancel()
+            flushing.cancel()
+            ended = await asyncio.gather(printing, flushing, return_exceptions=True)
+        for result in ended:
+            if isinstance(result, Exception):
+                raise result
+
+    async def write(self, batch: Sequence[AnyRecord]) -> None:
+        """Print one batch, and return when it has been written."""
+        await self._output.put(self._encoded(batch))
+        await self._output.flush()
+
+    async def end(self) -> None:
+        """Print the format's closing bytes, and flush."""
+        begin = self._form.begin if self._before is self._form.begin else b""
+        await self._output.put((begin, self._form.end))
+        await self._output.flush()
+
+    async def _put(self, batches: Batches) -> None:
+        """Print these records. On a failure, flush the earlier ones before raising."""
+        try:
+            async with aclosing(batches):
+                while not self.is_done:
+                    batch = await anext(batches, None)
+                    if batch is None:
+                        break
+                    await self._output.put(self._encoded(batch))
+                    if self._left is not None:
+                        self._left -= min(self._left, len(batch))
+        except CorfuError:
+            await self._output.flush()
+            raise
+        await self._output.flush()
+
+    def _encoded(self, batch: Sequence[AnyRecord]) -> Iterator[bytes]:
+        records = islice(batch, self._left)
+        while some := list(islice(records, _RECORDS_PER_WRITE)):
+            yield self._before
+            self._before = self._form.between
+            yield self._form.write(some)
+
+    async def _flush_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(FLUSH_S)
+            await self._output.flush()

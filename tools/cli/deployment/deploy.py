@@ -1,0 +1,324 @@
+"""`corfu deploy`: generate the files for a multi-machine cluster from one description."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from pathlib import Path
+
+import click
+
+from corfu.errors import UsageError
+from corfu.sequencer.state.model import decode_bootstrap
+from corfu.storage_units.settings import JOURNAL_MB, JOURNAL_MB_DEFAULT
+from corfu.tools.cli.common.arguments import POINT_IN_TIME
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import json_option, key_option, output_option, warn
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE
+from corfu.tools.cli.local.restoring import RestoreEnd, check_restore_options, restore_options
+
+from .deploy_format import EmptyFolder, format_server, remove_durably
+from .deploy_hosts import check_hosts
+from .deploy_kubernetes import kubernetes_warnings, pods, write_for_kubernetes
+from .deploy_machines import check_for_systemd, write_for_compose, write_for_systemd
+from .deploy_plan import (
+    ClusterPlan,
+    Placement,
+    archive_warnings,
+    parse_plan,
+    place,
+    placement_lines,
+    zone_warnings,
+)
+from .deploy_restore import choose_restore, restore_in, restore_store
+from .deploy_steps import files_to_delete, next_steps
+from .deploy_toml import PlanError, decode_text, line_of
+
+
+def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> dict[str, object]:
+    """Return the placement as JSON values. `folder` is None if nothing was written."""
+    return {
+        "cluster": placement.cluster,
+        "folder": None if folder is None else str(folder),
+        "key": str(folder / ADMIN_KEY_FILE) if folder and plan.keys else None,
+        "replicas": [{"id": id_, "address": str(at)} for id_, at in placement.replicas.items()],
+        "units": [{"id": id_, "address": str(at)} for id_, at in placement.units.items()],
+        "chains": placement.chains,
+        "spares": placement.spares,
+        "gateways": [{"id": id_, "address": str(at)} for id_, at in placement.gateways.items()],
+        "kinesis": [{"id": id_, "address": str(at)} for id_, at in placement.kinesis.items()],
+        "pulsar": [{"id": id_, "address": str(at)} for id_, at in placement.pulsar.items()],
+        "archivers": [{"id": id_, "address": str(at)} for id_, at in placement.archivers.items()],
+        "mirrors": [{"name": name, "hosts": plan.hosts_of(name)} for name in plan.mirrors],
+        "zones": placement.zones,
+        "delete": [str(each) for each in files_to_delete(folder)] if folder else [],
+    }
+
+
+@click.group(
+    epilog="""\
+\b
+Example:
+  corfu deploy init cluster.toml
+"""
+)
+def deploy() -> None:
+    """Set up a cluster on your own machines."""
+
+
+PLATFORMS = ("systemd", "compose", "kubernetes")
+
+
+@deploy.command(
+    epilog="""\
+\b
+Examples:
+  corfu deploy init cluster.toml --dry-run            show the placement only
+  corfu deploy init cluster.toml                      ./cluster, with a folder for each machine
+  corfu deploy init cluster.toml --for compose        the same for Docker Compose
+  corfu deploy init cluster.toml --for kubernetes     ./cluster/kubernetes.yaml
+  corfu deploy init cluster.toml --restore URL        a new cluster with the data of a backup
+  corfu deploy init cluster.toml --json               print addresses, chains and folder as JSON
+
+\b
+cluster.toml:
+  chains = 2            # more chains give more throughput and more space
+  copies = 3            # units per chain, on separate machines; all but one may fail
+  keys = true           # require access keys; yours will be cluster/admin.key
+  [machines]
+  "10.0.0.1" = {replica = true, units = 3, zone = "a", gateway = true}
+  "10.0.0.2" = {replica = true, units = 2, zone = "b", gateway = true}
+  "10.0.0.3" = {replica = true, units = 2, zone = "c"}
+
+Hosts are names or IP addresses that all other machines can reach. Units that are in no chain are
+spares. Zones, Kafka gateways, Kinesis gateways (kinesis = true), Pulsar gateways (pulsar = true)
+and archivers (archiver = true) are optional.
+
+\b
+Other settings, above [machines]:
+  sync = "os"           # acknowledge entries without waiting for the disk
+  journal_mb = 32       # size of a unit's journal files
+  together = true       # units of a chain may share a machine
+  image = "corfu-log"   # the container image
+  archive_store = "s3://bucket/prefix"         # in place of the archivers' folders
+Above [machines], or for one machine:
+  replica_port = 9700   # UDP
+  unit_port = 9710      # UDP; a machine's further units use 9711 and up
+  gateway_port = 9092   # TCP
+  kinesis_port = 4567   # TCP
+  pulsar_port = 6650    # TCP, and pulsar_http_port = 8080 for the admin API
+  archiver_port = 9900  # UDP
+  data = "/srv/corfu"   # holds a data folder for each server
+For one machine:
+  unit_data = ["/mnt/disk1", "/mnt/disk2"]     # in place of data, one for each unit
+  archiver_data = "/mnt/large"                 # in place of data, for the archiver
+  gateway_advertise = "kafka1.example:9092"    # if clients use another address
+  mirrors = ["east"]                           # runs the mirrors of these sections:
+  [mirrors.east]        # after [machines]; you can also set groups, prefix and from_keys
+  from = "10.1.0.1:9700"
+  streams = ["carts", "stock"]
+
+\b
+Then copy each folder to its machine. These commands format its data folders and start it:
+  systemd     sh install.sh                 as root, with corfu-log installed in /opt/corfu
+  compose     docker compose up --detach    with the image that deploy/Dockerfile builds
+For Kubernetes, only the numbers of servers and the zones in [machines] matter:
+  kubectl apply -f cluster/kubernetes.yaml
+  [kubernetes]          # in the file, after [machines]
+  namespace = "default"
+  disk = "100Gi"        # per unit; you can also set archiver_disk and storage_class
+"""
+)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
+@click.option(
+    "--for",
+    "how",
+    type=click.Choice(PLATFORMS),
+    default=PLATFORMS[0],
+    show_default=True,
+    help="Generate the files for this platform.",
+)
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Write into this new folder.  [default: FILE without its extension]",
+)
+@click.option("--dry-run", is_flag=True, help="Print the placement without writing files.")
+@restore_options
+@json_option
+def init(
+    file: Path,
+    how: str,
+    output: Path | None,
+    dry_run: bool,
+    restore_url: str | None,
+    restore_end: RestoreEnd | None,
+    as_json: bool,
+) -> None:
+    """Validate a cluster description and write the files that each machine needs."""
+    check_restore_options(restore_url, restore_end)
+    folder = output or file.with_suffix("")
+    plan, placement = _load(file, how, folder.name)
+    for text in (
+        zone_warnings(placement)
+        + archive_warnings(plan, placement)
+        + (kubernetes_warnings(plan) if how == "kubernetes" else [])
+    ):
+        warn(text)
+    if plan.keys is None:
+        click.echo(
+            "warning: anyone who can reach this cluster can read and delete its data: write "
+            f"keys = true at the top of {file}, or keys = false if that is intended",
+            err=True,
+        )
+    source = None
+    if restore_url is not None:
+        source = run(choose_restore(restore_url, restore_end, plan, placement, how))
+    if not as_json:
+        click.echo("\n".join(placement_lines(plan, placement) + _mirror_lines(plan, how)))
+    if dry_run:
+        if as_json:
+            click.echo(json.dumps(_as_json(plan, placement, None)))
+        return
+    if folder.exists():
+        raise CommandError(f"{folder} already exists: nothing was written", Status.LOCAL)
+    try:
+        cluster = _WRITERS[how](plan, placement, folder, source)
+        if source is not None:
+            restore_store(source, cluster)
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+    if as_json:
+        click.echo(json.dumps(_as_json(plan, placement, folder)))
+    else:
+        click.echo("\n".join(next_steps(plan, placement, how, folder, source)))
+
+
+def _mirror_lines(plan: ClusterPlan, how: str) -> list[str]:
+    lines = []
+    for name, mirror in plan.mirrors.items():
+        hosts = "" if how == "kubernetes" else f" on {', '.join(plan.hosts_of(name))}"
+        lines.append(f"mirror {name}{hosts}: {', '.join(mirror.streams)} from {mirror.source}")
+    return lines
+
+
+def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
+    """Read a cluster file and place its servers. Raises CommandError, naming the invalid line."""
+    text = ""
+    try:
+        text = decode_text(file.read_bytes())
+        plan = parse_plan(text)
+        if how == "kubernetes":
+            return plan, pods(plan, name)
+        check_hosts(
+            host
+            for host, each in plan.machines.items()
+            if any((each.replica, each.units, each.has_gateway, each.archiver, each.mirrors))
+        )
+        if how == "systemd":
+            check_for_systemd(plan)
+        return plan, place(plan)
+    except OSError as error:
+        raise CommandError(f"{file}: {error.strerror}", Status.LOCAL) from error
+    except PlanError as error:
+        line = error.line or line_of(text, error.path)
+        where = f"{file}, line {line}" if line else file
+        raise CommandError(f"{where}: {error}", Status.USAGE) from error
+    except UsageError as error:
+        raise CommandError(f"{file}: {error}", Status.USAGE) from error
+
+
+_WRITERS = {
+    "systemd": write_for_systemd,
+    "compose": write_for_compose,
+    "kubernetes": write_for_kubernetes,
+}
+
+
+@deploy.command(
+    "format",
+    epilog="""\
+\b
+Examples:
+  corfu deploy format bootstrap.json storage-3 /data/server
+  corfu deploy format bootstrap.json sequencer-1 /data/server
+  corfu deploy format -o json bootstrap.json storage-3 /data/server
+  corfu deploy format --replace bootstrap.json storage-3 /data/server    after its disk was lost
+
+install.sh, the Compose files and the Kubernetes manifests run this before they start a server. A
+second run changes nothing. Units that the bootstrap does not list become spares. If the bootstrap
+was made with --restore, a server's first start restores its share of the backup.
+
+With --replace, or if a replica reports that the cluster has started, a unit gets a new incarnation
+and becomes a spare, and a replica is formatted only while a majority of the others run.
+""",
+)
+@click.argument("bootstrap", type=click.Path(dir_okay=False, path_type=Path), metavar="BOOTSTRAP")
+@click.argument("server", metavar="ROLE-ID")
+@click.argument("folder", type=click.Path(file_okay=False, path_type=Path), metavar="DIR")
+@click.option("--require-keys", is_flag=True, help="Make the server reject requests without a key.")
+@click.option(
+    "--first-start",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Format only if this file exists, or with --replace; then delete the file.",
+)
+@click.option("--replace", is_flag=True, help="Treat an empty folder as a lost disk.")
+@click.option(
+    "--first-start-until",
+    type=POINT_IN_TIME,
+    envvar="CORFU_FIRST_START_UNTIL",
+    show_envvar=True,
+    help="Ignore --replace until this time, so that a new cluster can start.",
+)
+@click.option(
+    "--journal-mb",
+    type=click.Choice(JOURNAL_MB),
+    default=JOURNAL_MB_DEFAULT,
+    show_default=True,
+    help="Set the size of a unit's first journal file, in MiB.",
+)
+@key_option
+@output_option
+def format_(
+    bootstrap: Path,
+    server: str,
+    folder: Path,
+    require_keys: bool,
+    first_start: Path | None,
+    replace: bool,
+    first_start_until: float | None,
+    journal_mb: int,
+    output: str,
+) -> None:
+    """Format the data folder of one server from a bootstrap, unless already formatted."""
+    if replace and (first_start_until is None or time.time() >= first_start_until):
+        empty = EmptyFolder.LOST_DISK
+    elif first_start is None or first_start.exists():
+        empty = EmptyFolder.FIRST_START
+    else:
+        empty = EmptyFolder.UNEXPECTED
+    text = bootstrap.read_text()
+    found = format_server(
+        decode_bootstrap(text),
+        server,
+        folder,
+        required=require_keys,
+        empty=empty,
+        journal_mb=journal_mb,
+        source=restore_in(text),
+        # Manifests of earlier releases pass neither option, and must keep starting their pods.
+        check_identity=replace or first_start is not None,
+    )
+    if first_start is not None:
+        remove_durably(first_start)
+    if output == "json":
+        report = {"server": server, "folder": str(folder)}
+        click.echo(json.dumps({**report, "formatted": found.done, "spare": found.spare}))
+    else:
+        click.echo(found.text)

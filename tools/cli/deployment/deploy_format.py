@@ -1,0 +1,305 @@
+"""Formatting of one server's data folder, on the machine or in the pod that will run the server.
+
+A server that has lost its disk has forgotten its acknowledgements or votes, and its empty folder
+looks like that of a new server. The caller therefore states which case applies, and the replicas
+are asked whether the cluster has already started.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import os
+import re
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from corfu.messages import StatusIs
+from corfu.runtime.disk import FileDisk
+from corfu.runtime.portability import sync_folder
+from corfu.runtime.serving import LOCK_NAME, formatting, locked
+from corfu.sequencer.paxos import storage as replica_storage
+from corfu.sequencer.process import format_replica
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.model import Bootstrap
+from corfu.storage_units.process import format_unit
+from corfu.storage_units.settings import JOURNAL_MB_DEFAULT, UnitSettings
+from corfu.storage_units.storage import identity as unit_identity
+from corfu.tools.backup.stores import SharedFolder
+from corfu.tools.cli.clients.admin_client import with_any_key
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import STATUS_TIMEOUT_S, own_key, warn
+from corfu.tools.cli.common.runner import run
+from corfu.types import Address, Incarnation, ReplicaId, UnitId
+
+from .deploy_restore import RestoreSource, restore_with
+
+_SERVER = re.compile(r"(sequencer|storage)-([1-9][0-9]{0,8})")
+_ARCHIVER = re.compile(r"archiver-[1-9][0-9]{0,8}")
+
+
+class EmptyFolder(enum.Enum):
+    """The caller's explanation for an unformatted data folder."""
+
+    FIRST_START = enum.auto()
+    """The server has not run before, as far as the caller knows."""
+    LOST_DISK = enum.auto()
+    """The server may have run before, and is to be replaced."""
+    UNEXPECTED = enum.auto()
+    """The server has run before, and its folder should exist. Nothing is formatted."""
+
+
+@dataclass(frozen=True, slots=True)
+class FormatResult:
+    """Result of `format_server`.
+
+    Attributes:
+        done: False if the folder was already formatted.
+        spare: Whether the unit is a spare; None for a replica or an already formatted folder.
+        text: The result as a message for the user.
+    """
+
+    done: bool
+    spare: bool | None
+    text: str
+
+
+def format_server(
+    bootstrap: Bootstrap,
+    server: str,
+    folder: Path,
+    *,
+    required: bool = False,
+    empty: EmptyFolder = EmptyFolder.FIRST_START,
+    journal_mb: int = JOURNAL_MB_DEFAULT,
+    check_identity: bool = False,
+    source: RestoreSource | None = None,
+) -> FormatResult:
+    """Format the folder of `sequencer-N` or `storage-N`, unless it is already formatted.
+
+    A server is a founding member only on its first start, and only if no replica reports an epoch.
+    Otherwise a unit gets a new incarnation and becomes a spare, and a replica is formatted only
+    while a majority of the other replicas can restore its state (rule `ids-used-once`).
+
+    With `check_identity`, the command's key must belong to this cluster, and an already formatted
+    folder to this server. With `source`, a founding member is restored from a backup, and so is the
+    folder of `archiver-N`.
+
+    Raises:
+        CommandError: Formatting would be unsafe, the folder is in use or belongs to another server,
+            or the bootstrap lists no such replica.
+        OSError: The folder cannot be written.
+    """
+    if source is not None and source.fills_archivers and _ARCHIVER.fullmatch(server):
+        return _fill_archiver(bootstrap, folder, empty, source)
+    found = _SERVER.fullmatch(server)
+    if found is None:
+        raise CommandError(f"{server!r} is neither sequencer-N nor storage-N", Status.USAGE)
+    is_replica, id_ = found[1] == "sequencer", int(found[2])
+    if is_replica and id_ not in {replica.id for replica in bootstrap.replicas}:
+        raise CommandError(f"the bootstrap lists no replica {id_}", Status.USAGE)
+    if check_identity and (key := own_key()) is not None and key.cluster != bootstrap.cluster:
+        raise CommandError(
+            f"the key belongs to cluster {key.cluster.hex()}, not to {bootstrap.cluster.hex()}: "
+            "use this cluster's cluster.key, or none if it has no keys",
+            Status.USAGE,
+        )
+    if (folder / "identity").exists():
+        if check_identity:
+            _check_identity(bootstrap, id_, folder, is_replica=is_replica)
+        text = f"{folder} is formatted already: nothing was done"
+        return FormatResult(done=False, spare=None, text=text)
+    if empty is EmptyFolder.UNEXPECTED:
+        raise CommandError(
+            f"{server} was formatted before, but {folder} does not hold its data: mount its disk, "
+            f"or, if the disk is lost, run sh install.sh --replace {server} (systemd) or docker "
+            f"compose run --rm format-{server} --replace (Compose)",
+            Status.LOCAL,
+        )
+    required = required or bootstrap.keys
+    if is_replica:
+        return _format_replica(bootstrap, ReplicaId(id_), folder, empty, source, required=required)
+    return _format_unit(
+        bootstrap, UnitId(id_), folder, empty, journal_mb, source, required=required
+    )
+
+
+def remove_durably(file: Path) -> None:
+    """Delete a file, if it exists, so that a power failure cannot bring it back."""
+    if not file.exists():
+        return
+    file.unlink()
+    sync_folder(file.parent)
+
+
+def _fill_archiver(
+    bootstrap: Bootstrap, folder: Path, empty: EmptyFolder, source: RestoreSource
+) -> FormatResult:
+    folder.mkdir(parents=True, exist_ok=True)
+    if empty is not EmptyFolder.FIRST_START or (folder / "identity").exists():
+        text = f"{folder} needs no restore: an archiver copies missing files from the others"
+        return FormatResult(done=False, spare=None, text=text)
+    restore_with(source, lambda each: each.copy_archive([SharedFolder(folder)], bootstrap.cluster))
+    return FormatResult(done=True, spare=None, text=f"restored the archive into {folder}")
+
+
+def _format_replica(
+    bootstrap: Bootstrap,
+    id_: ReplicaId,
+    folder: Path,
+    empty: EmptyFolder,
+    source: RestoreSource | None,
+    *,
+    required: bool,
+) -> FormatResult:
+    statuses = _ask_replicas(bootstrap, tuple(each.address for each in bootstrap.replicas))
+    role = "a founding member"
+    if empty is EmptyFolder.LOST_DISK or _has_started(statuses):
+        _require_majority(bootstrap, id_, statuses)
+        role = "which votes only after it has caught up, because the cluster is already running"
+        source = None
+    with _empty_disk(folder) as disk:
+        if source is not None:
+            archive = source.store, source.archivers
+            restore_with(
+                source,
+                lambda each: each.format_replicas(
+                    {id_: disk}, bootstrap, SequencerSettings(), archive, required=required
+                ),
+            )
+            role += f", restored below offset {source.end}"
+        else:
+            format_replica(
+                disk,
+                replica=id_,
+                incarnation=next(each.incarnation for each in bootstrap.replicas if each.id == id_),
+                bootstrap=bootstrap,
+                settings=SequencerSettings(),
+                required=required,
+            )
+    text = f"formatted {folder}: replica {id_} of cluster {bootstrap.cluster.hex()}, {role}"
+    return FormatResult(done=True, spare=None, text=text)
+
+
+def _format_unit(
+    bootstrap: Bootstrap,
+    id_: UnitId,
+    folder: Path,
+    empty: EmptyFolder,
+    journal_mb: int,
+    source: RestoreSource | None,
+    *,
+    required: bool,
+) -> FormatResult:
+    first = next((unit.incarnation for unit in bootstrap.units if unit.id == id_), None)
+    replicas = tuple(each.address for each in bootstrap.replicas)
+    if first is None:
+        role = "a spare"
+    elif empty is EmptyFolder.LOST_DISK or _has_started(_ask_replicas(bootstrap, replicas)):
+        first, role = None, "a spare with a new incarnation, because the cluster has started before"
+    else:
+        role = "of the first chains"
+    settings = UnitSettings(journal_file_bytes=journal_mb << 20)
+    with _empty_disk(folder) as disk:
+        if source is not None and first is not None:
+            restore_with(
+                source,
+                lambda each: each.format_units({id_: disk}, bootstrap, settings, required=required),
+            )
+            role += f", restored below offset {source.end}"
+        else:
+            format_unit(
+                disk,
+                cluster=bootstrap.cluster,
+                unit=id_,
+                incarnation=first or Incarnation(os.urandom(16)),
+                sync=bootstrap.sync,
+                settings=settings,
+                required=required,
+            )
+    text = f"formatted {folder}: unit {id_} of cluster {bootstrap.cluster.hex()}, {role}"
+    return FormatResult(done=True, spare=first is None, text=text)
+
+
+def _require_majority(bootstrap: Bootstrap, id_: ReplicaId, statuses: Sequence[StatusIs]) -> None:
+    """Raise CommandError unless a majority of the other current replicas respond and vote.
+
+    Without this check, two empty replicas of three could elect a leader and start the log again.
+    """
+    members = bootstrap.replicas
+    if statuses:
+        members = max(statuses, key=lambda each: each.applied).layout.replicas
+    if id_ not in {each.id for each in members}:
+        raise CommandError(
+            f"replica {id_} was replaced, and its id cannot be used again: nothing was formatted",
+            Status.NO,
+        )
+    others = {each.id: each.address for each in members if each.id != id_}
+    if not others:
+        raise CommandError(
+            f"replica {id_} is the cluster's only replica, so no other can restore its state: "
+            "mount its disk, or create a new cluster with corfu deploy init",
+            Status.NO,
+        )
+    if added := set(others.values()) - {each.address for each in bootstrap.replicas}:
+        statuses = [*statuses, *_ask_replicas(bootstrap, tuple(added))]
+    voters = others.keys() & {each.replica for each in statuses if each.votes and each.layout.epoch}
+    if 2 * len(voters) <= len(others):
+        raise CommandError(
+            f"replica {id_} can be formatted again only while {len(others) // 2 + 1} of the other "
+            f"{len(others)} replicas run with their data, and {len(voters)} did so: start them and "
+            "try again. If this cluster has never run, generate it again with corfu deploy init",
+            Status.UNAVAILABLE,
+        )
+
+
+def _check_identity(bootstrap: Bootstrap, id_: int, folder: Path, *, is_replica: bool) -> None:
+    found: int
+    with contextlib.closing(FileDisk(folder)) as disk:
+        if is_replica:
+            replica = replica_storage.read_identity(disk)
+            cluster, found = replica.cluster, replica.replica
+        else:
+            unit = unit_identity.read_identity(disk)
+            cluster, found = unit.cluster, unit.unit
+    if (cluster, found) != (bootstrap.cluster, id_):
+        role = "replica" if is_replica else "unit"
+        raise CommandError(
+            f"{folder} holds {role} {found} of cluster {cluster.hex()}, not {role} {id_} of "
+            f"cluster {bootstrap.cluster.hex()}: use that cluster's files, or move the folder away",
+            Status.LOCAL,
+        )
+
+
+@contextlib.contextmanager
+def _empty_disk(folder: Path) -> Iterator[FileDisk]:
+    """Create and lock a folder for formatting.
+
+    A folder with files but no identity is renamed, not deleted: an interrupted format leaves such a
+    folder, but so does the loss of the identity file.
+    """
+    in_use = CommandError(f"{folder} is in use by another process", Status.LOCAL)
+    if folder.exists() and any(each.name != LOCK_NAME for each in folder.iterdir()):
+        aside = folder.with_name(f"{folder.name}.{time.strftime('%Y%m%d-%H%M%S')}")
+        with locked(folder, in_use):
+            if (folder / "identity").exists():
+                raise in_use
+            folder.rename(aside)
+        warn(f"{folder} had files but no identity: moved it to {aside}")
+    with formatting(folder, in_use) as disk:
+        yield disk
+    sync_folder(folder.parent)
+
+
+def _has_started(statuses: Sequence[StatusIs]) -> bool:
+    return any(each.layout.epoch > 0 for each in statuses)
+
+
+def _ask_replicas(bootstrap: Bootstrap, replicas: tuple[Address, ...]) -> list[StatusIs]:
+    """Return the status of each replica of the bootstrap's cluster that responds."""
+    answers = run(
+        with_any_key(replicas, lambda client: client.statuses(replicas, STATUS_TIMEOUT_S))
+    )
+    return [answer for answer in answers if answer.layout.cluster == bootstrap.cluster]

@@ -1,0 +1,336 @@
+"""Deployment files for systemd and Docker Compose: one folder per machine."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from importlib import resources
+from importlib.resources.abc import Traversable
+from pathlib import Path, PurePosixPath
+from string import Template
+from typing import NamedTuple
+
+from msgspec import structs
+
+from corfu.addresses import is_name
+from corfu.keys import ClusterKey
+from corfu.runtime.key_files import write_key_file
+from corfu.sequencer.state.model import Bootstrap, encode_bootstrap
+from corfu.tools.cli.local.formatting import CLUSTER_KEY_FILE, new_bootstrap, write_first_keys
+from corfu.types import Address, ClusterId
+
+from .deploy_hosts import address_of
+from .deploy_plan import ClusterPlan, Placement
+from .deploy_restore import RestoreSource, with_restore
+from .deploy_toml import KeyPath, PlanError
+
+GATEWAY_KEY_FILE = "gateway.key"
+MIRROR_KEY_FILE = "mirror.key"
+"""The writer key of a machine's mirrors. `source_key_file` names the reader keys."""
+S3_ENVIRONMENT_FILE = "s3.env"
+"""Holds the credentials for S3. The operator writes it; no generated file has them."""
+PULSAR_TLS_FILE = "pulsar.pem"
+"""Holds the certificate chain and the private key of a Pulsar gateway. The operator writes it."""
+FIRST_START_FOLDER = "first-start"
+"""Holds an empty file for each server that has not been formatted. Formatting deletes the file."""
+
+_GATEWAY_COMMANDS = {"gateway": "kafka", "kinesis": "kinesis", "pulsar": "pulsar"}
+"""The subcommand of `corfu gateway` for each role."""
+
+_FILES = resources.files("corfu.deploy")
+_SYSTEMD_DATA = "/var/lib/corfu"
+_HIDDEN_BY_SYSTEMD = ("/home", "/root", "/run/user", "/tmp", "/var/tmp", "/dev")  # noqa: S108
+"""Folders that the sandbox of the service files hides from the servers."""
+
+
+class _Server(NamedTuple):
+    """One process on a machine.
+
+    Attributes:
+        options: The options of the command that starts it.
+        local: The address at which its own machine reaches it. None for a mirror.
+        data: The parent of its data folder. None for the platform's default, or if it has none.
+    """
+
+    role: str
+    name: str
+    options: tuple[str, ...]
+    local: Address | None
+    data: str | None = None
+
+    @property
+    def has_folder(self) -> bool:
+        """Whether it has a data folder. Gateways and mirrors keep their state in the log."""
+        return self.role not in (*_GATEWAY_COMMANDS, "mirror")
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        """The command that starts a server with a data folder, up to the path of that folder."""
+        if self.role == "archiver":
+            return "corfu", "archive", "serve", "--data"
+        return f"corfu-{self.role}", "start"
+
+    def needs_tls(self, plan: ClusterPlan) -> bool:
+        """Return True if it needs `PULSAR_TLS_FILE`."""
+        return self.role == "pulsar" and plan.has_pulsar_tls
+
+    def options_with_tls(self, plan: ClusterPlan, folder: str) -> tuple[str, ...]:
+        """Return its options, given the folder in which the platform puts `PULSAR_TLS_FILE`."""
+        tls = ("--tls-cert", f"{folder}/{PULSAR_TLS_FILE}") if self.needs_tls(plan) else ()
+        return *self.options, *tls
+
+    def folder(self, default: str) -> str:
+        """Return the path of its data folder."""
+        return f"{(self.data or default).rstrip('/')}/{self.name}"
+
+
+def source_key_file(mirror: str) -> str:
+    """Return the name of the file with a mirror's reader key for its source."""
+    return f"mirror-{mirror}.key"
+
+
+def check_for_systemd(plan: ClusterPlan) -> None:
+    """Raise PlanError for a data folder that the services could not access."""
+    folders: list[tuple[KeyPath, str | None]] = [(("data",), plan.data)]
+    for host, machine in plan.machines.items():
+        folders.append((("machines", host, "data"), machine.data))
+        folders.append((("machines", host, "archiver_data"), machine.archiver_data))
+        folders += [(("machines", host, "unit_data"), each) for each in machine.unit_data or ()]
+    for path, folder in folders:
+        for hidden in _HIDDEN_BY_SYSTEMD:
+            if folder and PurePosixPath(folder).is_relative_to(hidden):
+                raise PlanError(
+                    f"systemd hides {hidden} from the servers, so they cannot use {folder}: "
+                    "choose a folder under /var/lib, /srv or /mnt",
+                    path,
+                )
+
+
+def write_for_systemd(
+    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None = None
+) -> ClusterId:
+    """Write a folder per machine: the bootstrap, options, systemd units and an install script.
+
+    Returns the new cluster's id. `source` is the backup that the cluster is restored from.
+
+    Raises:
+        OSError: `folder` already exists or cannot be written.
+    """
+    cluster, machines = _write_common(plan, placement, folder, source)
+    for machine, servers in machines.items():
+        services = machine / "services"
+        services.mkdir()
+        (machine / "etc").mkdir()
+        _copy(_FILES / "install.sh", machine)
+        _copy(_FILES / "sysctl.d" / "60-corfu.conf", services)
+        lines = []
+        for server in servers:
+            _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", services)
+            options = f"CORFU_OPTIONS={' '.join(server.options_with_tls(plan, '/etc/corfu'))}\n"
+            if server.role in (*_GATEWAY_COMMANDS, "archiver", "mirror"):
+                options = f"CORFU_CLUSTER={placement.cluster}\n{options}"
+            (machine / "etc" / f"{server.name}.env").write_text(options)
+            data = server.folder(_SYSTEMD_DATA) if server.has_folder else ""
+            lines.append(f"{server.name}:{data}")
+            if server.data:
+                drop_in = services / f"corfu-{server.role}@{server.name}.service.d"
+                drop_in.mkdir()
+                text = Template((_FILES / "systemd" / "data.conf").read_text())
+                command = " ".join(server.command)
+                (drop_in / "data.conf").write_text(text.substitute(command=command, folder=data))
+        uses_s3 = bool(plan.archive_store) and any(each.role == "archiver" for each in servers)
+        source_keys = [
+            source_key_file(name)
+            for name in plan.machines[machine.name].mirrors
+            if plan.needs_source_key(name)
+        ]
+        (machine / "install.env").write_text(
+            "# Read by install.sh. SERVERS lists NAME:DATA-FOLDER.\n"
+            f"SERVERS='{' '.join(lines)}'\n"
+            f"JOURNAL_MB={plan.journal_mb}\n"
+            f"KEYS={json.dumps(bool(plan.keys))}\n"
+            f"S3={json.dumps(uses_s3)}\n"
+            + (f"SOURCE_KEYS='{' '.join(source_keys)}'\n" if source_keys else "")
+            + ("PULSAR_TLS=true\n" if any(each.needs_tls(plan) for each in servers) else "")
+            + ("RESTORE_S3=true\n" if source and source.is_from_s3 else "")
+        )
+    return cluster
+
+
+def write_for_compose(
+    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None = None
+) -> ClusterId:
+    """Write a folder per machine: the bootstrap and a Compose file. See `write_for_systemd`.
+
+    Raises:
+        OSError: `folder` already exists or cannot be written.
+    """
+    cluster, machines = _write_common(plan, placement, folder, source)
+    for machine, servers in machines.items():
+        _copy(_FILES / "sysctl.d" / "60-corfu.conf", machine)
+        # Compose has no optional secrets, so the files must exist even without keys.
+        secrets = {"corfu.key": CLUSTER_KEY_FILE}
+        if any(server.role in _GATEWAY_COMMANDS for server in servers):
+            secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
+        if any(server.needs_tls(plan) for server in servers):
+            secrets[PULSAR_TLS_FILE] = PULSAR_TLS_FILE
+        for mirror in plan.machines[machine.name].mirrors:
+            secrets |= {name: name for name in (MIRROR_KEY_FILE, source_key_file(mirror))}
+        for name in secrets.values():
+            (machine / name).touch(0o600)
+        if source or any(server.role == "archiver" for server in servers):
+            (machine / S3_ENVIRONMENT_FILE).touch(0o600)
+        stateful = [server for server in servers if server.has_folder]
+        owned = [f"./{name}:/owned/{name}" for name in secrets.values()]
+        owned += [f"{server.folder('./data')}:/owned/{server.name}" for server in stateful]
+        formatted = {"condition": "service_completed_successfully"}
+        formats = [f"format-{server.name}" for server in stateful if server.role != "archiver"]
+        text = template("compose/machine").substitute(
+            image=plan.image,
+            cluster=placement.cluster,
+            secrets=json.dumps({name: {"file": f"./{file}"} for name, file in secrets.items()}),
+            formats=json.dumps(dict.fromkeys(formats, formatted)),
+            owned=json.dumps(owned),
+            restore_env=f"  env_file: [./{S3_ENVIRONMENT_FILE}]\n" if source else "",
+        )
+        text += "".join(_compose_service(plan, server) for server in servers)
+        (machine / "compose.yaml").write_text(text)
+    return cluster
+
+
+def template(name: str) -> Template:
+    """Load a YAML template from the deploy package."""
+    return Template((_FILES / f"{name}.yaml").read_text())
+
+
+def _compose_service(plan: ClusterPlan, server: _Server) -> str:
+    if server.local is None:
+        command = json.dumps(["corfu", "mirror", "run", *server.options])
+        return template("compose/mirror").substitute(server=server.name, command=command)
+    if server.role in _GATEWAY_COMMANDS:
+        options = server.options_with_tls(plan, "/run/secrets")
+        return template("compose/gateway").substitute(
+            server=server.name,
+            command=json.dumps(["corfu", "gateway", _GATEWAY_COMMANDS[server.role], *options]),
+            more_secrets=f", {PULSAR_TLS_FILE}" if server.needs_tls(plan) else "",
+            host=server.local.host,
+            port=server.local.port,
+        )
+    return template(
+        "compose/archiver" if server.role == "archiver" else "compose/server"
+    ).substitute(
+        server=server.name,
+        command=json.dumps([*server.command, "/data", *server.options]),
+        probed=server.local,
+        data=server.data or "./data",
+        folder=server.folder("./data"),
+        journal_mb=plan.journal_mb,
+    )
+
+
+def _copy(source: Traversable, folder: Path) -> None:
+    (folder / source.name).write_bytes(source.read_bytes())
+
+
+def create_cluster(
+    plan: ClusterPlan, placement: Placement, folder: Path
+) -> tuple[ClusterKey | None, Bootstrap]:
+    """Create `folder` and the first keys in it. Return the cluster key and the bootstrap."""
+    folder.mkdir(parents=True)
+    key = write_first_keys(folder) if plan.keys else None
+    bootstrap = new_bootstrap(
+        sequencers=placement.replicas,
+        units=placement.units,
+        chains=placement.chains,
+        sync=plan.sync,
+        key=key,
+    )
+    bootstrap.check()
+    return key, bootstrap
+
+
+def _write_common(
+    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None
+) -> tuple[ClusterId, dict[Path, list[_Server]]]:
+    """Write the keys and what formatting needs. Return the cluster id, and servers by folder."""
+    key, bootstrap = create_cluster(plan, placement, folder)
+    text = with_restore(encode_bootstrap(structs.replace(bootstrap, keys=key is not None)), source)
+    found: dict[Path, list[_Server]] = {}
+    for host in plan.machines:
+        machine, stateful = folder / host, list(_replicas_and_units(plan, placement, host))
+        archivers = list(_archivers(plan, placement, host))
+        servers = [*stateful, *archivers, *_gateways(plan, placement, host), *_mirrors(plan, host)]
+        if not servers:
+            continue
+        machine.mkdir()
+        found[machine] = servers
+        # A machine with only gateways and mirrors gets neither the bootstrap nor the cluster key.
+        if formatted := stateful + (archivers if source and source.fills_archivers else []):
+            (machine / "bootstrap.json").write_text(f"{text}\n")
+            (machine / FIRST_START_FOLDER).mkdir()
+            for server in formatted:
+                (machine / FIRST_START_FOLDER / server.name).touch()
+        if key is not None and (stateful or archivers):
+            write_key_file(machine / CLUSTER_KEY_FILE, key)
+    return bootstrap.cluster, found
+
+
+def _on_host(servers: Mapping[int, Address], host: str) -> list[tuple[int, Address]]:
+    own = address_of(host, 1).host
+    return [(id_, address) for id_, address in servers.items() if address.host == own]
+
+
+def _replicas_and_units(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:
+    machine = plan.machines[host]
+    data = machine.data or plan.data
+    for id_, address in _on_host(placement.replicas, host):
+        yield _Server("sequencer", f"sequencer-{id_}", *_listen(plan, address, address), data)
+    shared = ("--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb))
+    zone = ("--zone", machine.zone) if machine.zone else ()
+    for number, (id_, address) in enumerate(_on_host(placement.units, host)):
+        options, local = _listen(plan, address, address)
+        parent = machine.unit_data[number] if machine.unit_data else data
+        yield _Server("storage", f"storage-{id_}", (*options, *shared, *zone), local, parent)
+
+
+def _archivers(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:
+    machine = plan.machines[host]
+    data = machine.archiver_data or machine.data or plan.data
+    for id_, address in _on_host(placement.archivers, host):
+        yield _Server("archiver", f"archiver-{id_}", *_listen(plan, address, address), data)
+
+
+def _gateways(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:
+    hosts = [each for each, machine in plan.machines.items() if machine.gateway]
+    if host in hosts:
+        id_ = hosts.index(host) + 1
+        address = address_of(host, plan.machines[host].gateway_port or plan.gateway_port)
+        yield _Server("gateway", f"gateway-{id_}", *_listen(plan, address, placement.gateways[id_]))
+    for id_, address in _on_host(placement.kinesis, host):
+        yield _Server("kinesis", f"kinesis-{id_}", *_listen(plan, address, address))
+    for id_, address in _on_host(placement.pulsar, host):
+        options, local = _listen(plan, address, address)
+        http = address_of(host, plan.machines[host].pulsar_http_port or plan.pulsar_http_port)
+        (_, http_listen, *_), _ = _listen(plan, http, http)
+        plaintext = ("--plaintext-tokens",) if plan.keys and not plan.has_pulsar_tls else ()
+        options += ("--http-listen", http_listen, *plaintext)
+        yield _Server("pulsar", f"pulsar-{id_}", options, local)
+
+
+def _mirrors(plan: ClusterPlan, host: str) -> Iterator[_Server]:
+    for name in dict.fromkeys(plan.machines[host].mirrors):
+        yield _Server("mirror", f"mirror-{name}", plan.mirrors[name].arguments(name), None)
+
+
+def _listen(
+    plan: ClusterPlan, address: Address, advertised: Address
+) -> tuple[tuple[str, ...], Address]:
+    """Return a server's address options, and the address at which its own machine reaches it."""
+    if not is_name(address) and advertised == address:
+        return ("--listen", str(address)), address
+    # A name may later resolve to another address, and an advertised address may belong to another
+    # interface, so listen on all addresses of the cluster's IP version.
+    is_ipv6 = any(":" in host for host in plan.machines)
+    wildcard, loopback = ("::", "::1") if is_ipv6 else ("0.0.0.0", "127.0.0.1")  # noqa: S104
+    options = ("--listen", str(Address(wildcard, address.port)), "--advertise", str(advertised))
+    return options, Address(loopback, address.port)

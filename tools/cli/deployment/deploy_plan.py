@@ -1,0 +1,451 @@
+"""The cluster description file, and the placement of servers on machines."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import msgspec
+
+from corfu.addresses import parse_addresses, parse_reachable
+from corfu.tools.cli.common.tables import counted
+from corfu.types import Address, SyncMode
+
+from .deploy_hosts import address_of
+from .deploy_settings import PORT_MAX, check_settings
+from .deploy_toml import KeyPath, PlanError, load_toml
+
+_GATEWAY_PORTS = ("gateway_port", "kinesis_port", "pulsar_port", "pulsar_http_port")
+
+
+class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The servers to run on one machine. Ports and `data` default to those of the cluster.
+
+    Attributes:
+        unit_data: A folder for each unit, in place of `data`.
+        gateway_advertise: The gateway's address for clients, if it is not the machine's.
+        archiver_data: A folder for the archiver, in place of `data`.
+        mirrors: The names of the mirrors that it runs.
+    """
+
+    replica: bool = False
+    units: int = 0
+    gateway: bool = False
+    zone: str | None = None
+    replica_port: int | None = None
+    unit_port: int | None = None
+    gateway_port: int | None = None
+    data: str | None = None
+    unit_data: tuple[str, ...] | None = None
+    gateway_advertise: str | None = None
+    archiver: bool = False
+    archiver_port: int | None = None
+    archiver_data: str | None = None
+    mirrors: tuple[str, ...] = ()
+    kinesis: bool = False
+    kinesis_port: int | None = None
+    pulsar: bool = False
+    pulsar_port: int | None = None
+    pulsar_http_port: int | None = None
+
+    @property
+    def has_gateway(self) -> bool:
+        """Whether it runs a gateway of any protocol."""
+        return self.gateway or self.kinesis or self.pulsar
+
+
+class MirrorPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A mirror into the cluster.
+
+    Attributes:
+        source: The replicas of the cluster that it copies from.
+        source_keys: Whether the source requires keys. None means the same as this cluster.
+    """
+
+    source: str = msgspec.field(name="from")
+    streams: tuple[str, ...]
+    groups: tuple[str, ...] = ()
+    prefix: str | None = None
+    source_keys: bool | None = msgspec.field(default=None, name="from_keys")
+
+    def arguments(self, name: str) -> tuple[str, ...]:
+        """Return the arguments of `corfu mirror run`. None has a space."""
+        source = ",".join(map(str, parse_addresses(self.source)))
+        found = [name, f"--from={source}", f"--streams={','.join(self.streams)}"]
+        if self.groups:
+            found.append(f"--groups={','.join(self.groups)}")
+        if self.prefix is not None:
+            found.append(f"--prefix={self.prefix}")
+        return tuple(found)
+
+
+class Kubernetes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Kubernetes settings. The disks are the volume sizes per unit and per archiver."""
+
+    namespace: str = "default"
+    disk: str = "100Gi"
+    storage_class: str | None = None
+    archiver_disk: str | None = None
+
+
+class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Contents of the cluster description file.
+
+    Attributes:
+        together: Whether units of one chain may share a machine.
+        image: The container image.
+        keys: Whether the cluster requires keys. None means no, and causes a warning.
+        unit_port: The port of a machine's first unit. Further units use the next ports.
+        data: The parent of the servers' data folders. None means the platform's default.
+        archive_store: The URL of the archive in S3. None means the archivers' folders.
+    """
+
+    machines: dict[str, Machine]
+    chains: int = 1
+    copies: int = 3
+    sync: SyncMode = SyncMode.ALWAYS
+    journal_mb: int = 32
+    together: bool = False
+    keys: bool | None = None
+    image: str = "corfu-log"
+    replica_port: int = 9700
+    unit_port: int = 9710
+    gateway_port: int = 9092
+    data: str | None = None
+    kubernetes: Kubernetes = Kubernetes()
+    archiver_port: int = 9900
+    archive_store: str | None = None
+    mirrors: dict[str, MirrorPlan] = {}
+    kinesis_port: int = 4567
+    pulsar_port: int = 6650
+    pulsar_http_port: int = 8080
+    pulsar_tls: bool | None = None
+
+    @property
+    def has_pulsar_tls(self) -> bool:
+        """Whether Pulsar gateways use TLS. With keys they do by default, since tokens are keys."""
+        return bool(self.keys) if self.pulsar_tls is None else self.pulsar_tls
+
+    def needs_source_key(self, mirror: str) -> bool:
+        """Return True if a mirror's source requires keys."""
+        own = self.mirrors[mirror].source_keys
+        return bool(self.keys) if own is None else own
+
+    def hosts_of(self, mirror: str) -> list[str]:
+        """Return the machines that run a mirror."""
+        return [host for host, machine in self.machines.items() if mirror in machine.mirrors]
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Address of each server by id, and the units of each chain, head first.
+
+    Attributes:
+        gateways: The addresses that Kafka clients connect to.
+        zones: The zone of each host that has one.
+        kinesis: The addresses that Kinesis clients connect to.
+        pulsar: The addresses that Pulsar clients connect to.
+    """
+
+    replicas: Mapping[int, Address]
+    units: Mapping[int, Address]
+    chains: tuple[tuple[int, ...], ...]
+    gateways: Mapping[int, Address] = field(default_factory=dict)
+    zones: Mapping[str, str] = field(default_factory=dict)
+    archivers: Mapping[int, Address] = field(default_factory=dict)
+    kinesis: Mapping[int, Address] = field(default_factory=dict)
+    pulsar: Mapping[int, Address] = field(default_factory=dict)
+
+    @property
+    def has_gateways(self) -> bool:
+        """Whether there is a gateway of any protocol."""
+        return bool(self.gateways or self.kinesis or self.pulsar)
+
+    @property
+    def cluster(self) -> str:
+        """The cluster string that clients connect to."""
+        return ",".join(str(each) for each in self.replicas.values())
+
+    @property
+    def spares(self) -> tuple[int, ...]:
+        """The units that are in no chain."""
+        used = {id_ for chain in self.chains for id_ in chain}
+        return tuple(id_ for id_ in self.units if id_ not in used)
+
+
+def parse_plan(text: str) -> ClusterPlan:
+    """Parse and validate a cluster description.
+
+    Raises:
+        PlanError: The description is invalid.
+    """
+    table = load_toml(text)
+    check_settings(table)
+    plan = msgspec.convert(table, ClusterPlan)
+    for host in plan.machines:
+        address_of(host, plan.replica_port)
+        _check_ports(plan, host)
+        _check_machine(plan, host)
+    if plan.archive_store and not any(each.archiver for each in plan.machines.values()):
+        raise PlanError(
+            "there is an archive_store but no archiver: set archiver = true on two machines",
+            ("archive_store",),
+        )
+    _check_mirrors(plan)
+    return plan
+
+
+def _check_mirrors(plan: ClusterPlan) -> None:
+    for host, machine in plan.machines.items():
+        if unknown := [name for name in machine.mirrors if name not in plan.mirrors]:
+            raise PlanError(
+                f"{host} runs the mirror {unknown[0]}, which is not defined: add a section "
+                f"[mirrors.{unknown[0]}] with from and streams",
+                ("machines", host, "mirrors"),
+            )
+    targets: dict[str, str] = {}
+    for name, mirror in plan.mirrors.items():
+        path = ("mirrors", name)
+        if not plan.hosts_of(name):
+            text = f'no machine runs the mirror {name}: add mirrors = ["{name}"] to a machine'
+            raise PlanError(text, path)
+        for stream in mirror.streams:
+            own = (f"{name}." if mirror.prefix is None else mirror.prefix) + stream
+            if (other := targets.setdefault(own, name)) != name:
+                text = f"the mirrors {other} and {name} both write to {own}: change a prefix"
+                raise PlanError(text, path)
+
+
+def _check_ports(plan: ClusterPlan, host: str) -> None:
+    machine = plan.machines[host]
+    first, replica = machine.unit_port or plan.unit_port, machine.replica_port or plan.replica_port
+    ports = range(first, first + machine.units)
+    if ports and ports[-1] > PORT_MAX:
+        raise PlanError(
+            f"the {machine.units} units of {host} need ports {first} to {ports[-1]}: set "
+            f"unit_port to {PORT_MAX + 1 - machine.units} or less",
+            ("machines", host, "unit_port") if machine.unit_port else ("unit_port",),
+        )
+    if machine.replica and replica in ports:
+        path: KeyPath = ("machines", host)
+        if not (machine.replica_port or machine.unit_port):
+            is_default = plan.replica_port == ClusterPlan({}).replica_port
+            path = ("unit_port" if is_default else "replica_port",)
+        raise PlanError(
+            f"the replica and a unit of {host} would both use port {replica}, because its units "
+            f"use {first} to {ports[-1]}: change replica_port or unit_port",
+            path,
+        )
+    archiver = machine.archiver_port or plan.archiver_port
+    if machine.archiver and (archiver in ports or (machine.replica and archiver == replica)):
+        raise PlanError(
+            f"the archiver and another server of {host} would both use port {archiver}: change "
+            "archiver_port",
+            ("machines", host, "archiver_port"),
+        )
+    _check_gateway_ports(plan, host)
+
+
+def _check_gateway_ports(plan: ClusterPlan, host: str) -> None:
+    machine, used = plan.machines[host], set()
+    for name in _GATEWAY_PORTS:
+        if getattr(machine, name.partition("_")[0]):
+            if (port := getattr(machine, name) or getattr(plan, name)) in used:
+                text = f"two gateway listeners of {host} would use port {port}: change {name}"
+                raise PlanError(text, ("machines", host, name))
+            used.add(port)
+
+
+def _check_machine(plan: ClusterPlan, host: str) -> None:
+    """Check the settings of a machine that depend on other settings."""
+    machine, path = plan.machines[host], ("machines", host)
+    if machine.unit_data is not None and len(machine.unit_data) != machine.units:
+        raise PlanError(
+            f"{host} has {counted(machine.units, 'unit')}, but unit_data lists "
+            f"{counted(len(machine.unit_data), 'folder')}: list one folder for each unit",
+            (*path, "unit_data"),
+        )
+    for name in (*_GATEWAY_PORTS, "gateway_advertise", "archiver_port", "archiver_data"):
+        role = name.partition("_")[0]
+        if getattr(machine, name) and not getattr(machine, role):
+            text = f"{host} has {name} but no {role}: add {role} = true, or remove {name}"
+            raise PlanError(text, (*path, name))
+    zoned = next((other for other, each in plan.machines.items() if each.zone), None)
+    if zoned and not machine.zone and (machine.replica or machine.units):
+        raise PlanError(
+            f'{host} has no zone, but {zoned} has one: add zone = "NAME" to every machine with a '
+            "replica or units",
+            path,
+        )
+
+
+def place(plan: ClusterPlan) -> Placement:
+    """Assign an id and an address to every server, and units to every chain.
+
+    The units of a chain come from different machines and, as far as possible, different zones.
+
+    Raises:
+        PlanError: There are too few machines or units, or two gateways have the same address.
+    """
+    hosts = [host for host, machine in plan.machines.items() if machine.replica]
+    if len(hosts) not in (1, 3, 5):
+        raise PlanError(
+            f"{counted(len(hosts), 'replica')} configured: set replica = true on 3 or 5 machines "
+            "(1 for tests)",
+            ("machines", *hosts[-1:]),
+        )
+    replicas = _addresses(plan, "replica")
+    units: dict[int, Address] = {}
+    for host, machine in plan.machines.items():
+        for number in range(machine.units):
+            units[len(units) + 1] = address_of(host, (machine.unit_port or plan.unit_port) + number)
+    if len(units) < plan.chains * plan.copies:
+        raise PlanError(
+            f"too few units for {counted(plan.chains, 'chain')} of {counted(plan.copies, 'unit')}: "
+            f"{plan.chains * plan.copies} needed, {len(units)} configured; add units, or lower "
+            "chains or copies",
+            ("chains",) if plan.chains > 1 else ("machines",),
+        )
+    zones = {
+        address_of(host, 1).host: machine.zone
+        for host, machine in plan.machines.items()
+        if machine.zone
+    }
+    # Separate machines are required and separate zones only preferred, so try again without zones.
+    chains = _chains(plan, units, zones) or _chains(plan, units, {})
+    if chains is None:
+        raise PlanError(
+            f"a chain of {plan.copies} units needs {plan.copies} machines with unassigned units, "
+            "so that a failure loses only one copy: add machines, or set together = true",
+            ("machines",),
+        )
+    others = (_addresses(plan, role) for role in ("archiver", "kinesis", "pulsar"))
+    return Placement(replicas, units, chains, _gateways(plan), zones, *others)
+
+
+def _addresses(plan: ClusterPlan, role: str) -> dict[int, Address]:
+    """Return the servers of a role of which a machine runs at most one, by id."""
+    ports = [
+        (host, getattr(machine, f"{role}_port") or getattr(plan, f"{role}_port"))
+        for host, machine in plan.machines.items()
+        if getattr(machine, role)
+    ]
+    return {id_: address_of(*each) for id_, each in enumerate(ports, 1)}
+
+
+def _gateways(plan: ClusterPlan) -> dict[int, Address]:
+    found: dict[int, Address] = {}
+    for host, machine in plan.machines.items():
+        if not machine.gateway:
+            continue
+        address = address_of(host, machine.gateway_port or plan.gateway_port)
+        if machine.gateway_advertise:
+            address = parse_reachable(machine.gateway_advertise)
+        if address in found.values():
+            raise PlanError(
+                f"two gateways advertise {address}, but Kafka clients must reach each one "
+                "separately: give each its own gateway_advertise",
+                ("machines", host, "gateway_advertise"),
+            )
+        found[len(found) + 1] = address
+    return found
+
+
+def _chains(
+    plan: ClusterPlan, units: Mapping[int, Address], zones: Mapping[str, str]
+) -> tuple[tuple[int, ...], ...] | None:
+    """Return the units of each chain, or None if a chain would need one machine twice."""
+    left = {id_: address.host for id_, address in units.items()}
+    chains: list[tuple[int, ...]] = []
+    heads: Counter[str] = Counter()
+    for _ in range(plan.chains):
+        chain: list[int] = []
+        for _ in range(plan.copies):
+            taken = [units[id_].host for id_ in chain]
+            # Spread the heads over machines: a head sends more than the other units.
+            best = _best_unit(left, taken, zones, Counter() if chain else heads)
+            if left.pop(best) in taken and not plan.together:
+                return None
+            chain.append(best)
+        heads[units[chain[0]].host] += 1
+        chains.append(tuple(chain))
+    return tuple(chains)
+
+
+def _best_unit(
+    left: Mapping[int, str], taken: list[str], zones: Mapping[str, str], heads: Counter[str]
+) -> int:
+    """Choose the next unit of a chain that already has units on the hosts `taken`.
+
+    Prefers another machine, then the zone with the fewest copies, the machine with the fewest
+    heads, and the zone and machine with the most unassigned units.
+    """
+    copies = Counter(zones.get(host) for host in taken)
+    free_in_zone = Counter(zones.get(host) for host in left.values())
+    free = Counter(left.values())
+
+    def rank(id_: int) -> tuple[int, ...]:
+        host = left[id_]
+        zone = zones.get(host)
+        return (host in taken, copies[zone], heads[host], -free_in_zone[zone], -free[host], id_)
+
+    return min(left, key=rank)
+
+
+def zone_warnings(placement: Placement) -> list[str]:
+    """Return a warning for each zone whose failure would stop a cluster that spans zones."""
+    if len(set(placement.zones.values())) < 2:
+        return []
+    replicas = Counter(placement.zones[address.host] for address in placement.replicas.values())
+    found = [
+        f"appends stop if zone {zone} fails, because it has {count} of "
+        f"{counted(replicas.total(), 'replica')}: spread the replicas over three zones"
+        for zone, count in replicas.items()
+        if 2 * count > replicas.total()
+    ]
+    for number, chain in enumerate(placement.chains):
+        zone, *others = {placement.zones[placement.units[id_].host] for id_ in chain}
+        if len(chain) > 1 and not others:
+            found.append(f"all units of chain {number} are in zone {zone}: add units in others")
+    return found
+
+
+def archive_warnings(plan: ClusterPlan, placement: Placement) -> list[str]:
+    """Return a warning if archived records would have fewer copies than those on the units."""
+    count = len(placement.archivers)
+    if plan.archive_store or not 0 < count < plan.copies:
+        return []
+    return [
+        f"archived records will be on {counted(count, 'archiver')}, but new ones on {plan.copies} "
+        "units: set archiver = true on more machines, or set archive_store"
+    ]
+
+
+def placement_lines(plan: ClusterPlan, placement: Placement) -> list[str]:
+    """Return text lines that list the servers of each machine and the units of each chain."""
+    servers: dict[str, list[str]] = {}
+    roles = {
+        "replica": placement.replicas,
+        "unit": placement.units,
+        "archiver": placement.archivers,
+    }
+    for role, places in roles.items():
+        for id_, address in places.items():
+            zone = placement.zones.get(address.host)
+            machine = f"{address.host} (zone {zone})" if zone else address.host
+            servers.setdefault(machine, []).append(f"{role} {id_}")
+    found = [f"{host}: {', '.join(names)}" for host, names in servers.items()]
+    found += [f"chain {n}: {'-'.join(map(str, chain))}" for n, chain in enumerate(placement.chains)]
+    if placement.spares:
+        found.append(f"spares: {', '.join(map(str, placement.spares))}")
+    if placement.gateways:
+        found.append(f"Kafka bootstrap.servers: {','.join(map(str, placement.gateways.values()))}")
+    if placement.kinesis:
+        endpoints = dict.fromkeys(f"http://{each}" for each in placement.kinesis.values())
+        found.append(f"Kinesis endpoints: {', '.join(endpoints)}")
+    if placement.pulsar:
+        scheme = "pulsar+ssl" if plan.has_pulsar_tls else "pulsar"
+        addresses = ",".join(map(str, placement.pulsar.values()))
+        found.append(f"Pulsar service URL: {scheme}://{addresses}")
+    return found

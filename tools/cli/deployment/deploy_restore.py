@@ -1,0 +1,139 @@
+"""Restoring a backup with `corfu deploy`.
+
+`corfu deploy init` decides what to restore, and records that in the bootstrap. Each server is then
+restored on its own machine by `corfu deploy format`, and gets the same prefix as the others.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import click
+import msgspec
+
+from corfu.tools.backup.catalog import Progress
+from corfu.tools.backup.plan import Planner
+from corfu.tools.backup.restore import Restorer
+from corfu.tools.backup.stores import folder_of
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.progress import progress_line
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.lifecycle.backup import open_backup
+from corfu.tools.cli.local.restoring import (
+    PAUSED_TEXT,
+    RestoreEnd,
+    plan_restore,
+    plan_text,
+    restore_archive_into,
+)
+from corfu.types import ClusterId, Offset
+
+from .deploy_plan import ClusterPlan, Placement
+
+
+class RestoreSource(msgspec.Struct, frozen=True):
+    """The key `restore` of a bootstrap.
+
+    Attributes:
+        url: The backup.
+        point_ms: The time of its restore point.
+        end: The first offset whose records are not restored.
+        store: The new archive's object store, or "" for the archivers' folders.
+        archivers: The number of archivers; 0 if the backup has no archive.
+    """
+
+    url: str
+    point_ms: int
+    end: Offset
+    store: str
+    archivers: int
+
+    @property
+    def is_from_s3(self) -> bool:
+        """Whether the machines need credentials for S3 to read the backup."""
+        return folder_of(self.url) is None
+
+    @property
+    def fills_archivers(self) -> bool:
+        """Whether the archive is restored into the archivers' folders."""
+        return bool(self.archivers) and not self.store
+
+
+def with_restore(bootstrap_text: str, source: RestoreSource | None) -> str:
+    """Return the text of a bootstrap, with the restore if there is one."""
+    if source is None:
+        return bootstrap_text
+    return json.dumps(
+        {**json.loads(bootstrap_text), "restore": msgspec.to_builtins(source)}, indent=2
+    )
+
+
+def restore_in(bootstrap_text: str) -> RestoreSource | None:
+    """Return the restore in the text of an otherwise valid bootstrap, if it has one."""
+    try:
+        return msgspec.convert(json.loads(bootstrap_text).get("restore"), RestoreSource | None)
+    except msgspec.ValidationError as error:
+        raise CommandError(f"bootstrap: its restore is invalid: {error}", Status.USAGE) from error
+
+
+async def choose_restore(
+    url: str, end: RestoreEnd | None, plan: ClusterPlan, placement: Placement, how: str
+) -> RestoreSource:
+    """Decide what to restore. Raises CommandError if the planned cluster cannot take it."""
+    if (folder := folder_of(url)) is not None and how != "systemd":
+        raise CommandError(
+            f"containers cannot read the folder {url}: copy its files to S3, and restore those",
+            Status.USAGE,
+        )
+    with progress_line() as progress:
+        restorer = await plan_restore(url, end, progress)
+    has_archive = await restorer.has_archive()
+    if has_archive and not placement.archivers:
+        raise CommandError(
+            "the backup has an archive: set archiver = true for at least one machine", Status.USAGE
+        )
+    if has_archive and not plan.archive_store and how != "systemd":
+        raise CommandError(
+            f'--for {how} restores an archive only into S3: set archive_store = "s3://..."',
+            Status.USAGE,
+        )
+    click.echo(f"the cluster will have {plan_text(restorer.plan)}", err=True)
+    return RestoreSource(
+        url if folder is None else str(folder.absolute()),
+        restorer.plan.point.time_ms,
+        restorer.plan.end,
+        (plan.archive_store or "") if has_archive else "",
+        len(placement.archivers) if has_archive else 0,
+    )
+
+
+def restore_steps(source: RestoreSource, how: str, folder: Path, namespace: str) -> list[str]:
+    """Return the instructions that a restore adds to those of `corfu deploy init`."""
+    lines = [f"each server restores its share of {source.url} when it is first formatted"]
+    if not source.is_from_s3:
+        lines.append("  mount or copy that folder to the same path on every machine")
+    elif how == "kubernetes":
+        secret = f"create secret generic {folder.name}-s3 --from-env-file=s3.env"
+        lines.append(f"  write the AWS_* variables into s3.env: kubectl -n {namespace} {secret}")
+    else:
+        lines.append("  write the AWS_* variables into s3.env in the folder of every machine")
+    return [*lines, PAUSED_TEXT] if source.archivers else lines
+
+
+def restore_with(source: RestoreSource, work: Callable[[Restorer], Awaitable[object]]) -> None:
+    """Open the backup, and let `work` restore a part of it, with a progress line."""
+
+    async def opened(progress: Progress) -> None:
+        store, catalog = await open_backup(source.url)
+        await work(Restorer(store, Planner(catalog).repeat(source.point_ms, source.end), progress))
+
+    with progress_line() as progress:
+        run(opened(progress))
+
+
+def restore_store(source: RestoreSource, cluster: ClusterId) -> None:
+    """Copy the archive into the new cluster's object store, if it has one."""
+    if source.store:
+        restore_with(source, lambda restorer: restore_archive_into(restorer, source.store, cluster))

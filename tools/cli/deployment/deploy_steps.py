@@ -1,0 +1,189 @@
+"""The instructions that `corfu deploy init` prints after it has written the files."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable
+from pathlib import Path
+
+from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
+
+from .deploy_kubernetes import FIRST_START_HOURS
+from .deploy_machines import (
+    FIRST_START_FOLDER,
+    GATEWAY_KEY_FILE,
+    MIRROR_KEY_FILE,
+    PULSAR_TLS_FILE,
+    S3_ENVIRONMENT_FILE,
+    source_key_file,
+)
+from .deploy_plan import ClusterPlan, Placement
+from .deploy_restore import RestoreSource, restore_steps
+
+_START = {"systemd": "sh install.sh", "compose": "docker compose up --detach"}
+_FORBID_FIRST_START = "once all servers run, make sure that none is formatted as new again:"
+
+
+def next_steps(
+    plan: ClusterPlan,
+    placement: Placement,
+    how: str,
+    folder: Path,
+    source: RestoreSource | None = None,
+) -> list[str]:
+    """Return the lines that tell the operator how to start the cluster and what to delete."""
+    if how == "kubernetes":
+        lines = _kubernetes_steps(plan, placement, folder)
+    else:
+        lines = _machine_steps(plan, placement, how, folder)
+    if plan.keys:
+        lines.append(f"keep {folder / ADMIN_KEY_FILE}: it is your key, and no server needs it")
+        lines.append(f"export CORFU_KEY={shlex.quote(str(folder.absolute() / ADMIN_KEY_FILE))}")
+    archive = _archive_steps(plan, placement, how, folder) if placement.archivers else []
+    if source is not None:
+        # A restored archive is already on.
+        archive = archive[:-2] if source.archivers else archive
+        archive += restore_steps(source, how, folder, plan.kubernetes.namespace)
+    mirrors = _mirror_steps(plan, placement, how, folder.name)
+    return [*lines, *archive, *mirrors, f"export CORFU_CLUSTER={placement.cluster}"]
+
+
+def _mirror_steps(plan: ClusterPlan, placement: Placement, how: str, cluster: str) -> list[str]:
+    kubectl, lines = f"kubectl -n {plan.kubernetes.namespace}", []
+
+    def deliver(file: str, mirrors: Iterable[str], secret: str, credential: str) -> str:
+        if how == "kubernetes":
+            create = f"{kubectl} create secret generic {cluster}-{secret}"
+            return f"  {create} --from-file={credential}={file} && rm {file}"
+        hosts = ", ".join(dict.fromkeys(host for each in mirrors for host in plan.hosts_of(each)))
+        return (
+            f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy"
+        )
+
+    if plan.keys and plan.mirrors:
+        lines += [
+            "once the cluster runs, give the mirrors a key:",
+            _create_key(plan, placement, how, "mirror", MIRROR_KEY_FILE),
+            deliver(MIRROR_KEY_FILE, plan.mirrors, "mirror-key", "corfu.key"),
+        ]
+    for name in filter(plan.needs_source_key, plan.mirrors):
+        file, source = source_key_file(name), shlex.quote(plan.mirrors[name].source)
+        lines += [
+            f"give the mirror {name} a key for its source, with that cluster's admin key:",
+            f"  corfu key create reader mirror-{name} --file {file} --cluster {source} --key FILE",
+            deliver(file, [name], f"mirror-{name}-source", "source.key"),
+        ]
+    return lines
+
+
+def _create_key(plan: ClusterPlan, placement: Placement, how: str, name: str, file: str) -> str:
+    """Return the command that writes a new writer key to a file."""
+    command = _as_admin(plan, placement, how, f"corfu key create writer {name}")
+    if how != "kubernetes":
+        return f"  {command} --file {file}"
+    return f"  (umask 077; set -C; {command} > {file})"
+
+
+def _as_admin(plan: ClusterPlan, placement: Placement, how: str, command: str) -> str:
+    """Return a command as the operator runs it. In Kubernetes, it uses a replica's cluster key."""
+    if how != "kubernetes":
+        return command
+    pod = placement.replicas[1].host.split(".")[0]
+    return f"kubectl -n {plan.kubernetes.namespace} exec {pod} -c server -- {command}"
+
+
+def _gateway_key_steps(plan: ClusterPlan, placement: Placement, how: str) -> list[str]:
+    return [
+        "once the cluster runs, give the gateways a key:",
+        _create_key(plan, placement, how, "gateway", GATEWAY_KEY_FILE),
+        f"  {_as_admin(plan, placement, how, 'corfu key gateway add gateway')}",
+    ]
+
+
+def _archive_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
+    kubectl, file = f"kubectl -n {plan.kubernetes.namespace}", S3_ENVIRONMENT_FILE
+    command, lines = f"corfu archive on --copies {len(placement.archivers)}", []
+    if plan.archive_store:
+        command += f" --store {plan.archive_store}"
+        lines = [
+            f"give the archivers credentials for S3, in a file {file} that only you can read:",
+            "  write AWS_ACCESS_KEY_ID=..., AWS_SECRET_ACCESS_KEY=... and AWS_REGION=... on "
+            "separate lines, and AWS_ENDPOINT_URL=... unless the store is Amazon's",
+        ]
+        if how == "kubernetes":
+            secret = f"{kubectl} create secret generic {folder.name}-s3 --from-env-file={file}"
+            lines.append(f"  {secret} && rm {file}")
+        else:
+            hosts = ", ".join(host for host, machine in plan.machines.items() if machine.archiver)
+            lines.append(f"  copy it into the folder on {hosts} before you run {_START[how]}")
+    if how == "kubernetes":
+        command = f"{kubectl} exec {folder.name}-archiver-1 -c server -- {command} --yes"
+    return [
+        *lines,
+        "once the cluster runs, turn on the archive, which cannot be undone:",
+        f"  {command}",
+    ]
+
+
+def files_to_delete(folder: Path) -> list[Path]:
+    """Return the copies of the cluster key, and the first-start folders, among the new files."""
+    keys = [*folder.glob(CLUSTER_KEY_FILE), *sorted(folder.glob(f"*/{CLUSTER_KEY_FILE}"))]
+    markers = sorted(folder.glob(f"*/{FIRST_START_FOLDER}"))
+    # An empty key file is a placeholder that Compose needs.
+    return [*(key for key in keys if key.stat().st_size), *markers]
+
+
+def _machine_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
+    lines = [f"written to {folder}: copy each folder to its machine, and run {_START[how]} there"]
+    if plan.keys and placement.has_gateways:
+        hosts = ", ".join(host for host, e in plan.machines.items() if e.has_gateway)
+        lines += [
+            *_gateway_key_steps(plan, placement, how),
+            f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy",
+        ]
+    if placement.pulsar and plan.has_pulsar_tls:
+        lines.append(
+            f"each Pulsar gateway needs its host's TLS certificate and private key: copy both, as "
+            f"{PULSAR_TLS_FILE}, into its folder, and run {_START[how]} again"
+        )
+    if plan.keys:
+        keys = [str(each) for each in files_to_delete(folder) if each.name == CLUSTER_KEY_FILE]
+        unless = " (except in a folder where Compose runs)" if how == "compose" else ""
+        lines += [
+            f"once corfu status exits with 0, delete your copies of the cluster key{unless}:",
+            f"  rm {shlex.join(keys)}",
+        ]
+    return [
+        *lines,
+        _FORBID_FIRST_START,
+        f"  rm -r {shlex.quote(str(folder))}/*/{FIRST_START_FOLDER}",
+        f"keep the rest of {folder}: you need it to replace a machine",
+    ]
+
+
+def _kubernetes_steps(plan: ClusterPlan, placement: Placement, folder: Path) -> list[str]:
+    kubectl, name = f"kubectl -n {plan.kubernetes.namespace}", folder.name
+    key = shlex.quote(str(folder / CLUSTER_KEY_FILE))
+    manifests = shlex.quote(str(folder / "kubernetes.yaml"))
+    lines = [
+        f"written to {folder}: kubectl apply -f {manifests}",
+        f"it can start a new cluster for {FIRST_START_HOURS} hours; after that, generate it again",
+    ]
+    secret = f"{kubectl} create secret generic"
+    if plan.keys:
+        lines.append(f"its pods wait for: {secret} {name}-key --from-file=corfu.key={key}")
+    if plan.keys and placement.has_gateways:
+        lines += [
+            *_gateway_key_steps(plan, placement, "kubernetes"),
+            f"  {secret} {name}-gateway-key --from-file=corfu.key={GATEWAY_KEY_FILE} "
+            f"&& rm {GATEWAY_KEY_FILE}",
+        ]
+    if placement.pulsar and plan.has_pulsar_tls:
+        domain = placement.pulsar[1].host.partition(".")[2]
+        lines += [
+            f"the Pulsar gateways wait for a certificate for {domain} and *.{domain}:",
+            f"  {kubectl} create secret tls {name}-pulsar-tls --cert=FILE --key=FILE",
+        ]
+    if plan.keys:
+        lines += ["once the secret exists, delete your copy of the cluster key:", f"  rm {key}"]
+    return [*lines, _FORBID_FIRST_START, f"  {kubectl} delete configmap {name}-first-start"]

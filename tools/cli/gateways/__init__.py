@@ -1,0 +1,1 @@
+"""The `corfu gateway` commands."""

@@ -1,0 +1,274 @@
+"""The command group `corfu gateway`, with `kafka` and `upgrade`, and other modules' subcommands."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from corfu.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
+from corfu.formats.labels import SLOTS
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL
+from corfu.gateway.kafka.state.listeners import LISTENERS_MAX, default_listener_name
+from corfu.keys import Role
+from corfu.messages import KeyHash
+from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
+
+from .gateway_kinesis import kinesis
+from .gateway_options import (
+    PEM_FILE,
+    address_options,
+    advertised_address,
+    listen_errors,
+    require_packages,
+    tls_key_option,
+)
+from .gateway_pulsar import pulsar
+from .gateway_release import release
+from .listener_option import MECHANISMS, ROLES, ListenerFlags, parse_listener
+
+if TYPE_CHECKING:
+    from corfu.gateway.kafka.server import ListenerOptions
+
+KAFKA_PORT = 9092
+
+_EXTRA = ("kio", "crc32c", "cramjam", "lz4", "re2", "zstandard")
+
+
+def require_extra() -> None:
+    """Fail at startup if a package of the `kafka` extra is missing, not when a client needs it."""
+    require_packages("kafka", _EXTRA)
+
+
+@click.group(epilog="Example: corfu gateway kafka --listen 127.0.0.1:9092")
+def gateway() -> None:
+    """Serve the log to Kafka, Kinesis and Pulsar clients."""
+
+
+@gateway.command(
+    epilog="""\
+\b
+Examples:
+  corfu gateway kafka                              for clients on this machine
+  corfu gateway kafka --listen 0.0.0.0:9092 --advertise kafka1:9092
+  corfu gateway kafka --key gateway.key --tls-cert kafka1.crt --tls-key kafka1.key
+  corfu gateway kafka --listen 127.0.0.1:9092 \\
+    --listener listen=0.0.0.0:9093,advertise=kafka1:9093,tls-cert=kafka1.pem
+  kcat -b 127.0.0.1:9092 -P -t clicks <<< hello    then: corfu read --stream clicks
+
+Each topic is a stream. A gateway keeps its state in the log and needs no data folder. Several
+gateways share the partitions and groups, and take over when one of them fails.
+
+Each --listener adds a listener with its own address and security. Its keys are name, and listen,
+advertise, tls-cert, tls-key, tls-client-ca, sasl and anonymous, which mean the same as the options.
+The name defaults to SSL with a certificate, and otherwise to PLAINTEXT. Clients are sent to the
+listeners with the same name, so give all gateways the same names.
+
+In a cluster with keys, the gateway needs a writer key. Clients then log in with SASL: the user
+is a key's name, the password is the key's text, and the client gets the key's role. A gateway
+without a key accepts every client that can reach it.
+
+The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
+or SIGTERM it hands its work over to the other gateways and exits with status 0.
+"""
+)
+@address_options(
+    KAFKA_PORT,
+    "Listen on this address",
+    "Advertise this address of the gateway to clients.  [default: the listen address]",
+)
+@click.option(
+    "--node",
+    type=click.IntRange(0, 2**31 - 1),
+    metavar="ID",
+    help="Use this broker id.  [default: this address's previous id, else the lowest free id]",
+)
+@click.option(
+    "--partitions",
+    type=click.IntRange(1, SLOTS),
+    default=4,
+    show_default=True,
+    metavar="N",
+    help="Set the default number of partitions of new topics.",
+)
+@click.option(
+    "--key-hash",
+    type=click.Choice(["murmur2", "crc32"]),
+    default="murmur2",
+    show_default=True,
+    help="Set how native writers partition keys in new topics: like Java (murmur2) or "
+    "librdkafka (crc32).",
+)
+@click.option(
+    "--auto-create/--no-auto-create",
+    default=True,
+    show_default=True,
+    help="Create a topic when it is first used.",
+)
+@click.option(
+    "--tls-cert",
+    type=PEM_FILE,
+    help="Enable TLS with this PEM certificate chain; SIGHUP reloads it.",
+)
+@tls_key_option
+@click.option(
+    "--tls-client-ca",
+    type=PEM_FILE,
+    help="Accept only clients whose certificate is signed by a CA in this file.",
+)
+@click.option(
+    "--sasl",
+    type=click.Choice(MECHANISMS),
+    multiple=True,
+    help="Offer this mechanism; may be repeated.  [default: all, but PLAIN only with TLS or on "
+    "loopback]",
+)
+@click.option(
+    "--anonymous",
+    type=click.Choice(ROLES),
+    help="Give this role to clients that do not log in.  [default: none with a key, else admin]",
+)
+@click.option(
+    "--listener",
+    "more_listeners",
+    multiple=True,
+    metavar="KEY=VALUE,...",
+    help="Add a listener; may be repeated. It replaces the default of --listen.",
+)
+@dictionary_option
+@cluster_option
+def kafka(
+    node: int | None,
+    partitions: int,
+    key_hash: str,
+    auto_create: bool,
+    more_listeners: tuple[str, ...],
+    dictionaries: tuple[bytes, ...],
+    cluster: str,
+    **listener_options: Any,
+) -> None:
+    """Run a Kafka gateway until Ctrl-C."""
+    parse_addresses(cluster)
+    first = ListenerFlags(**listener_options)
+    flags = list(map(parse_listener, more_listeners))
+    is_given = click.get_current_context().get_parameter_source("listen") != ParameterSource.DEFAULT
+    if is_given or not flags:
+        flags.insert(0, first)
+    elif first != ListenerFlags(listen=first.listen):
+        raise CommandError(
+            "--advertise, --tls-*, --sasl and --anonymous apply only to the address in --listen: "
+            "add --listen, or put them into --listener",
+            Status.USAGE,
+        )
+    require_role(Role.WRITER, "a gateway")
+    listeners = _checked_listeners(flags)
+    # Imported late because they are slow to load, and `corfu --help` loads this module.
+    from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
+    from corfu.gateway.kafka.server import GatewayOptions, serve
+
+    options = GatewayOptions(
+        cluster=cluster,
+        timeout_s=TIMEOUT_S,
+        listeners=listeners,
+        node=node,
+        defaults=TopicDefaults(partitions, KeyHash[key_hash.upper()], auto_create),
+        dictionaries=dictionaries,
+    )
+    with listen_errors():
+        serve(options)
+
+
+@gateway.command(
+    epilog="""\
+\b
+Examples:
+  corfu gateway upgrade
+  corfu status                 shows the gateway level
+
+Gateways keep to the cluster's level, so that old and new versions can run together. Run this
+command after you have upgraded all of them, to enable the features of the new level. It refuses
+while an older gateway runs. It cannot be undone: older gateways can no longer start.
+"""
+)
+@common_options
+def upgrade(opts: CommonOptions) -> None:
+    """Raise the gateway level after upgrading all gateways."""
+    require_role(Role.ADMIN, "raising the gateway level")
+    # Imported late because it is slow to load, and `corfu --help` loads this module.
+    from corfu.gateway.kafka.broker.upgrade import raise_level
+
+    before = opts.run(lambda log: raise_level(log, time.time_ns() // 1000))
+    if opts.as_json:
+        level = None if before is None else LATEST_LEVEL
+        click.echo(json.dumps({"level_before": before, "level": level}))
+    elif before is None:
+        click.echo("no gateway has run in this cluster: the first one sets the level")
+    elif before == LATEST_LEVEL:
+        click.echo(f"the gateway level is already {LATEST_LEVEL}")
+    else:
+        click.echo(f"raised the gateway level from {before} to {LATEST_LEVEL}")
+
+
+gateway.add_command(kinesis)
+gateway.add_command(pulsar)
+gateway.add_command(release)
+
+
+def _checked_listeners(flags: list[ListenerFlags]) -> tuple[ListenerOptions, ...]:
+    if len(flags) > LISTENERS_MAX:
+        text = f"a gateway has at most {LISTENERS_MAX} listeners, not {len(flags)}"
+        raise CommandError(text, Status.USAGE)
+    listeners = tuple(map(_checked_listener, flags))
+    [(name, count)] = Counter(each.name for each in listeners).most_common(1)
+    if count > 1:
+        text = f"{count} listeners are named {name}: add a different name=NAME to each --listener"
+        raise CommandError(text, Status.USAGE)
+    return listeners
+
+
+def _checked_listener(flags: ListenerFlags) -> ListenerOptions:
+    address = parse_address(flags.listen, port_min=0)
+    advertised = advertised_address(address, flags.advertise, ", or with advertise= in --listener")
+    certificate = flags.tls_cert
+    if certificate is None and (flags.tls_key or flags.tls_client_ca):
+        raise CommandError(
+            "TLS needs the gateway's certificate: add --tls-cert, or tls-cert= in --listener",
+            Status.USAGE,
+        )
+    role, mechanisms = _authentication(
+        flags.anonymous, flags.sasl, is_private=bool(certificate) or address.host in LOOPBACK_HOSTS
+    )
+    require_extra()
+    from corfu.gateway.hosting import TlsContext
+    from corfu.gateway.kafka.server import ListenerOptions
+
+    return ListenerOptions(
+        name=(flags.name or default_listener_name(tls=bool(certificate))).upper(),
+        listen=address,
+        advertise=None if flags.advertise is None else advertised,
+        anonymous=role,
+        mechanisms=mechanisms,
+        tls=TlsContext(certificate, flags.tls_key, flags.tls_client_ca) if certificate else None,
+    )
+
+
+def _authentication(
+    anonymous: str | None, sasl: tuple[str, ...], *, is_private: bool
+) -> tuple[Role | None, tuple[str, ...]]:
+    """Return the role of anonymous clients, and the SASL mechanisms to offer."""
+    role = None if anonymous is None else Role[anonymous.upper()]
+    if own_key() is not None:
+        # PLAIN sends the key itself, and the key also grants access to the cluster's servers.
+        return role, sasl or tuple(each for each in MECHANISMS if is_private or each != "PLAIN")
+    if sasl:
+        raise CommandError(
+            "--sasl checks the cluster's keys, so the gateway needs one: add --key", Status.USAGE
+        )
+    return role or Role.ADMIN, ()

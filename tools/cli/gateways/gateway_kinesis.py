@@ -1,0 +1,100 @@
+"""`corfu gateway kinesis`."""
+
+from __future__ import annotations
+
+import socket
+
+import click
+
+from corfu.addresses import is_unspecified, parse_address, parse_addresses, parse_reachable
+from corfu.keys import Role
+from corfu.places import OnLost
+from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
+from corfu.types import Address
+
+from .gateway_options import (
+    PEM_FILE,
+    address_options,
+    listen_errors,
+    on_lost_option,
+    require_packages,
+    tls_files,
+    tls_key_option,
+)
+
+KINESIS_PORT = 4567
+
+_EXTRA = ("granian", "cramjam", "lz4", "zstandard")
+
+
+def require_kinesis_extra() -> None:
+    """Fail at startup if a package of the `kinesis` extra is missing."""
+    require_packages("kinesis", _EXTRA)
+
+
+@click.command(
+    epilog="""\
+\b
+Examples:
+  corfu gateway kinesis                  for clients on this machine
+  corfu gateway kinesis --listen 0.0.0.0:4567 --key gateway.key --tls-cert host.pem
+  aws kinesis list-streams --endpoint-url http://127.0.0.1:4567
+
+Each Kinesis stream is the stream of that name. A gateway keeps its state in the log and needs no
+data folder. Any gateway answers any request, so several can run behind a load balancer.
+
+In a cluster with keys, the gateway needs an admin's key, or a writer's with the gateway mark
+(corfu key gateway add). Clients then sign their requests: the access key id is a key's name, and
+the secret access key is the key's text. A gateway without a key accepts every client that can
+reach it.
+
+The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
+or SIGTERM it finishes the requests in progress and exits with status 0.
+"""
+)
+@address_options(
+    KINESIS_PORT,
+    "Listen on this address",
+    "Show this address in corfu status.  [default: the listen address, or the host's name]",
+)
+@click.option("--tls-cert", type=PEM_FILE, help="Enable TLS with this PEM certificate chain.")
+@tls_key_option
+@on_lost_option("the shards of streams")
+@dictionary_option
+@cluster_option
+def kinesis(
+    listen: str,
+    advertise: str | None,
+    tls_cert: str | None,
+    tls_key: str | None,
+    on_lost: OnLost,
+    dictionaries: tuple[bytes, ...],
+    cluster: str,
+) -> None:
+    """Run a Kinesis gateway until Ctrl-C."""
+    parse_addresses(cluster)
+    address = parse_address(listen, port_min=0)
+    advertised = None if advertise is None else parse_reachable(advertise)
+    if advertised is None and is_unspecified(address) and address.port:
+        advertised = Address(socket.gethostname(), address.port)
+    certificate, private_key = tls_files(tls_cert, tls_key)
+    require_role(Role.WRITER, "a gateway")
+    require_kinesis_extra()
+    # Imported late because it is slow to load, and `corfu --help` loads this module.
+    from corfu.gateway.kinesis.server import KinesisOptions, serve
+
+    key = own_key()
+    options = KinesisOptions(
+        cluster=cluster,
+        timeout_s=TIMEOUT_S,
+        role=None if key is None else key.role,
+        listen=address,
+        advertise=advertised,
+        tls_cert=certificate,
+        tls_key=private_key,
+        on_lost=on_lost,
+        dictionaries=dictionaries,
+    )
+    with listen_errors():
+        serve(options)

@@ -1,0 +1,166 @@
+"""`corfu gateway pulsar`."""
+
+from __future__ import annotations
+
+import click
+
+from corfu.addresses import LOOPBACK_HOSTS, is_unspecified, parse_address, parse_addresses
+from corfu.keys import Role
+from corfu.places import OnLost
+from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
+from corfu.types import Address
+
+from .gateway_options import (
+    PEM_FILE,
+    address_options,
+    advertised_address,
+    listen_errors,
+    on_lost_option,
+    require_packages,
+    tls_files,
+    tls_key_option,
+)
+
+PULSAR_PORT = 6650
+PULSAR_HTTP_PORT = 8080
+
+_MESSAGE_BYTES_MAX = 15_000_000
+_EXTRA = ("google.protobuf", "crc32c", "granian", "cramjam", "lz4", "zstandard", "avro", "mmh3")
+
+
+def require_pulsar_extra() -> None:
+    """Fail at startup if a package of the `pulsar` extra is missing."""
+    require_packages("pulsar", _EXTRA)
+
+
+@click.command(
+    epilog="""\
+\b
+Examples:
+  corfu gateway pulsar                   clients connect to pulsar://127.0.0.1:6650
+  corfu gateway pulsar --listen 0.0.0.0:6650 --advertise pulsar1:6650
+  corfu gateway pulsar --listen 0.0.0.0:6651 --advertise pulsar1:6651 \\
+    --key gateway.key --tls-cert pulsar1.pem
+  curl http://127.0.0.1:8080/admin/v2/persistent/public/default
+
+The topic persistent://public/default/x is the stream x, and persistent://t/n/x is the stream t.n.x.
+A gateway keeps its state in the log and needs no data folder. Several gateways share the topics,
+and take over when one of them fails. Clients are sent to a topic's owner at its advertised address.
+
+In a cluster with keys, the gateway needs an admin's key, or a writer's with the gateway mark
+(corfu key gateway add). Clients then use token authentication, and the token is a key's text. A
+gateway without a key accepts every client that can reach it.
+
+The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
+or SIGTERM it hands its topics over to the other gateways and exits with status 0.
+"""
+)
+@address_options(
+    PULSAR_PORT,
+    "Serve Pulsar's binary protocol on this address",
+    "Send clients to this address of the gateway.  [default: the listen address]",
+)
+@click.option(
+    "--http-listen",
+    metavar="HOST:PORT",
+    help="Serve the admin API and HTTP lookups on this address.  "
+    f"[default: port {PULSAR_HTTP_PORT} of the --listen host]",
+)
+@click.option(
+    "--http-advertise",
+    metavar="HOST:PORT",
+    help="Redirect admin requests to this address.  [default: the advertised host, and the "
+    "HTTP port]",
+)
+@click.option(
+    "--auto-create/--no-auto-create",
+    default=True,
+    show_default=True,
+    help="Create a topic, without partitions, when it is first used.",
+)
+@click.option(
+    "--deduplication",
+    is_flag=True,
+    help="Drop repeated messages in topics that have no policy on deduplication.",
+)
+@click.option(
+    "--max-message-bytes",
+    type=click.IntRange(1024, _MESSAGE_BYTES_MAX),
+    default=_MESSAGE_BYTES_MAX,
+    show_default=True,
+    metavar="N",
+    help="Advertise this size limit. Clients split or refuse larger messages.",
+)
+@click.option(
+    "--tls-cert", type=PEM_FILE, help="Enable TLS on both ports with this PEM certificate chain."
+)
+@tls_key_option
+@click.option(
+    "--plaintext-tokens",
+    is_flag=True,
+    help="Accept tokens without TLS from other machines, for a network that is itself encrypted.",
+)
+@on_lost_option("topics, subscriptions or schemas")
+@dictionary_option
+@cluster_option
+def pulsar(
+    listen: str,
+    advertise: str | None,
+    http_listen: str | None,
+    http_advertise: str | None,
+    auto_create: bool,
+    deduplication: bool,
+    max_message_bytes: int,
+    tls_cert: str | None,
+    tls_key: str | None,
+    plaintext_tokens: bool,
+    on_lost: OnLost,
+    dictionaries: tuple[bytes, ...],
+    cluster: str,
+) -> None:
+    """Run a Pulsar gateway until Ctrl-C."""
+    parse_addresses(cluster)
+    address = parse_address(listen, port_min=0)
+    advertised = advertised_address(address, advertise)
+    http = Address(address.host, PULSAR_HTTP_PORT)
+    http = http if http_listen is None else parse_address(http_listen, port_min=0)
+    http_host = advertised.host if http.host == address.host or is_unspecified(http) else http.host
+    certificate, private_key = tls_files(tls_cert, tls_key)
+    require_role(Role.WRITER, "a gateway")
+    has_key = own_key() is not None
+    if has_key and certificate is None and not plaintext_tokens:
+        _require_loopback(address, http)
+    require_pulsar_extra()
+    # Imported late because they are slow to load, and `corfu --help` loads this module.
+    from corfu.gateway.pulsar.server import PulsarOptions, serve
+    from corfu.gateway.pulsar.service import PulsarTopicSettings
+
+    options = PulsarOptions(
+        cluster=cluster,
+        timeout_s=TIMEOUT_S,
+        has_key=has_key,
+        listen=address,
+        advertise=advertised,
+        http_listen=http,
+        http_advertise=advertised_address(Address(http_host, http.port), http_advertise),
+        tls_cert=certificate,
+        tls_key=private_key,
+        message_bytes_max=max_message_bytes,
+        defaults=PulsarTopicSettings(auto_create, deduplication),
+        on_lost=on_lost,
+        dictionaries=dictionaries,
+    )
+    with listen_errors():
+        serve(options)
+
+
+def _require_loopback(*addresses: Address) -> None:
+    for address in addresses:
+        if address.host not in LOOPBACK_HOSTS:
+            raise CommandError(
+                f"a token is a key, which clients would send to {address} unencrypted: add "
+                "--tls-cert, or --plaintext-tokens if the network is encrypted",
+                Status.USAGE,
+            )

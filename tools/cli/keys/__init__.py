@@ -1,0 +1,1 @@
+"""The `corfu key` commands."""

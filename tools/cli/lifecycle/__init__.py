@@ -1,0 +1,1 @@
+"""Commands for trims, retention, the archive and backups."""

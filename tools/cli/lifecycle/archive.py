@@ -1,0 +1,179 @@
+"""`corfu archive`: turn the archive on, inspect it and operate it."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+from corfu.client.directory import checked_name
+from corfu.client.log_client import LogClient
+from corfu.keys import Role
+from corfu.messages import ARCHIVERS_MAX, ArchiveStatus
+from corfu.tools.cli.clients.stream_policy import PAUSED, read_state
+from corfu.tools.cli.common.common_options import (
+    CommonOptions,
+    common_options,
+    request_deadline,
+    yes_option,
+)
+from corfu.tools.cli.common.options import require_role, warn
+from corfu.tools.cli.common.prompts import confirm_or_fail
+from corfu.tools.cli.common.tables import counted
+from corfu.tools.cli.completion import complete_stream
+
+from .archive_abandon import abandon
+from .archive_adopt import adopt
+from .archive_progress import wait_for_worker
+from .archive_serve import serve
+from .archive_settings import (
+    ArchiveChange,
+    ArchivePlan,
+    HotLimits,
+    apply_plan,
+    archive_options,
+    config_json,
+    hot_text,
+    plan_change,
+    store_text,
+)
+from .archive_show import show
+
+_EVERY_STREAM = "*"
+
+_WARNING = (
+    "the archive cannot be turned off again, and clients of earlier versions cannot read "
+    "the offsets that the storage units have dropped"
+)
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu archive serve --data /data/archive     on each machine that is to keep a copy
+  corfu archive on --hot 1h,4G
+  corfu archive show
+  corfu archive run --purge clicks
+"""
+)
+def archive() -> None:
+    """Move old entries from the storage units into files, in folders or S3.
+
+    Clients read across the archive and the units at the same positions. With the archive on, each
+    stream can have its own retention, and can be compacted, trimmed and deleted.
+    """
+
+
+for _command in (serve, show, adopt, abandon):
+    archive.add_command(_command)
+
+
+@archive.command(
+    epilog="""\
+\b
+Examples:
+  corfu archive on --dry-run                  check the archivers, and change nothing
+  corfu archive on --hot 1h,4G
+  corfu archive on --store s3://bucket/shop
+  corfu archive on --hot 10m --copies 2       change an archive that is on
+
+Upgrade every server and gateway, and start the archivers, before you turn the archive on. Each
+archiver first writes, reads and deletes a file in the store. Nothing changes if that fails.
+
+The archive cannot be turned off, and its store cannot be changed. If it is already on, an omitted
+option keeps its value, and retention and compaction resume if a restore has paused them.
+"""
+)
+@archive_options()
+@click.option(
+    "--copies",
+    type=click.IntRange(1, ARCHIVERS_MAX),
+    metavar="N",
+    help="Expect N archivers to be running.  [default: the number that is running now]",
+)
+@click.option("--dry-run", is_flag=True, help="Run the checks, and change nothing.")
+@yes_option
+@common_options
+def on(hot: HotLimits | None, store: str | None, copies: int | None, opts: CommonOptions) -> None:
+    """Turn the archive on, or change its settings."""
+    require_role(Role.ADMIN, "configuring the archive")
+    change = ArchiveChange(hot, store, copies, resumes=True)
+    plan = opts.run(lambda log: plan_change(log, change, opts.timeout))
+    for warning in _warnings(plan):
+        warn(warning)
+    if opts.must_confirm and (plan.old is None or plan.old.is_paused):
+        question = "Turn the archive on?" if plan.old is None else "Resume them?"
+        confirm_or_fail(question, "the archive is unchanged")
+    if not opts.dry_run:
+        opts.run(lambda log: apply_plan(log, plan, opts.timeout))
+    if opts.as_json:
+        report = {"dry_run": opts.dry_run, "was_on": plan.old is not None, **config_json(plan.new)}
+        click.echo(json.dumps(report))
+        return
+    is_, keep = ("would be", "would keep") if opts.dry_run else ("is", "keep")
+    copies_text = counted(plan.new.copies, "archiver")
+    click.echo(f"the archive {is_} on, in {store_text(plan.new)}, with {copies_text}")
+    click.echo(f"the storage units {keep} {hot_text(plan.new)}")
+
+
+def _warnings(plan: ArchivePlan) -> list[str]:
+    warnings, running = [], len(plan.archivers)
+    if plan.old is None:
+        warnings.append(_WARNING)
+    elif plan.old.is_paused:
+        warnings.append("retention and compaction are paused, and delete records once they resume")
+    if plan.new.copies == 1 and running <= 1 and not plan.new.store:
+        warnings.append("with one archiver, its folder has the only copy of the older entries")
+    if running < plan.new.copies:
+        warnings.append(f"only {running} of {plan.new.copies} archivers are running")
+    return warnings
+
+
+@archive.command(
+    "run",
+    epilog="""\
+\b
+Examples:
+  corfu archive run                   archive everything, and apply the policies
+  corfu archive run --purge           also remove every deleted record from the files
+  corfu archive run --purge clicks    the same, for the deleted records of one stream
+
+The archivers do this work by themselves, but later. Policies delete only what the storage units
+have evicted. With --purge the units evict all offsets now, whatever --hot says.
+
+The command waits for as long as the work takes. If no archiver can work for --timeout seconds, it
+exits with status 4. After that, or after Ctrl-C, the archivers still carry out the run.
+""",
+)
+@click.option(
+    "--purge",
+    is_flag=False,
+    flag_value=_EVERY_STREAM,
+    metavar="[STREAM]",
+    shell_complete=complete_stream,
+    help="Evict everything, and rewrite each file that has deleted records of this or any stream.",
+)
+@common_options
+def run_(purge: str | None, opts: CommonOptions) -> None:
+    """Archive the log up to its tail, and apply retention and compaction now."""
+    require_role(Role.ADMIN, "starting a run")
+    status = opts.run(lambda log: _run(log, purge))
+    if status.config.is_paused:
+        warn(PAUSED)
+    opts.report(
+        {"archived_until": status.archived, "evicted_until": status.trim_mark},
+        f"archived below {status.archived:,}, evicted below {status.trim_mark:,}",
+    )
+
+
+async def _run(log: LogClient, purge: str | None) -> ArchiveStatus:
+    stream = None
+    if purge is not None and purge != _EVERY_STREAM:
+        stream = (await read_state(log, checked_name(purge))).stream
+    request = await log.archive.request_run(
+        request_deadline(log), purges=purge is not None, stream=stream
+    )
+    return await wait_for_worker(
+        log, request.until, lambda status: status.finished_run >= request.number, "the run"
+    )

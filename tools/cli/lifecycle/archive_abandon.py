@@ -1,0 +1,112 @@
+"""`corfu archive abandon`: declare a missing or damaged archive file lost."""
+
+from __future__ import annotations
+
+import click
+
+from corfu.archiver.copies import read_file
+from corfu.archiver.manifest import DataFile, Manifest
+from corfu.archiver.store import BadFileError, StoreError
+from corfu.client.archive import NO_ARCHIVER
+from corfu.client.log_client import LogClient
+from corfu.keys import Role
+from corfu.messages import StoredFile
+from corfu.ports import UnansweredError
+from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import require_role, warn
+from corfu.tools.cli.common.prompts import confirm_or_fail, on_terminal
+from corfu.tools.cli.common.tables import offset_range_text
+from corfu.types import Address, Offset
+
+from .archive_progress import wait_for_worker
+
+
+@click.command(
+    epilog="""\
+\b
+Examples:
+  corfu archive abandon 8f3a6c11d2e94b07-000000000042-5d1c09e7a3b2f644.data --dry-run
+  corfu archive abandon 8f3a6c11d2e94b07-000000000042-5d1c09e7a3b2f644.data --yes
+
+Reads that need a missing or damaged file fail with an error that names it. If you have a copy, for
+example in a backup, put it into an archiver's folder or into the store, and restart an archiver.
+Otherwise abandon the file. Readers then get LostError for its offsets, which `corfu read
+--skip-lost` skips. A file of which a running archiver has an intact copy cannot be abandoned.
+"""
+)
+@click.argument("name", metavar="FILE")
+@click.option("--dry-run", is_flag=True, help="Check the file, and change nothing.")
+@click.option("--yes", is_flag=True, help="Confirm that no copy of the file exists.")
+@common_options
+def abandon(name: str, opts: CommonOptions) -> None:
+    """Permanently give up the records of an archive file that is missing or damaged."""
+    require_role(Role.ADMIN, "abandoning a file")
+
+    async def apply(log: LogClient) -> None:
+        await log.archive.abandon(name, request_deadline(log))
+        await wait_for_worker(log, Offset(0), lambda s: name not in s.abandoned, "the request")
+
+    file = opts.run(lambda log: _find_lost_file(log, name))
+    records = f"the records that {name} had, within {offset_range_text(file.start, file.end)}"
+    if not (opts.dry_run or opts.yes):
+        if not on_terminal():
+            raise CommandError(f"this would lose {records}: confirm with --yes", Status.USAGE)
+        confirm_or_fail(f"This permanently loses {records}.\nAbandon it?", "nothing was abandoned")
+    if not opts.dry_run:
+        opts.run(apply)
+    opts.report(
+        {"dry_run": opts.dry_run, "file": name, "start": file.start, "end": file.end},
+        f"{'would abandon' if opts.dry_run else 'abandoned'} {records}",
+    )
+
+
+async def _find_lost_file(log: LogClient, name: str) -> DataFile:
+    """Return the manifest's entry for a file, after checking that no live archiver can read it."""
+    status = await log.archive.status(request_deadline(log))
+    if not (archivers := [each.address for each in log.archive.archivers]):
+        raise CommandError(NO_ARCHIVER, Status.UNAVAILABLE)
+    manifest = await _read_manifest(log, archivers, status.manifest)
+    if (file := next((each for each in manifest.files if each.name == name), None)) is None:
+        raise CommandError(
+            f"the archive has no data file {name!r}: use the name from the error of a read, or "
+            "from corfu archive show",
+            Status.USAGE,
+        )
+    for archiver in archivers:
+        if await _read(log, archiver, file.stored) is not None:
+            raise CommandError(
+                f"the archiver at {archiver} has an intact copy of {name}: nothing was abandoned",
+                Status.NO,
+            )
+    if not status.config.store and len(archivers) < status.config.copies:
+        warn("an archiver that is not running may have an intact copy")
+    return file
+
+
+async def _read_manifest(
+    log: LogClient, archivers: list[Address], file: StoredFile | None
+) -> Manifest:
+    if file is None:
+        return Manifest()
+    for archiver in archivers:
+        if (data := await _read(log, archiver, file)) is not None:
+            return Manifest.decode(file, data)
+    raise CommandError(
+        f"no archiver has the manifest {file.name}: try again in case it was just replaced, or "
+        "else restore a backup",
+        Status.UNAVAILABLE,
+    )
+
+
+async def _read(log: LogClient, archiver: Address, file: StoredFile) -> bytes | None:
+    """Return a file; None if the archiver reports that it is missing or damaged."""
+    try:
+        return await read_file(log, archiver, file)
+    except BadFileError:
+        return None
+    except (StoreError, UnansweredError) as error:
+        why = str(error) or "it did not answer"
+        raise CommandError(
+            f"cannot check {file.name} at the archiver at {archiver}: {why}", Status.UNAVAILABLE
+        ) from error

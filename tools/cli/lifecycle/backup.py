@@ -1,0 +1,276 @@
+"""`corfu backup`: back up a cluster, and inspect or verify a backup."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import click
+
+from corfu.archiver.store import ArchiveStore
+from corfu.client.log_client import LogClient
+from corfu.display import duration_text, size_text, timestamp_text
+from corfu.keys import Role
+from corfu.runtime.serving import locked
+from corfu.tools.backup.catalog import Catalog, Progress, read_catalog, verify
+from corfu.tools.backup.files import PREFIX, RestorePoint
+from corfu.tools.backup.plan import Planner
+from corfu.tools.backup.stores import SharedFolder, folder_of, open_store
+from corfu.tools.backup.writer import BackupSettings, BackupWriter
+from corfu.tools.cli.common.arguments import TIME
+from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
+from corfu.tools.cli.common.options import output_option, require_role
+from corfu.tools.cli.common.progress import progress_line
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tables import counted, offset_range_text
+
+
+class _BackupGroup(click.Group):
+    """The group of backup commands, in which `create` may be omitted."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Insert `create` unless the first argument is a command or asks for help."""
+        if args and args[0] not in (*self.commands, *ctx.help_option_names):
+            args = ["create", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(
+    cls=_BackupGroup,
+    epilog="""\
+\b
+Examples:
+  corfu backup /mnt/backup/shop                          short for corfu backup create
+  corfu backup s3://bucket/shop --follow --keep 7d       stay at most 90 s behind
+  corfu backup show s3://bucket/shop
+  corfu backup verify s3://bucket/shop
+  corfu dev --data drill --restore s3://bucket/shop      restore into a new cluster
+  corfu deploy init new.toml --restore s3://bucket/shop --to 2026-05-01T12:00
+""",
+)
+def backup() -> None:
+    """Back up the cluster to a folder or to S3, and check backups."""
+
+
+@backup.command(
+    epilog="""\
+\b
+Examples:
+  corfu backup /mnt/backup/shop                       copy what is new, and exit
+  corfu backup s3://bucket/shop --follow --keep 7d    add a restore point every 30 s
+
+URL is a folder or s3://BUCKET/PREFIX, and belongs to one cluster. S3 is configured with the usual
+AWS_* variables. Run one backup for a URL at a time. An interrupted backup leaves the earlier
+restore points valid, and the next run continues with what was copied. Key files and compression
+dictionaries are not backed up.
+
+A backup holds back no trim. If a trim or the log's retention has deleted offsets since the previous
+restore point, the command adds the new point, names those offsets, and exits with 1. With --follow
+it goes on, and also waits through outages of the cluster and the store.
+"""
+)
+@click.argument("url")
+@click.option("--follow", is_flag=True, help="Keep adding restore points until interrupted.")
+@click.option(
+    "--keep",
+    "keep_s",
+    type=TIME,
+    metavar="TIME",
+    help="Delete what only restores to earlier times need, such as 7d.  [default: keep all]",
+)
+@common_options
+def create(url: str, follow: bool, keep_s: int | None, opts: CommonOptions) -> None:
+    """Copy everything that is new since the last backup, and add a restore point."""
+    require_role(Role.ADMIN, "a backup")
+    settings = BackupSettings(keep_s=keep_s, timeout_s=opts.timeout)
+    with _writable(url) as store, progress_line() as progress:
+        progress("connecting")
+        point = opts.run(lambda log: _back_up(log, store, settings, progress, opts, follow=follow))
+    if point.missed_from is not None:
+        raise SilentExit(Status.NO)
+
+
+@contextmanager
+def _writable(url: str) -> Iterator[ArchiveStore]:
+    """Yield the store at a URL. A folder is created and locked."""
+    if (folder := folder_of(url)) is None:
+        yield open_store(url)
+        return
+    _make_folder(folder)
+    with locked(folder, CommandError(f"another backup is writing to {folder}", Status.LOCAL)):
+        store = SharedFolder(folder)
+        store.remove_temporary_files(PREFIX)
+        yield store
+
+
+def _make_folder(folder: Path) -> None:
+    if folder.exists() and not folder.is_dir():
+        raise CommandError(f"cannot use {folder}: it is not a folder", Status.LOCAL)
+    # It will hold every record, whatever the access keys allow.
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+
+async def _back_up(
+    log: LogClient,
+    store: ArchiveStore,
+    settings: BackupSettings,
+    progress: Progress,
+    opts: CommonOptions,
+    *,
+    follow: bool,
+) -> RestorePoint:
+    writer = BackupWriter(log, store, settings, wall=time.time, progress=progress, warn=_warn)
+    if follow:
+        await writer.follow(partial(_print_point, writer, opts, progress))
+    point = await writer.add_point()
+    _print_point(writer, opts, progress, point)
+    return point
+
+
+def _warn(text: str) -> None:
+    click.echo(f"{timestamp_text(time.time())} warning: {text}", err=True)
+
+
+def _print_point(
+    writer: BackupWriter, opts: CommonOptions, progress: Progress, point: RestorePoint
+) -> None:
+    written, writer.bytes_written = writer.bytes_written, 0
+    progress("")
+    if point.missed_from is not None:
+        _warn(f"{_missed_text(point)}: back up more often, or lengthen the retention")
+    found = {"time": point.time_ms / 1000, "offset": point.end, "written_bytes": written}
+    opts.report(
+        {**found, "missed": _missed_json(point)},
+        f"{timestamp_text(point.time_ms / 1000)} backed up the log below offset "
+        f"{point.end:,}, and wrote {size_text(written)}",
+    )
+
+
+def _missed_text(point: RestorePoint) -> str:
+    assert point.missed_from is not None
+    offsets = offset_range_text(point.missed_from, point.log_start)
+    return f"THE BACKUP HAS A GAP: a trim deleted {offsets} before a backup included them"
+
+
+def _missed_json(point: RestorePoint) -> dict[str, int] | None:
+    if point.missed_from is None:
+        return None
+    return {"start": point.missed_from, "end": point.log_start}
+
+
+@backup.command(
+    epilog="""\
+\b
+Examples:
+  corfu backup show s3://bucket/shop
+  corfu backup show /mnt/backup/shop -o json
+
+A restore to offset N has the records below N. This command needs no cluster, and reads only the
+backup's indexes; corfu backup verify reads everything. It exits with 1 if a file is missing.
+"""
+)
+@click.argument("url")
+@output_option
+def show(url: str, output: str) -> None:
+    """Show the offsets and times to which a backup can be restored."""
+    catalog = run(open_backup(url))[1]
+    missing = [name for name, file in catalog.files().items() if not catalog.has(file)]
+    missing += [problem.name for problem in catalog.problems]
+    if output == "json":
+        click.echo(json.dumps(_as_json(catalog, missing)))
+    else:
+        click.echo("\n".join(_lines(catalog, missing)))
+    if missing:
+        raise SilentExit(Status.NO)
+
+
+async def open_backup(
+    url: str, *, allows_only_damage: bool = False
+) -> tuple[ArchiveStore, Catalog]:
+    """Return a backup's store and contents. Raises CommandError if it has no restore point."""
+    store = open_store(url)
+    catalog = await read_catalog(store)
+    if catalog.points() or (allows_only_damage and catalog.problems):
+        return store, catalog
+    why = "its first backup has not finished" if catalog.sizes else "check the URL"
+    raise CommandError(
+        f"{url} has no restore point: {next(iter(catalog.problems), why)}", Status.NO
+    )
+
+
+def _lines(catalog: Catalog, missing: list[str]) -> Iterator[str]:
+    points = catalog.points()
+    newest = points[-1].time_ms / 1000
+    yield (
+        f"backup of cluster {catalog.cluster.hex()}: {counted(len(points), 'restore point')}, "
+        f"{size_text(sum(catalog.sizes.values()))} in {counted(len(catalog.sizes), 'file')}"
+    )
+    age = duration_text(max(0.0, time.time() - newest))
+    yield f"newest: offset {points[-1].end:,}, at {timestamp_text(newest)}, {age} ago"
+    yield "it can be restored to:"
+    for first, last, first_ms, last_ms in Planner(catalog).ranges():
+        offsets = f"offset {first}" if first == last else f"offsets {first} to {last}"
+        times = dict.fromkeys(timestamp_text(each / 1000) for each in (first_ms, last_ms))
+        yield f"  {offsets}, backed up {' to '.join(times)}"
+    yield from (_missed_text(point) for point in points if point.missed_from is not None)
+    if missing:
+        yield f"{counted(len(missing), 'file')} missing or damaged: run corfu backup verify"
+
+
+def _as_json(catalog: Catalog, missing: list[str]) -> dict[str, object]:
+    points = catalog.points()
+    return {
+        "cluster": catalog.cluster.hex(),
+        "points": len(points),
+        "offset": points[-1].end,
+        "time": points[-1].time_ms / 1000,
+        "bytes": sum(catalog.sizes.values()),
+        "ranges": [
+            {"first": first, "last": last, "first_time": since / 1000, "last_time": until / 1000}
+            for first, last, since, until in Planner(catalog).ranges()
+        ],
+        "missed": list(filter(None, map(_missed_json, points))),
+        "bad_files": missing,
+    }
+
+
+@backup.command(
+    "verify",
+    epilog="""\
+\b
+Examples:
+  corfu backup verify s3://bucket/shop
+  corfu backup verify /mnt/backup/shop -o json
+
+It needs no cluster, and exits with 1 if a file is missing or damaged. Delete a damaged file, and
+run corfu backup: that copies again what the new restore point needs.
+""",
+)
+@click.argument("url")
+@output_option
+def verify_(url: str, output: str) -> None:
+    """Read every file of a backup, and name those that are missing or damaged."""
+    with progress_line() as progress:
+        run(_verify(url, output, progress))
+
+
+async def _verify(url: str, output: str, progress: Progress) -> None:
+    store, catalog = await open_backup(url, allows_only_damage=True)
+    problems, files = await verify(store, catalog, progress), catalog.files().values()
+    size = sum(file.size for file in files)
+    progress("")
+    if output == "json":
+        found = [{"file": problem.name, "problem": str(problem)} for problem in problems]
+        click.echo(json.dumps({"files": len(files), "bytes": size, "problems": found}))
+    else:
+        for problem in problems:
+            click.echo(problem)
+        result = counted(len(problems), "problem") if problems else "all are intact"
+        click.echo(f"verified {counted(len(files), 'file')} with {size_text(size)}: {result}")
+    if problems:
+        raise SilentExit(Status.NO)

@@ -1,0 +1,259 @@
+"""`corfu retention` in a cluster whose archive is on: for one stream, and for all the others."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+
+import click
+from msgspec.structs import replace
+
+from corfu.client.directory import checked_name
+from corfu.client.log_client import LogClient
+from corfu.client.trim_holds import read_trim_holds
+from corfu.display import retention_text, size_text
+from corfu.messages import (
+    ArchiveStatus,
+    PolicyOwner,
+    Retention,
+    RetentionIs,
+    StreamChange,
+    StreamPolicy,
+    StreamState,
+)
+from corfu.tools.cli.clients.stream_policy import (
+    PAUSED,
+    StreamBytes,
+    measure,
+    policy_json,
+    policy_text,
+    read_state,
+    read_states,
+    topic_policies,
+)
+from corfu.tools.cli.common.common_options import CommonOptions, request_deadline
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.prompts import confirm_or_fail
+from corfu.tools.cli.common.tables import counted
+
+
+def _archive_notes(status: ArchiveStatus) -> list[str]:
+    notes = [PAUSED] if status.config.is_paused else []
+    if status.archived < status.closed_until:
+        notes.append(f"the sizes exclude the offsets from {status.archived:,} on: not archived yet")
+    if status.trim_mark < status.archived:
+        notes.append(
+            f"records from offset {status.trim_mark:,} on are deleted only after the storage units "
+            "have evicted them"
+        )
+    return notes
+
+
+# One stream.
+
+
+@dataclass(frozen=True, slots=True)
+class StreamPlan:
+    """A stream's state before and after a change, and what it then deletes."""
+
+    name: str
+    old: StreamState
+    new: StreamState
+    size: StreamBytes
+    log_retention: Retention
+    status: ArchiveStatus
+
+    @property
+    def starts_compaction(self) -> bool:
+        """Whether the change deletes records by key, which cannot be measured in advance."""
+
+        def compacts(state: StreamState) -> bool:
+            return state.policy.compacts and state.owner is not PolicyOwner.UNADOPTED
+
+        return compacts(self.new) and not compacts(self.old)
+
+    @property
+    def may_delete(self) -> bool:
+        """Whether the change is known or likely to delete existing records."""
+        policy = self.new.policy
+        limits = self.log_retention if policy.inherits else policy
+        # Records that are not archived yet were not measured.
+        is_measured = self.size.due == 0 and self.status.archived >= self.status.closed_until
+        has_limit = bool(limits.time_s or limits.size_bytes)
+        return self.starts_compaction or (has_limit and not is_measured)
+
+    def keeps_text(self, *, dry_run: bool) -> str:
+        """Describe the new policy in one line."""
+        text = f"stream {self.name} {'would keep' if dry_run else 'keeps'} {policy_text(self.new)}"
+        kept = retention_text(self.log_retention.time_s, self.log_retention.size_bytes)
+        return f"{text}: {kept}" if self.new.policy == StreamPolicy() else text
+
+    def deletes_text(self) -> str:
+        """Describe what the new policy deletes from the archive."""
+        if not self.starts_compaction:
+            return self.size.due_text
+        by_key = "each record whose key has a later record"
+        return by_key if self.size.due == 0 else f"{self.size.due_text}, and {by_key}"
+
+    def as_json(self) -> dict[str, object]:
+        """Return what `-o json` prints."""
+        sizes = {"held_bytes": self.size.kept, "going_bytes": self.size.due}
+        return {"stream": self.name, **policy_json(self.new), **sizes}
+
+
+async def plan_stream(
+    log: LogClient, name: str, old: StreamState, owner: PolicyOwner, policy: StreamPolicy
+) -> StreamPlan:
+    """Measure what a stream would delete with this owner and policy."""
+    new = replace(old, owner=owner, policy=policy)
+    size = StreamBytes.of(await measure(log, new), old.stream)
+    retention = (await log.directory.retention(request_deadline(log))).retention
+    status = await log.archive.status(request_deadline(log))
+    return StreamPlan(name, old, new, size, retention, status)
+
+
+async def apply_stream_plan(log: LogClient, plan: StreamPlan) -> None:
+    """Store a plan's policy. Raises UsageError if the policy has changed since it was planned."""
+    change = StreamChange(plan.old.stream, plan.old.version, plan.new.owner, plan.new.policy)
+    await log.archive.change_stream(change, request_deadline(log))
+
+
+async def _without_own_policy(
+    log: LogClient, name: str, old: StreamState
+) -> tuple[PolicyOwner, StreamPolicy]:
+    """Return what applies without an admin's policy. A topic's configs still protect it."""
+    if old.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED):
+        raise CommandError(
+            f"the configs of the Kafka topic {name} set its policy: change them, or override them "
+            f"with corfu retention set --stream {name}",
+            Status.USAGE,
+        )
+    policy = (await topic_policies(log)).get(name, StreamPolicy())
+    return PolicyOwner.NOBODY if policy == StreamPolicy() else PolicyOwner.UNADOPTED, policy
+
+
+def change_stream(name: str, policy: StreamPolicy | None, opts: CommonOptions) -> None:
+    """Give a stream its own policy, or remove that if `policy` is None."""
+
+    async def make_plan(log: LogClient) -> StreamPlan:
+        old = await read_state(log, checked_name(name))
+        if policy is None:
+            return await plan_stream(log, name, old, *await _without_own_policy(log, name, old))
+        return await plan_stream(log, name, old, PolicyOwner.ADMIN, policy)
+
+    plan = opts.run(make_plan)
+    if opts.must_confirm and plan.may_delete:
+        confirm_or_fail(
+            f"The {plan.keeps_text(dry_run=True)}.\nThis permanently deletes from the archive: "
+            f"{plan.deletes_text()}.\nChange the policy?",
+            "the policy is unchanged",
+        )
+    if not opts.dry_run:
+        opts.run(lambda log: apply_stream_plan(log, plan))
+    _print_stream(plan, opts.output, dry_run=opts.dry_run)
+
+
+def show_stream(name: str, opts: CommonOptions) -> None:
+    """Print a stream's policy, its archived size, and what is deleted next."""
+
+    async def current(log: LogClient) -> StreamPlan:
+        state = await read_state(log, checked_name(name))
+        return await plan_stream(log, name, state, state.owner, state.policy)
+
+    _print_stream(opts.run(current), opts.output, dry_run=False)
+
+
+def _print_stream(plan: StreamPlan, output: str, *, dry_run: bool) -> None:
+    if output == "json":
+        click.echo(json.dumps({"dry_run": dry_run, **plan.as_json()}))
+        return
+    click.echo(plan.keeps_text(dry_run=dry_run))
+    if plan.size.kept is not None:
+        start = max(plan.new.start, plan.status.log_start)
+        click.echo(f"the archive holds {size_text(plan.size.kept)} of it, from offset {start:,} on")
+    click.echo(
+        f"{'would delete' if dry_run else 'deletes'} from the archive: {plan.deletes_text()}"
+    )
+    notes = _archive_notes(plan.status)
+    if plan.new.owner is PolicyOwner.UNADOPTED:
+        notes.append(f"these configs delete nothing until you run corfu archive adopt {plan.name}")
+    if plan.old.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED) and plan.new != plan.old:
+        notes.append("this overrides the configs of the Kafka topic")
+    for note in notes:
+        click.echo(f"note: {note}")
+
+
+# The log's retention, which covers the streams without a policy of their own.
+
+
+@dataclass(frozen=True, slots=True)
+class LogPlan:
+    """The effect of the log's retention on the archive.
+
+    Attributes:
+        report: The retention, the log start and the age of the oldest entry.
+        size: The archived bytes of the streams that the retention covers.
+        own_policies: The number of streams that have their own retention.
+        held_back: What keeps the retention from deleting.
+    """
+
+    report: RetentionIs
+    size: StreamBytes
+    own_policies: int
+    held_back: list[str]
+    status: ArchiveStatus
+
+    @property
+    def may_delete(self) -> bool:
+        """Whether the retention is known or likely to delete existing records."""
+        return self.size.due != 0 or self.status.archived < self.status.closed_until
+
+    def print(self, output: str, *, dry_run: bool) -> None:
+        """Print the plan, with the JSON fields that a cluster without an archive has too."""
+        report, retention = self.report, self.report.retention
+        if output == "json":
+            fields = {
+                "dry_run": dry_run,
+                "time_s": retention.time_s or None,
+                "bytes": retention.size_bytes or None,
+                "mark_before": report.trim_mark,
+                "mark": report.trim_mark,
+                "held_bytes": self.size.kept,
+                "going_bytes": self.size.due,
+                "oldest_s": report.oldest_s,
+                "unmeasured_units": [],
+                "held_back": self.held_back,
+                "streams_with_own_retention": self.own_policies,
+            }
+            click.echo(json.dumps(fields))
+            return
+        keeps, deletes = ("would keep", "would delete") if dry_run else ("keeps", "deletes")
+        click.echo(f"the log {keeps} {retention_text(retention.time_s, retention.size_bytes)}")
+        if self.own_policies:
+            others = counted(self.own_policies, "stream")
+            click.echo(f"that excludes {others} with another retention: see corfu archive show")
+        if self.size.kept is not None:
+            click.echo(f"the archive holds {size_text(self.size.kept)} to which that applies")
+        if retention.trims:
+            click.echo(f"{deletes} from the archive: {self.size.due_text}")
+        for note in (*self.held_back, *_archive_notes(self.status)):
+            click.echo(f"note: {note}")
+
+
+async def plan_log(log: LogClient, trial: Retention | None) -> LogPlan:
+    """Measure what the log's retention, or else `trial`, deletes from the archive."""
+    report = await log.directory.retention(request_deadline(log), trial)
+    holds = await read_trim_holds(log, request_deadline(log))
+    states, usage = await read_states(log), await measure(log, retention=trial)
+    own = {
+        stream
+        for stream, state in states.items()
+        if not state.policy.inherits and state.owner is not PolicyOwner.UNADOPTED
+    }
+    size = StreamBytes(None, None)
+    if usage is not None:
+        # Unadopted configs delete nothing by themselves, so the log's retention covers them.
+        covered = [each for each in usage.streams if each.stream not in own]
+        size = StreamBytes(sum(e.kept_bytes for e in covered), sum(e.due_bytes for e in covered))
+    status = await log.archive.status(request_deadline(log))
+    return LogPlan(report, size, len(own), holds.descriptions(report.retention), status)

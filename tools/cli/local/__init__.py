@@ -1,0 +1,1 @@
+"""`corfu dev`, and the processes and folders of a cluster on one machine."""

@@ -1,0 +1,118 @@
+"""The live gateways, their level, listeners and problems, in `corfu status`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from corfu.gateway.kafka.state.levels import (
+    LATEST_LEVEL,
+    UPGRADE_ADVICE,
+    listeners_in_label,
+    parse_label,
+)
+from corfu.health import Health
+from corfu.messages import (
+    CUT_OFF_SUFFIX,
+    GATEWAYS_GROUP,
+    STANDBY_SUFFIX,
+    Cell,
+    CellsAre,
+    GetCells,
+    GetGroup,
+    GroupIs,
+    MemberStatus,
+)
+from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
+
+
+async def read_gateways(
+    client: AdminClient, health: Health, counts: Counts
+) -> tuple[MemberStatus, ...]:
+    """Return the live gateways, or none if no leader replies."""
+    if (leader := leader_with(health, counts, "has_gateways")) is None:
+        return ()
+    request = GetGroup(client.new_request(), GATEWAYS_GROUP)
+    reply = await client.ask(leader, request, SERVER_TIMEOUT_S)
+    return reply.members if isinstance(reply, GroupIs) else ()
+
+
+def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
+    """Return `health` with the gateways that are cut off from the units, or lack a listener."""
+    found = [_problem(each) for each in gateways if each.label.endswith(CUT_OFF_SUFFIX)]
+    found += [
+        f"gateway {parse_label(each.label)[0]} is on standby, because it lacks a listener that the "
+        "others have: give all gateways the same listeners"
+        for each in gateways
+        if _is_on_standby(each)
+    ]
+    offered = [set(listeners_in_label(e.label)) for e in gateways if not _is_on_standby(e)]
+    offered = [titles for titles in offered if titles]
+    common = set.intersection(*offered) if offered else set()
+    partial = [
+        f"only some gateways have the listener {title}, so its clients cannot reach every "
+        "partition: give all gateways the same listeners"
+        for title in sorted(set[str]().union(*offered) - common)
+    ]
+    # While a listener is being added, the clients of the common ones are served.
+    remarks, found = (partial, found) if common else ([], found + partial)
+    return replace(health, problems=(*health.problems, *found), remarks=(*health.remarks, *remarks))
+
+
+def gateways_json(
+    gateways: Sequence[MemberStatus], versions: Mapping[str, str | None]
+) -> list[dict[str, object]]:
+    """Return the address, listeners and version of each gateway that the leader has heard from."""
+    return [
+        {
+            "address": parse_label(each.label)[0],
+            "listeners": list(listeners_in_label(each.label)),
+            "standby": _is_on_standby(each),
+            "version": versions.get(parse_label(each.label)[0]),
+        }
+        for each in gateways
+        if each.label
+    ]
+
+
+def gateway_lines(gateways: Sequence[MemberStatus]) -> list[str]:
+    """Return a line with the listeners of each gateway that reports them."""
+    return sorted(
+        f"gateway {parse_label(each.label)[0]} has the listeners: {', '.join(titles)}"
+        for each in gateways
+        if (titles := listeners_in_label(each.label))
+    )
+
+
+def _is_on_standby(gateway: MemberStatus) -> bool:
+    return gateway.label.endswith(STANDBY_SUFFIX)
+
+
+def _problem(gateway: MemberStatus) -> str:
+    has_slots = gateway.target.first < gateway.target.end
+    effect = "its partitions are unavailable" if has_slots else "has given up its partitions"
+    return (
+        f"gateway {parse_label(gateway.label)[0]} cannot reach the storage units, and {effect}: "
+        "check the network between them. It resumes by itself"
+    )
+
+
+async def read_cells(
+    client: AdminClient, health: Health, counts: Counts
+) -> tuple[Cell, ...] | None:
+    """Return the gateways' directory cells, or None if no gateway has run or no leader replies."""
+    if (leader := leader_with(health, counts, "has_gateways")) is None:
+        return None
+    reply = await client.ask(leader, GetCells(client.new_request()), SERVER_TIMEOUT_S)
+    return reply.cells if isinstance(reply, CellsAre) else None
+
+
+def with_level(health: Health, level: int | None) -> Health:
+    """Return `health` with a remark if the gateway level can be raised."""
+    if level is None or level >= LATEST_LEVEL:
+        return health
+    remark = (
+        f"the gateways run at level {level}, so the features of level {LATEST_LEVEL}, such as "
+        f"tenants, are off: {UPGRADE_ADVICE}"
+    )
+    return replace(health, remarks=(*health.remarks, remark))

@@ -1,0 +1,404 @@
+"""The archive and the last backup, in `corfu status`, `corfu top` and the console."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
+from corfu.client.settings import ClientSettings
+from corfu.display import duration_text, size_text
+from corfu.escaping import escape_name
+from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, EntryPage
+from corfu.formats.archived_entry import Row, decode_rows
+from corfu.health import Health, lost_texts
+from corfu.messages import (
+    EVERY_START,
+    UNKNOWN_STREAM,
+    ArchiveIs,
+    ArchiverInfo,
+    ArchiveStatus,
+    FindGuarded,
+    GetArchive,
+    GetArchiveUsage,
+    GuardedAre,
+    ReadArchive,
+)
+from corfu.ports import UnansweredError
+from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts
+from corfu.tools.cli.clients.stream_policy import PAUSED
+from corfu.tools.cli.common.tables import counted, offset_range_text
+from corfu.types import OFFSET_MAX, Offset, Range, RequestId, StreamId
+
+LAG_S_MAX = 20 * 60
+"""A longer lag is a problem. An open Kafka transaction can hold back the archive for 15 minutes."""
+
+_MANIFESTS_BEHIND_MAX = 16
+"""Archivers store a manifest's files before its commit, but report its number seconds later."""
+
+_QUERY_TIMEOUT_S = 2.0
+_QUERY_TRIES = 2
+_LOSS_PAGE_BYTES = 64 << 10
+_STREAMS_IN_TEXT_MAX = 5
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveLoss:
+    """The offsets that the archive has recorded as lost. There may be more, unless `is_all`."""
+
+    ranges: tuple[Range, ...] = ()
+    is_all: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveReport:
+    """The state of an archive that is on.
+
+    Attributes:
+        status: The replicated state.
+        archivers: The live archivers, the worker first. None if no leader has reported them.
+        loss: What the archive has recorded as lost. None if no archiver was asked, or has replied.
+    """
+
+    status: ArchiveStatus
+    archivers: tuple[ArchiverInfo, ...] | None
+    loss: ArchiveLoss | None = None
+
+    @property
+    def copies(self) -> int | None:
+        """The number of live archivers that have every file, if known."""
+        return None if self.archivers is None else sum(map(self.has_every_file, self.archivers))
+
+    def has_every_file(self, archiver: ArchiverInfo) -> bool:
+        """Return True if an archiver has, or can read from the store, every current file."""
+        behind_max = 0 if archiver.problem else _MANIFESTS_BEHIND_MAX
+        return not archiver.missing_files and self.status.number - archiver.manifest <= behind_max
+
+    def state_of(self, archiver: ArchiverInfo) -> str:
+        """Return an archiver's state in a few words."""
+        if archiver.missing_files:
+            return f"lacks {counted(archiver.missing_files, 'file')}"
+        if archiver.problem:
+            return "has a problem"
+        return "up" if self.has_every_file(archiver) else "loading"
+
+
+@dataclass(frozen=True, slots=True)
+class StreamSize:
+    """The bytes that the archive keeps of a stream. `name` is None if the stream has none."""
+
+    id: StreamId
+    name: str | None
+    kept_bytes: int
+
+    @property
+    def label(self) -> str:
+        """The stream's name, or else a description in parentheses."""
+        if self.name is not None:
+            return self.name
+        if self.id == UNKNOWN_STREAM:
+            return "(unreadable entries)"
+        return f"(stream {self.id})" if self.id else "(no stream)"
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveSizes:
+    """The size of one copy of the archive, and of its streams, the largest first."""
+
+    files: int
+    stored_bytes: int
+    dead_bytes: int
+    streams: tuple[StreamSize, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class LastBackup:
+    """The newest backup that was reported to the cluster. It has the offsets below `offset`."""
+
+    age_s: int
+    offset: int
+
+
+async def read_archive(client: AdminClient, health: Health, counts: Counts) -> ArchiveReport | None:
+    """Return the archive's state; None if the archive is off, or no replica reports it.
+
+    Only a replica that has an archive is asked, because an older version would not reply.
+    """
+    leader = health.leader_address
+    replicas = [each.address for each in health.replicas]
+    replicas = [each for each in replicas if counts.get(each, {}).get("has_archive")]
+    if not replicas:
+        return None
+    asked = leader if leader is not None and leader in replicas else replicas[0]
+    reply = await client.ask(asked, GetArchive(client.new_request(), False), SERVER_TIMEOUT_S)
+    if not isinstance(reply, ArchiveIs) or reply.status is None:
+        return None
+    return ArchiveReport(reply.status, reply.archivers if asked == leader else None)
+
+
+async def find_archive(client: AdminClient, health: Health) -> ArchiveReport | None:
+    """Like `read_archive`, for a caller that has not fetched the replicas' counters."""
+    replicas = [each.address for each in health.replicas if each.answer is not None]
+    return await read_archive(client, health, await client.counts(replicas))
+
+
+async def query_archivers(
+    client: AdminClient, archive: ArchiveReport, make: MakeQuery
+) -> ArchiveResult:
+    """Return the result of a query from one of the healthiest archivers, or else their problem."""
+    settings, archivers = ClientSettings(), archive.archivers or ()
+    connection = ArchiverConnection(client.driver, settings.read_bytes, settings.part_gap_s)
+    # The worker is asked last, because it is the busiest.
+    ranked = sorted(archivers, key=lambda e: (archive.state_of(e) != "up", e is archivers[0]))
+    result: ArchiveResult = ArchiveProblem("no archiver responds")
+    for archiver in ranked[:_QUERY_TRIES]:
+        try:
+            result = await connection.query(archiver.address, make, _QUERY_TIMEOUT_S)
+        except UnansweredError:
+            continue
+        if not isinstance(result, ArchiveProblem):
+            break
+    return result
+
+
+async def read_loss(
+    client: AdminClient, archive: ArchiveReport | None, before: ArchiveReport | None = None
+) -> ArchiveReport | None:
+    """Return `archive` with its `loss`. That of `before` is reused if nothing has changed."""
+    if archive is None:
+        return None
+    start, end = archive.status.log_start, archive.status.archived
+    if start >= end:
+        return replace(archive, loss=ArchiveLoss())
+    if before is not None and before.loss is not None and _version(before) == _version(archive):
+        return replace(archive, loss=before.loss)
+
+    def make(request: RequestId, burst_bytes: int) -> ReadArchive:
+        # A read of no stream returns only the lost offsets and the unreadable entries.
+        return ReadArchive(request, burst_bytes, start, end, _LOSS_PAGE_BYTES, EVERY_START, ())
+
+    page = await query_archivers(client, archive, make)
+    if not isinstance(page, EntryPage):
+        return archive
+    # Imported late, so that a cluster without an archive does not wait for the import.
+    from corfu.sequencer.state.machine import join_ranges
+
+    ranges = [_lost_range(row, start) for row in decode_rows(page.rows) if not row.entry]
+    return replace(archive, loss=ArchiveLoss(join_ranges(ranges), page.reached >= end))
+
+
+def _lost_range(row: Row, log_start: Offset) -> Range:
+    first = row.offset if row.details.lost_from is None else row.details.lost_from
+    return Range(max(first, log_start), Offset(row.offset + 1))
+
+
+async def lost_ranges(client: AdminClient, health: Health) -> tuple[Range, ...]:
+    """Return the ranges that the units have lost, without the offsets that the archive has."""
+    on_units = health.best.lost
+    archive = await read_loss(client, await find_archive(client, health)) if on_units else None
+    return on_units if archive is None else without_archived(on_units, archive)
+
+
+def without_archived(lost: tuple[Range, ...], archive: ArchiveReport) -> tuple[Range, ...]:
+    """Return the parts of the units' lost ranges that the archive is not known to have."""
+    loss = archive.loss
+    if loss is None or not loss.is_all:
+        return lost
+    lacking = (*loss.ranges, Range(archive.status.archived, OFFSET_MAX))
+    parts = (Range(max(a.start, b.start), min(a.end, b.end)) for a in lost for b in lacking)
+    return tuple(each for each in parts if each.start < each.end)
+
+
+def _version(archive: ArchiveReport) -> tuple[int, ...]:
+    return archive.status.number, archive.status.revision, archive.status.log_start
+
+
+async def read_sizes(
+    client: AdminClient, health: Health, archive: ArchiveReport | None
+) -> ArchiveSizes | None:
+    """Ask an archiver for the size of each stream. Return None if none reports it in time."""
+    if archive is None or (leader := health.leader_address) is None:
+        return None
+    usage = await query_archivers(client, archive, GetArchiveUsage)
+    if not isinstance(usage, ArchiveUsage) or (streams := await client.streams(leader)) is None:
+        return None
+    names = {each.id: each.name for each in streams}
+    after, more = StreamId(0), any(each.stream not in names for each in usage.streams)
+    while more:
+        page = await client.ask(
+            leader, FindGuarded(client.new_request(), (), after), SERVER_TIMEOUT_S
+        )
+        if not isinstance(page, GuardedAre):
+            return None
+        names |= {each.id: each.name for each in page.streams}
+        after, more = page.streams[-1].id if page.streams else after, page.more
+    return sizes_of(usage, names)
+
+
+def sizes_of(usage: ArchiveUsage, names: Mapping[StreamId, str]) -> ArchiveSizes:
+    """Return the sizes in an archiver's result, without the streams that keep nothing."""
+    kept = [StreamSize(e.stream, names.get(e.stream), e.kept_bytes) for e in usage.streams]
+    streams = sorted((each for each in kept if each.kept_bytes), key=lambda e: -e.kept_bytes)
+    return ArchiveSizes(usage.files, usage.stored_bytes, usage.dead_bytes, tuple(streams))
+
+
+def last_backup(counts: Counts) -> LastBackup | None:
+    """Return the newest backup in the replicas' counters; None if no backup has reported."""
+    found = [
+        LastBackup(each["backup_age_s"], each.get("backup_offset", 0))
+        for each in counts.values()
+        if "backup_age_s" in each
+    ]
+    return min(found, key=lambda each: (-each.offset, each.age_s), default=None)
+
+
+def with_archive(health: Health, archive: ArchiveReport | None) -> Health:
+    """Return `health` with missing copies, a high lag and the archivers' own problems.
+
+    An offset that the units have lost does not count as lost if the archive has it.
+    """
+    if archive is None:
+        return health
+    remarks = health.remarks
+    if archive.status.config.is_paused:
+        remarks += (PAUSED,)
+    lost = _lost_texts(health, archive)
+    problems = (*health.missing, *_problems(archive), *lost)
+    return replace(health, problems=problems, remarks=remarks, lost=lost)
+
+
+def _lost_texts(health: Health, archive: ArchiveReport) -> tuple[str, ...]:
+    status, loss = archive.status, archive.loss
+    if loss is None:
+        return lost_texts(health.best, status.trim_mark)
+    on_units = lost_texts(health.best, status.archived)
+    if not loss.ranges:
+        return on_units
+    more = ", and later ones" if len(loss.ranges) > 1 or not loss.is_all else ""
+    return f"lost in the archive: {offset_range_text(*loss.ranges[0])}{more}", *on_units
+
+
+def _problems(archive: ArchiveReport) -> Iterator[str]:
+    status, archivers = archive.status, archive.archivers
+    wanted = status.config.copies
+    if archivers == ():
+        yield (
+            "no archiver is running, so archived records cannot be read and the units fill up: "
+            "start one with corfu archive serve"
+        )
+    elif archivers and len(archivers) < wanted:
+        is_stopped = not status.config.store and len(archivers) < status.copies_min
+        yield (
+            f"only {len(archivers)} of {wanted} archivers {'is' if len(archivers) == 1 else 'are'} "
+            f"running{', so nothing is archived' if is_stopped else ''}: start the others"
+        )
+    for each in archivers or ():
+        if each.problem:
+            yield f"archiver {each.address} reports: {escape_name(each.problem)}"
+        if not archive.has_every_file(each) and (each.missing_files or not each.problem):
+            yield _incomplete_text(archive, each)
+    if status.lag_s > LAG_S_MAX:
+        yield (
+            f"the archive is {duration_text(status.lag_s)} behind, and the units keep all offsets "
+            f"from {status.archived:,} on: if that offset does not rise, read the worker's log"
+        )
+
+
+def _incomplete_text(archive: ArchiveReport, archiver: ArchiverInfo) -> str:
+    if not archiver.missing_files:
+        return f"archiver {archiver.address} has not loaded the current manifest: wait"
+    files = counted(archiver.missing_files, "file")
+    if archive.status.config.store:
+        return (
+            f"archiver {archiver.address} finds {files} missing or damaged in the store: its log "
+            "names them"
+        )
+    remedy = "wait while it copies them" if archive.copies else "start an archiver that has them"
+    return f"archiver {archiver.address} lacks {files} of the archive: {remedy}"
+
+
+def archive_summary(archive: ArchiveReport) -> str:
+    """Return the archive's lag and copies in one line."""
+    status = archive.status
+    copies = "unknown" if archive.copies is None else f"{archive.copies} of {status.config.copies}"
+    return (
+        f"archived below {status.archived:,}, lag {_seconds_text(status.lag_s)}, evicted below "
+        f"{status.trim_mark:,}, {'archivers' if status.config.store else 'copies'}: {copies}"
+    )
+
+
+def backup_text(backup: LastBackup) -> str:
+    """Return the line about the last backup."""
+    return f"last backup: {_seconds_text(backup.age_s)} ago, below offset {backup.offset:,}"
+
+
+def _seconds_text(seconds: int) -> str:
+    return f"{seconds} s" if seconds < 60 else duration_text(seconds)
+
+
+def archive_lines(archive: ArchiveReport, sizes: ArchiveSizes | None) -> list[str]:
+    """Return the lines of `corfu status` about the archive and its largest streams."""
+    store = escape_name(archive.status.config.store)
+    lines = [f"archive{f' in {store}' if store else ''}: {archive_summary(archive)}"]
+    if sizes is None:
+        return [*lines, "archive size: unknown, because no archiver has reported it in time"]
+    lines.append(
+        f"archive size: {size_text(sizes.stored_bytes)} in {counted(sizes.files, 'file')}, of "
+        f"which {size_text(sizes.dead_bytes)} are deleted records"
+    )
+    shown = sizes.streams[:_STREAMS_IN_TEXT_MAX]
+    texts = [f"{escape_name(each.label)} {size_text(each.kept_bytes)}" for each in shown]
+    if more := len(sizes.streams) - len(shown):
+        texts.append(f"and {more:,} more (see corfu archive show)")
+    return [*lines, f"archived streams: {', '.join(texts)}"] if texts else lines
+
+
+def archive_json(
+    archive: ArchiveReport, sizes: ArchiveSizes | None = None, streams_max: int | None = None
+) -> dict[str, object]:
+    """Return the archive as JSON values, with at most `streams_max` of the largest streams."""
+    status = archive.status
+    return {
+        "store": status.config.store or None,
+        "paused": status.config.is_paused,
+        "archived_until": status.archived,
+        "evicted_until": status.trim_mark,
+        "lag_s": status.lag_s,
+        "lag_offsets": lag_offsets(status),
+        "copies": archive.copies,
+        "copies_wanted": status.config.copies,
+        "archivers": [
+            {
+                "id": each.id.hex(),
+                "address": str(each.address),
+                "version": each.version,
+                "worker": not number,
+                "state": archive.state_of(each),
+                "complete": archive.has_every_file(each),
+                "missing_files": each.missing_files,
+                "stored_bytes": each.stored_bytes,
+                "free_bytes": each.free_bytes,
+                "problem": each.problem or None,
+            }
+            for number, each in enumerate(archive.archivers or ())
+        ],
+        "size": None if sizes is None else _sizes_json(sizes, streams_max),
+    }
+
+
+def lag_offsets(status: ArchiveStatus) -> int:
+    """Return the number of closed offsets that are not archived."""
+    return max(0, status.closed_until - status.archived)
+
+
+def _sizes_json(sizes: ArchiveSizes, streams_max: int | None) -> dict[str, object]:
+    return {
+        "files": sizes.files,
+        "stored_bytes": sizes.stored_bytes,
+        "dead_bytes": sizes.dead_bytes,
+        "stream_count": len(sizes.streams),
+        "streams": [
+            {"id": each.id, "name": each.name, "label": each.label, "bytes": each.kept_bytes}
+            for each in sizes.streams[:streams_max]
+        ],
+    }

@@ -1,0 +1,35 @@
+"""The mirrors in `corfu status`."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import corfu
+from corfu.errors import CorfuError
+from corfu.health import Health
+from corfu.tools.cli.clients.admin_client import AdminClient, Counts, leader_with
+from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
+
+if TYPE_CHECKING:
+    from corfu.tools.mirror.status import MirrorStatus
+
+SEARCH_S = 1.0
+"""Limit on the search for the mirrors' last commits."""
+
+
+async def read_mirrors(
+    client: AdminClient, cluster: str, health: Health, counts: Counts
+) -> tuple[Health, tuple[MirrorStatus, ...]]:
+    """Return the mirrors that write to this cluster. If that fails, add a remark to `health`."""
+    if leader_with(health, counts, "has_mirrors") is None:
+        return health, ()
+    from corfu.tools.mirror.status import MirrorMonitor
+
+    try:
+        async with corfu.connect(cluster, timeout=STATUS_TIMEOUT_S, key=client.key) as log:
+            return health, tuple(await MirrorMonitor(log, time.time).poll(SEARCH_S))
+    except CorfuError as error:
+        remark = f"the mirrors could not be read: {error}"
+        return replace(health, remarks=(*health.remarks, remark)), ()

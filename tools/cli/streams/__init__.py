@@ -1,0 +1,1 @@
+"""Commands for streams, tables, groups, queues and mirrors."""

@@ -1,0 +1,190 @@
+"""`corfu table`: list, read, change and watch tables."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import sys
+from collections.abc import Iterable
+from contextlib import aclosing
+
+import click
+
+from corfu.client.directory import nearest
+from corfu.client.log_client import LogClient
+from corfu.errors import TooLargeError
+from corfu.escaping import escape_bytes
+from corfu.messages import GuardedInfo, GuardedKind
+from corfu.tables import Change, Table
+from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
+from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.position_json import position_fields
+from corfu.types import Position
+
+_skip_lost_option = click.option(
+    "--skip-lost", is_flag=True, help="Load the table even if offsets were trimmed or lost."
+)
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu table put stock mug 12
+  corfu table get stock mug
+  corfu table watch stock
+"""
+)
+def table() -> None:
+    """Read and change tables, which are key-value maps in the log."""
+
+
+@table.command(epilog="\b\nExamples:\n  corfu table ls")
+@common_options
+def ls(opts: CommonOptions) -> None:
+    """List the tables."""
+    found = opts.run(table_names)
+    if opts.as_json:
+        click.echo(json.dumps([{"name": name} for name in found]))
+    else:
+        empty = "there is no table yet: corfu table put NAME KEY VALUE"
+        click.echo("\n".join(found) or empty, err=not found)
+
+
+@table.command(
+    epilog="""\
+\b
+Examples:
+  corfu table get stock mug    print one value; exit with 1 if there is no such row
+  corfu table get stock        print all rows, with a tab between key and value
+"""
+)
+@click.argument("name")
+@click.argument("row", metavar="[KEY]", required=False)
+@_skip_lost_option
+@dictionary_option
+@common_options
+def get(name: str, row: str | None, skip_lost: bool, opts: CommonOptions) -> None:
+    """Print a row's value, or all rows. This loads the whole table."""
+
+    async def rows(log: LogClient) -> list[tuple[bytes, bytes]]:
+        found = await _existing(log, name, skip_lost=skip_lost)
+        if row is None:
+            return await found.items()
+        if (value := await found.get(os.fsencode(row))) is None:
+            raise CommandError(f"the table {name} has no row {row!r}", Status.NO)
+        return [(os.fsencode(row), value)]
+
+    found = opts.run(rows)
+    if opts.as_json:
+        objects = [_row_json(*each) for each in found]
+        click.echo(json.dumps(objects if row is None else objects[0]))
+    else:
+        _print_lines(b"\t".join(each) if row is None else each[1] for each in found)
+
+
+@table.command(
+    epilog="\b\nExamples:\n  corfu table put stock mug 12\n  corfu table put files a - < a.png"
+)
+@click.argument("name")
+@click.argument("row", metavar="KEY")
+@click.argument("value")
+@click.option("--large", is_flag=True, help="Allow a value of up to 16 MiB.")
+@common_options
+def put(name: str, row: str, value: str, large: bool, opts: CommonOptions) -> None:
+    """Set a row, and create the table if necessary. A VALUE of - is read from stdin."""
+    data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
+    try:
+        _report(
+            opts.run(lambda log: log.table(name).put(os.fsencode(row), data), large=large), opts
+        )
+    except TooLargeError as error:
+        if large:
+            raise
+        text = "the row exceeds one entry (1 MiB, and 64 KB for the key): use --large for its value"
+        raise CommandError(text, Status.USAGE) from error
+
+
+@table.command(epilog="\b\nExamples:\n  corfu table rm stock mug")
+@click.argument("name")
+@click.argument("row", metavar="KEY")
+@common_options
+def rm(name: str, row: str, opts: CommonOptions) -> None:
+    """Delete a row, if it exists."""
+
+    async def delete(log: LogClient) -> Position:
+        return await (await _existing(log, name)).delete(os.fsencode(row))
+
+    _report(opts.run(delete), opts)
+
+
+@table.command(epilog="\b\nExamples:\n  corfu table watch stock\n  corfu table watch stock -o json")
+@click.argument("name")
+@_skip_lost_option
+@dictionary_option
+@common_options
+def watch(name: str, skip_lost: bool, opts: CommonOptions) -> None:
+    """Print all rows, and then each change, until Ctrl-C.
+
+    A line has a key, a tab and the value, or only the key if the row was deleted. With -o json,
+    each line is an object, whose value is null for a deletion.
+    """
+
+    def line(change: Change) -> bytes:
+        if opts.as_json:
+            return json.dumps(_row_json(*change)).encode()
+        return change.key if change.value is None else change.key + b"\t" + change.value
+
+    async def follow(log: LogClient) -> None:
+        found = await _existing(log, name, skip_lost=skip_lost)
+        async with aclosing(found.watch()) as changes:
+            async for change in changes:
+                _print_lines([line(change)])
+
+    opts.run(follow)
+
+
+async def table_names(log: LogClient) -> list[str]:
+    """Return the sorted names of the users' tables."""
+    streams = await log.guarded.list_all(request_deadline(log))
+    return sorted(s.name for s in streams if s.kind is GuardedKind.TABLE and ":" not in s.name)
+
+
+async def find_table(log: LogClient, name: str) -> GuardedInfo:
+    """Return a user's table. Raises CommandError, with a similar name, if there is none."""
+    known = log.directory.guarded.get(name)
+    is_cached = known is not None and known.kind is GuardedKind.TABLE and ":" not in name
+    if not is_cached and name not in (names := await table_names(log)):
+        hint = f"; did you mean {similar!r}?" if (similar := nearest(name, names)) else ""
+        raise CommandError(f"there is no table {name!r}{hint}", Status.NO)
+    return log.directory.guarded[name]
+
+
+async def _existing(log: LogClient, name: str, *, skip_lost: bool = False) -> Table:
+    """Return a table, without creating it for a mistyped name."""
+    await find_table(log, name)
+    return log.table(name, on_lost="skip" if skip_lost else "raise")
+
+
+def _report(position: Position, opts: CommonOptions) -> None:
+    opts.report(position_fields(position), str(position))
+
+
+def _row_json(key: bytes, value: bytes | None) -> dict[str, str | None]:
+    """Return a row's fields. Bytes that are not UTF-8 go to a field that ends in `_base64`."""
+    fields: dict[str, str | None] = {}
+    for name, data in (("key", key), ("value", value)):
+        try:
+            fields[name] = None if data is None else data.decode()
+        except UnicodeDecodeError:
+            fields[f"{name}_base64"] = base64.b64encode(data or b"").decode()
+    return fields
+
+
+def _print_lines(lines: Iterable[bytes]) -> None:
+    """Write lines. Control characters are escaped on a terminal, and a pipe gets exact bytes."""
+    out, is_terminal = sys.stdout.buffer, sys.stdout.isatty()
+    out.writelines((escape_bytes(line) if is_terminal else line) + b"\n" for line in lines)
+    out.flush()
