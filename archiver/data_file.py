@@ -2,8 +2,8 @@
 
     magic, version u16, blocks, footer
 
-A block has consecutive rows (`corfu.formats.archived_entry`) in log order. The footer is MessagePack, and
-the manifest has its position and digest. No I/O.
+A block has consecutive rows (`corfu.formats.archived_entry`) in log order. The footer is
+MessagePack, and the manifest has its position and digest. No I/O.
 """
 
 from __future__ import annotations

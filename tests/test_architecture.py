@@ -74,18 +74,28 @@ LAYERS = {
         "leader",
         "process server __main__",
     ),
-    "corfu.gateway": (
+    "corfu.gateway": ("core", "hosting http_server", "kafka kinesis pulsar"),
+    "corfu.gateway.kafka": (
         "state",
-        "core",
-        "kafka.messages kafka.wire kafka.connection",
-        "kafka.rebalance",
-        "kafka.handlers kafka.authorization",
-        "kafka.required_rights kafka.router",
-        "hosting http_server",
-        "server kinesis pulsar",
+        "broker",
+        "messages wire connection",
+        "rebalance",
+        "handlers authorization",
+        "required_rights router",
+        "server",
+    ),
+    "corfu.gateway.pulsar": ("protocol", "topics", "delivery", "handlers", "admin"),
+    "corfu.storage_units": ("storage", "handlers", "repair"),
+    "corfu": ("formats", "scans", "client.appends", "client.reads", "groups"),
+    "corfu.tools.cli": (
+        *("common", "clients", "completion", "reports", "data", "lifecycle", "streams", "cluster"),
+        *("gateways", "local", "keys", "deployment", "main"),
     ),
 }
-"""Layers of each server, lowest first. A module imports only from its own and lower layers."""
+"""Layers of each package, lowest first. A module imports only from its own and lower layers."""
+
+PARTLY_LAYERED = {"corfu", "corfu.gateway.pulsar", "corfu.storage_units"}
+"""Packages whose other modules lie both below and above their layers."""
 
 HANDLES = {
     *("corfu.log", "corfu.streams", "corfu.member", "corfu.client.log_client", "corfu.guarded"),
@@ -210,6 +220,7 @@ def test_imports_are_at_the_top() -> None:
     assert late == []
 
 
+@functools.cache
 def _import_graph() -> dict[str, set[str]]:
     """Return the modules that each module imports, including for types or inside functions."""
 
@@ -235,25 +246,40 @@ def test_only_the_public_handles_form_an_import_cycle() -> None:
 
 @pytest.mark.parametrize("package", LAYERS)
 def test_layers_import_only_earlier_layers(package: str) -> None:
-    def layer_of(name: str) -> int:
-        dotted = name.removeprefix(f"{package}.")
-        for number, layer in enumerate(LAYERS[package]):
-            if any(f"{dotted}.".startswith(f"{member}.") for member in layer.split()):
-                return number
-        pytest.fail(f"{name} belongs to no layer: add it to LAYERS")
-
-    packages = {module.name for module in MODULES if module.name == module.package}
-    inside = {name for name in NAMES - packages if name.startswith(f"{package}.")}
-    graph = _import_graph()
+    layers = {}
+    for number, layer in enumerate(LAYERS[package]):
+        for member in layer.split():
+            assert f"{package}.{member}" in NAMES
+            layers |= dict.fromkeys(_inside(f"{package}.{member}"), number)
+    if package not in PARTLY_LAYERED:
+        assert _inside(package) - {package, *layers} == set(), "add these modules to LAYERS"
     upward = [
         f"{name} imports {target}"
-        for name in sorted(inside)
-        for layer in [layer_of(name)]
-        for target in sorted(graph[name] & inside)
-        if layer_of(target) > layer
+        for name, layer in sorted(layers.items())
+        for target in sorted(_import_graph()[name])
+        if layers.get(target, layer) > layer
     ]
-    assert inside
     assert upward == []
+
+
+def _inside(*packages: str) -> set[str]:
+    """Return these packages and all modules in them."""
+    prefixes = tuple(f"{package}." for package in packages)
+    return {name for name in NAMES if f"{name}.".startswith(prefixes)}
+
+
+def _imports_between(sources: set[str], targets: set[str]) -> list[str]:
+    graph = _import_graph()
+    return sorted(f"{name} imports {each}" for name in sources for each in graph[name] & targets)
+
+
+@pytest.mark.parametrize(
+    ("one", "other"), list(itertools.permutations(("kafka", "kinesis", "pulsar"), 2))
+)
+def test_gateway_imports_no_other_protocol(one, other):
+    assert (
+        _imports_between(_inside(f"corfu.gateway.{one}"), _inside(f"corfu.gateway.{other}")) == []
+    )
 
 
 @pytest.mark.parametrize(

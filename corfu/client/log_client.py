@@ -711,8 +711,8 @@ class LogClient(Log):
     ) -> Offset:
         """Like `append_entry`, but store records and their labels as a large append. For gateways.
 
-        The labels must be uncompressed, and the caller must check the limits in `corfu.formats.large` and
-        the gateway level. Returns the offset of the main entry.
+        The labels must be uncompressed, and the caller must check the limits in
+        `corfu.formats.large` and the gateway level. Returns the offset of the main entry.
         """
         deadline = self._deadline(timeout)
         contents = LargeAppend(records, headers, timestamp_us)

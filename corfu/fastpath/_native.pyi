@@ -375,7 +375,7 @@ class RecentStreams:
 
 @final
 class EarlyNotices:
-    """Durability notices that preceded their entries; see `storage_units/storage/confirmations.py`."""
+    """Durability notices that preceded their entries; see the unit's `confirmations.py`."""
 
     def __init__(self) -> None: ...
     def put(self, offset: int, entry_id: bytes) -> None: ...

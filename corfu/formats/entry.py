@@ -9,11 +9,11 @@ The fixed fields before `headers` are the entry's head. `headers` holds the reco
 other metadata (`corfu.formats.labels`), and a reader that wants only the records skips it.
 
 In a compressed entry, the lengths and records are compressed together. They are preceded by their
-uncompressed size (u32) and, if the codec uses one, a dictionary id (u64). `corfu.formats.compression` runs
-the codecs, and this module handles only the surrounding bytes. The head is never compressed, so a
-search by time decompresses nothing. The entry's own size field overrides whatever the codec
-declares, so one check bounds the cost of a forged entry. LZ4 is used without its frame format,
-because entries already have lengths and digests.
+uncompressed size (u32) and, if the codec uses one, a dictionary id (u64).
+`corfu.formats.compression` runs the codecs, and this module handles only the surrounding bytes. The
+head is never compressed, so a search by time decompresses nothing. The entry's own size field
+overrides whatever the codec declares, so one check bounds the cost of a forged entry. LZ4 is used
+without its frame format, because entries already have lengths and digests.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Entry filters for stream readers. Clients and storage units apply the same logic.
 
-A filter is coarse. It sees only the uncompressed summary in an entry's headers (`corfu.formats.labels`),
-and passes the entry when in doubt. The reader then selects the individual records.
+A filter is coarse. It sees only the uncompressed summary in an entry's headers
+(`corfu.formats.labels`), and passes the entry when in doubt. The reader then selects the individual
+records.
 """
 
 from __future__ import annotations

@@ -14,9 +14,10 @@ column is:
     column number u8, its length u32, its bytes
 
 Readers skip unknown columns and any bytes after the runs, which leaves room for later versions.
-Column 7 marks the records as Kafka record batches (`corfu.formats.batches`). `CODEC_LARGE` marks the
-entries of a large append (`corfu.formats.large`), and column 8 of its main entry lists the parts. Column 9
-describes the batches in which a Pulsar producer sent the records (`corfu.formats.origins`).
+Column 7 marks the records as Kafka record batches (`corfu.formats.batches`). `CODEC_LARGE` marks
+the entries of a large append (`corfu.formats.large`), and column 8 of its main entry lists the
+parts. Column 9 describes the batches in which a Pulsar producer sent the records
+(`corfu.formats.origins`).
 """
 
 from __future__ import annotations

@@ -494,8 +494,8 @@ class BackupReported(SequencerMessage, frozen=True):
 class ArchiveQuery(Message, frozen=True):
     """Base class of the requests to an archiver.
 
-    The result is one of `corfu.formats.archive_results`, sent as `ArchivePart`s. The first `burst_bytes`
-    are sent at once, and the rest on `GetArchiveParts`.
+    The result is one of `corfu.formats.archive_results`, sent as `ArchivePart`s. The first
+    `burst_bytes` are sent at once, and the rest on `GetArchiveParts`.
     """
 
     burst_bytes: int

@@ -1,4 +1,4 @@
-"""Size checks for the records of streams, with and without large appends (`corfu.formats.large`)."""
+"""Size checks for stream records, with and without large appends (`corfu.formats.large`)."""
 
 from __future__ import annotations
 

@@ -103,7 +103,8 @@ impl<'py> IntoPyObject<'py> for Confirmation {
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
         let (to, id) = (address::to_python(py, self.to)?, PyBytes::new(py, &self.entry_id));
-        let class = CONFIRMATION.import(py, "corfu.storage_units.storage.memory", "Confirmation")?;
+        let class =
+            CONFIRMATION.import(py, "corfu.storage_units.storage.memory", "Confirmation")?;
         named(class, (to, self.epoch, self.offset, id, self.request))
     }
 }
