@@ -210,7 +210,7 @@ class ArchiverProcess:
                     await self.log.open(timeout=REQUEST_TIMEOUT_S)
                     is_open = True
                 # This raises if the cluster has been replaced, or has revoked this server's key.
-                self.log._check()
+                self.log.internals.check()
                 await self._on_reply(await self._follower.heartbeat(confirmed=False))
             except (UnavailableError, StoreError) as error:
                 self._problems.failed("heartbeat", error)

@@ -217,6 +217,10 @@ class Backend(abc.ABC):
             raise UsageError(not_guarded_refusal(name))
         return self.guarded.get(name)
 
+    def has_shape(self, names: Sequence[str]) -> bool:
+        """Return True if a gateway is known to have partitioned one of these streams."""
+        return False
+
     def new_backoff(self) -> Callable[[], float]:
         """Return a function that gives the pause before each retry after a conflict."""
         return lambda: 0.0

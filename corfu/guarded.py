@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from corfu.backend import Backend
 from corfu.client.appends.large_limits import check_large
@@ -23,14 +23,12 @@ from corfu.errors import (
 )
 from corfu.formats.conditions import Condition, ReadKeys, written_keys
 from corfu.formats.labels import NewRecord
+from corfu.log_internals import LogInternals
 from corfu.messages import GuardedInfo, GuardedKind
 from corfu.places import checked_offset
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream
 from corfu.types import Offset, Position
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 
 class GuardedStream(Stream):
@@ -45,7 +43,7 @@ class GuardedStream(Stream):
 
     async def create(self, *, timeout: float | None = None) -> None:
         """Create the stream if it does not exist. Raises UsageError if it is plain, or a table."""
-        await self._open(self._log._deadline(timeout))
+        await self._open(self._log.deadline(timeout))
 
     async def append(
         self,
@@ -92,13 +90,13 @@ class GuardedStream(Stream):
         raise UsageError(f"the stream {self._name!r} is guarded: use append or append_many")
 
     async def _open(self, deadline: float) -> GuardedInfo:
-        return await open_guarded(self._log._backend, self._name, GuardedKind.STREAM, deadline)
+        return await open_guarded(self._log.backend, self._name, GuardedKind.STREAM, deadline)
 
     async def _append(
         self, records: tuple[NewRecord, ...], since: int | None, timeout: float | None
     ) -> list[Position]:
-        log, backend = self._log, self._log._backend
-        deadline = log._deadline(timeout)
+        log, backend = self._log, self._log.backend
+        deadline = log.deadline(timeout)
         snapshot = Offset(0) if since is None else checked_offset(since)
         check_one_append(records, large=backend.allows_large)
         try:
@@ -119,15 +117,20 @@ class GuardedStream(Stream):
 
 
 async def _check_stream(
-    log: Log, stream: GuardedInfo, keys: ReadKeys, start: Offset, until: Offset, deadline: float
+    log: LogInternals,
+    stream: GuardedInfo,
+    keys: ReadKeys,
+    start: Offset,
+    until: Offset,
+    deadline: float,
 ) -> Offset:
     """See `CheckLog`. Compaction may have changed the archive, so only the units count."""
-    backend, first = log._backend, max(start, stream.start)
+    backend, first = log.backend, max(start, stream.start)
     if first >= until:
         return until
     why = f"the offsets since {start} are no longer on the storage units"
-    batches = log._select_streams(
-        {stream.id: stream.name}, first, until, timeout_s=max(deadline - log._now(), 0.001)
+    batches = log.scanner.select_streams(
+        {stream.id: stream.name}, first, until, timeout_s=max(deadline - log.now(), 0.001)
     )
     try:
         async with aclosing(batches):

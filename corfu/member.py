@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 from corfu.client.appends.large_limits import check_record_size
 from corfu.client.directory import checked_name
@@ -34,19 +34,17 @@ from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.heartbeat import ThreadSafeEvent
+from corfu.log_internals import JoinedMember, LogInternals
 from corfu.messages import GROUP_SLOTS, SlotMapping
-from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of
+from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
 from corfu.processing import PROCESS_BATCH_SIZE, Handler, ProcessOptions, Processor
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
-from corfu.streams import StreamRecord
+from corfu.streams import Stream, StreamRecord
 from corfu.tables import Table
 from corfu.transactions import Caller
 from corfu.types import Position
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 RecordHandler = Callable[[StreamRecord], object]
 """A function that processes one record. It may be `async`."""
@@ -79,19 +77,21 @@ class GroupOptions(NamedTuple):
     idle_timeout: float | None
 
 
-async def start_position(log: Log, start: Place | Edge | datetime) -> Position | None:
+async def start_position(log: LogInternals, start: Place | Edge | datetime) -> Position | None:
     """Return where a new group starts, or None for the beginning of the log."""
     if isinstance(start, datetime):
-        return Position(await log.seek(start), 0)
+        return Position(await log.scanner.seek(time_us(start), log.deadline(None)), 0)
+    if start is EARLIEST:
+        return None
     if isinstance(start, Edge):
-        return None if start is EARLIEST else Position(await log.tail(), 0)
+        return Position((await log.backend.edges(log.deadline(None))).tail, 0)
     # A group that started above the tail would miss the records appended below its start.
-    await log._check_granted(offset_of(start))
+    await log.scanner.check_granted(offset_of(start))
     return start if isinstance(start, Position) else Position(offset_of(start), 0)
 
 
 async def wait_for_admission(
-    log: Log,
+    log: LogInternals,
     name: str,
     admitted: asyncio.Event,
     deadline: float,
@@ -104,14 +104,14 @@ async def wait_for_admission(
     called with a timeout.
     """
     try:
-        async with asyncio.timeout(deadline - log._now()):
+        async with asyncio.timeout(deadline - log.now()):
             await admitted.wait()
         check()
     except TimeoutError:
         await leave(0)
         raise UnavailableError(f"{name}: no leader answered in time") from None
     except BaseException:
-        await leave(log._close_s)
+        await leave(log.close_s)
         raise
 
 
@@ -123,7 +123,9 @@ class Member:
     exit raises UnavailableError, and the most recently processed records may be delivered again.
     """
 
-    def __init__(self, log: Log, options: GroupOptions, connection: GroupConnection) -> None:
+    def __init__(
+        self, log: LogInternals, options: GroupOptions, connection: GroupConnection
+    ) -> None:
         self._log = log
         self._options = options
         self._connection = connection
@@ -171,7 +173,7 @@ class Member:
         A wait for the next record may be cancelled. If that cancels `on_slots`, the next call
         repeats it.
         """
-        self._log._enter()
+        self._log.enter()
         return self._loop_with(Worker(self, ThreadSafeEvent()))
 
     def batches(
@@ -191,7 +193,7 @@ class Member:
             wait: How many seconds to wait for a full batch once there is a record. No batch is
                 empty.
         """
-        self._log._enter()
+        self._log.enter()
         options = BatchOptions.checked(size, wait)
         return _BatchLoop(self._loop_with(Worker(self, ThreadSafeEvent()), options))
 
@@ -266,7 +268,7 @@ class Member:
         See `run` for `tries` and `dead`. The writes of a call that raises are discarded, and writes
         that do not fit in one append count as a failure of their record.
         """
-        self._log._enter()
+        self._log.enter()
         job = self._begin_process(handle, tries, dead, lambda: Worker(self, ThreadSafeEvent()))
         await job.workers[0].process(job, Caller())
 
@@ -287,7 +289,7 @@ class Member:
         dead: str | None,
         batches: BatchOptions | None,
     ) -> None:
-        self._log._enter()
+        self._log.enter()
 
         def new_worker() -> Worker:
             return Worker(self, ThreadSafeEvent(), _YIELD_INTERVAL_S / parallel)
@@ -296,7 +298,7 @@ class Member:
         tasks: list[asyncio.Task[None]] = []
         try:
             if dead is not None:
-                await self._log.stream(dead).create()
+                await self._create_stream(dead)
             tasks = [asyncio.create_task(worker.work(job)) for worker in job.workers]
             await asyncio.gather(*tasks)
         finally:
@@ -310,18 +312,20 @@ class Member:
 
     async def __aenter__(self) -> Self:
         log, options = self._log, self._options
-        deadline = log._deadline(None)
+        deadline = log.deadline(None)
         if self._entered:
             raise UsageError("a member can join only once: call log.group(...) for a new one")
         self._entered = True
         # Resolve the streams first: this error suggests a similar name, and the readers need the
         # ids anyway.
-        await log._backend.stream_ids(options.streams, deadline, create=False)
+        await log.backend.stream_ids(options.streams, deadline, create=False)
         start = await start_position(log, options.start)
         await self._connection.open_group(options.group, options.streams, start, deadline)
-        log._enter()
+        log.enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
-        read = partial(log._read_streams, options.streams, follow=True, on_lost=options.on_lost)
+        read = partial(
+            log.scanner.read_streams, options.streams, follow=True, on_lost=options.on_lost
+        )
         readers = GroupReaders(options.group, self._assignment, read, options.on_trimmed)
         self._reader_task = background_task(loop, readers.run())
         self._heartbeat_task = background_task(
@@ -329,7 +333,7 @@ class Member:
         )
         self._heartbeat_task.add_done_callback(self._on_heartbeats_ended)
         self._heartbeat_task.add_done_callback(lambda _: admitted.set())
-        log._members.append(self)
+        log.members.append(self._callbacks())
         name = f"group {options.group}"
         await wait_for_admission(log, name, admitted, deadline, self._check, self._leave)
         return self
@@ -347,13 +351,18 @@ class Member:
 
     # Internal methods, also used by `corfu.sync.SyncMember`.
 
+    def _callbacks(self) -> JoinedMember:
+        return JoinedMember(self._leave, self.stop, self._uses_stored_slots)
+
+    async def _create_stream(self, name: str) -> None:
+        await Stream(self._log, checked_name(name)).create()
+
     def _uses_stored_slots(self, streams: Iterable[str]) -> bool:
-        """Return True if the group reads one of these streams, and does not map by key."""
         is_stored = self._assignment.mapping.current is SlotMapping.STORED
         return is_stored and not set(self._options.streams).isdisjoint(streams)
 
     def _check(self) -> None:
-        self._log._check()
+        self._log.check()
         if self._failure is not None:
             raise self._failure
 
@@ -414,7 +423,7 @@ class Member:
         await worker.release_idle_slots()
 
     async def _exit(self, *, failed: bool) -> None:
-        problem = await self._leave(self._log._close_s if failed else self._log._timeout_s)
+        problem = await self._leave(self._log.close_s if failed else self._log.timeout_s)
         if problem and not failed:
             raise UnavailableError(problem, "unknown")
 
@@ -435,7 +444,7 @@ class Member:
             await asyncio.wait((heartbeat_task, reading))
             if self._heartbeat_task is not None:
                 self._heartbeat_task = None
-                self._log._members.remove(self)
+                self._log.members.remove(self._callbacks())
         if heartbeat_task.cancelled():
             why = "a record was still in progress" if self.slots else "no leader answered"
             problem = f"group {self._options.group}: the member could not leave in time: {why}"
@@ -516,7 +525,7 @@ class Worker:
         """Set if the worker delivers batches."""
         self._member = member
         self._assignment = member._assignment
-        native = member._log._backend.codec.native
+        native = member._log.backend.codec.native
         kind = BatchIterator if native is None else native.BatchIterator
         self.iterator = self._assignment.new_iterator(kind, wait)
         """Delivers most records after `take_batches`, and otherwise none."""
@@ -803,7 +812,7 @@ class Worker:
         async def append(letter: NewRecord) -> None:
             # A cluster's backend makes a large append if necessary, whatever the log's setting.
             check_record_size(letter, large=self._member._connection.allows_large)
-            await log._backend.append((letter,), log._deadline(None))
+            await log.backend.append((letter,), log.deadline(None))
 
         await self._in_loop(append_dead_letter(append, dead, group, record, error))
 

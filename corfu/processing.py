@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from corfu.errors import (
     AppendError,
@@ -22,14 +22,13 @@ from corfu.errors import (
 from corfu.formats.labels import NewRecord
 from corfu.groups.batch_options import RETRY_S_MAX, RETRY_S_MIN
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
+from corfu.log_internals import LogInternals
+from corfu.manual_transaction import ManualTransaction
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.tables import Table
 from corfu.transactions import Caller, Transaction
 from corfu.types import Position
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 T = TypeVar("T")
 
@@ -78,7 +77,7 @@ class Processor:
 
     def __init__(
         self,
-        log: Log,
+        log: LogInternals,
         caller: Caller,
         options: ProcessOptions,
         now: Callable[[], float],
@@ -143,7 +142,7 @@ class Processor:
         self, attempt: Callable[[], Coroutine[object, object, T]]
     ) -> T | None:
         """Repeat an attempt until it succeeds. The done table decides after an unknown outcome."""
-        pause_s, next_conflict_s = RETRY_S_MIN, self._log._backend.new_backoff()
+        pause_s, next_conflict_s = RETRY_S_MIN, self._log.backend.new_backoff()
         while True:
             try:
                 return await attempt()
@@ -214,15 +213,12 @@ class Processor:
         options = self._options
 
         async def append(letter: NewRecord) -> None:
-            tx = Transaction(self._log, None)
-            try:
+            with ManualTransaction(self._log) as tx:
                 last = (await self._read_done(tx, [record])).get(record.slot)
                 if last is None or last < record.position:
-                    tx._appends.append(letter)
+                    tx.append_records([letter])
                     tx.put(options.done, *done_row(record.slot, record.position))
-                    await tx._commit(large=options.allows_large)
-            finally:
-                tx._end()
+                    await tx.commit(large=options.allows_large)
 
         async def attempt() -> _Progress:
             assert options.dead is not None

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from corfu.client.appends.large_limits import check_record_size
 from corfu.client.appends.packing import Submitted
-from corfu.client.directory import checked_name
+from corfu.client.directory import checked_streams
 from corfu.errors import UnwrittenError, UsageError
 from corfu.formats.labels import (
     HEADERS_BYTES_MAX,
@@ -20,6 +20,7 @@ from corfu.formats.labels import (
     new_common_record,
     new_record,
 )
+from corfu.log_internals import LogInternals
 from corfu.places import (
     EARLIEST,
     LATEST,
@@ -33,13 +34,13 @@ from corfu.places import (
 )
 from corfu.policy_arguments import Duration, checked_delay, checked_policy
 from corfu.queues.rows import due_header
+from corfu.scans.arrow import table_of
+from corfu.scans.scanner import ScanOptions
 from corfu.stream_records import TIME_RANGE_US, StreamRecord
 from corfu.types import Offset, Position
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch, Table
-
-    from corfu.log import Log
 
 GivenHeaders = Iterable[tuple[str, bytes | str | None]] | Mapping[str, bytes | str | None] | None
 """Record headers as callers pass them: a mapping, or (name, value) pairs that may repeat a name."""
@@ -56,7 +57,7 @@ class Stream:
     records of different streams may be reordered, unless the log was opened with `ordered=True`.
     """
 
-    def __init__(self, log: Log, name: str) -> None:
+    def __init__(self, log: LogInternals, name: str) -> None:
         """Create a handle for a validated name. This sends no request."""
         self._log = log
         self._name = name
@@ -71,8 +72,8 @@ class Stream:
 
     async def create(self, *, timeout: float | None = None) -> None:
         """Create the stream if it does not exist, so it can be read before the first append."""
-        deadline = self._log._deadline(timeout)
-        await self._log._backend.stream_ids((self._name,), deadline, create=True)
+        deadline = self._log.deadline(timeout)
+        await self._log.backend.stream_ids((self._name,), deadline, create=True)
 
     async def retain(
         self,
@@ -102,9 +103,9 @@ class Stream:
         Raises:
             UsageError: An argument is invalid, the archive is off, or the stream does not exist.
         """
-        deadline = self._log._deadline(timeout)
+        deadline = self._log.deadline(timeout)
         policy = checked_policy(time, size, tombstones, forever=forever, compact=compact)
-        await self._log._backend.set_policy(self._name, policy, deadline)
+        await self._log.backend.set_policy(self._name, policy, deadline)
 
     async def trim(self, offset: int | Edge, *, timeout: float | None = None) -> Offset:
         """Delete this stream's records below `offset`, and return the offset at which it begins.
@@ -116,9 +117,9 @@ class Stream:
             UsageError: The offset is above the tail, or as for `retain`. Nothing was deleted.
             UnavailableError: If the deletion was stored, it takes effect once the archive works.
         """
-        deadline = self._log._deadline(timeout)
-        start = await self._log._trim_end(offset, deadline)
-        return await self._log._backend.delete_below(self._name, start, deadline, hides=False)
+        deadline = self._log.deadline(timeout)
+        start = await self._log.trim_end(offset, deadline)
+        return await self._log.backend.delete_below(self._name, start, deadline, hides=False)
 
     async def delete(self, *, timeout: float | None = None) -> None:
         """Delete this stream's records and its policy, and remove it from `Log.streams`.
@@ -126,9 +127,9 @@ class Stream:
         A later append brings the name back. See `trim` for the requirements and errors. It also
         raises UsageError if a consumer group reads the stream.
         """
-        deadline = self._log._deadline(timeout)
-        start = await self._log._trim_end(LATEST, deadline)
-        await self._log._backend.delete_below(self._name, start, deadline, hides=True)
+        deadline = self._log.deadline(timeout)
+        start = await self._log.trim_end(LATEST, deadline)
+        await self._log.backend.delete_below(self._name, start, deadline, hides=True)
 
     def record(
         self,
@@ -162,11 +163,11 @@ class Stream:
             data, key, headers, time_us
         )
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
-            check_record_size(record, large=self._log._backend.allows_large)
+            check_record_size(record, large=self._log.backend.allows_large)
         return record
 
     def _delayed(self, headers: GivenHeaders, delay: Duration) -> Headers:
-        due = due_header(self._log._wall_time() + checked_delay(delay, "delay"))
+        due = due_header(self._log.wall_time() + checked_delay(delay, "delay"))
         return (due,) if headers is None else (*_checked_headers(headers), due)
 
     def _converted(
@@ -199,14 +200,14 @@ class Stream:
         See `record` for the arguments, and `Log.append` for the guarantees and errors.
         """
         records = (self.record(data, key=key, headers=headers, time=time, delay=delay),)
-        return (await self._log._backend.append(records, self._log._deadline(timeout)))[0]
+        return (await self._log.backend.append(records, self._log.deadline(timeout)))[0]
 
     async def append_many(
         self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
     ) -> list[Position]:
         """Append bytes or results of `record` to this stream. See `Log.append_many`."""
-        deadline = self._log._deadline(timeout)
-        return await self._log._append_all(self._own_records(records), deadline)
+        deadline = self._log.deadline(timeout)
+        return await self._log.append_all(self._own_records(records), deadline)
 
     def _own_records(self, records: Sequence[bytes | NewRecord]) -> tuple[NewRecord, ...]:
         own = [
@@ -240,7 +241,7 @@ class Stream:
         )
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
             check_record_size(record, large=False)
-        return self._log._backend.submit(record, self._log._deadline(timeout))
+        return self._log.backend.submit(record, self._log.deadline(timeout))
 
     async def read(self, position: Position, *, timeout: float | None = None) -> StreamRecord:
         """Return this stream's record at a position.
@@ -266,7 +267,8 @@ class Stream:
         timeout: float | None = None,
     ) -> AsyncGenerator[StreamRecord, None]:
         """Iterate over this stream's records in the log range `[start, end)`. See `Log.scan`."""
-        return self._log.scan(start, end, streams=[self._name], on_lost=on_lost, timeout=timeout)
+        options = ScanOptions(start, end, on_lost, timeout)
+        return self._log.scanner.stream_records([self._name], options)
 
     def scan_batches(
         self,
@@ -277,9 +279,8 @@ class Stream:
         timeout: float | None = None,
     ) -> AsyncGenerator[list[StreamRecord], None]:
         """Like `scan`, but yield lists of records as they arrive."""
-        return self._log.scan_batches(
-            start, end, streams=[self._name], on_lost=on_lost, timeout=timeout
-        )
+        options = ScanOptions(start, end, on_lost, timeout)
+        return self._log.scanner.stream_batches([self._name], options)
 
     def follow(
         self,
@@ -289,9 +290,8 @@ class Stream:
         idle_timeout: float | None = None,
     ) -> AsyncGenerator[StreamRecord, None]:
         """Iterate over this stream's records, waiting for new ones. See `Log.follow`."""
-        return self._log.follow(
-            start, streams=[self._name], on_lost=on_lost, idle_timeout=idle_timeout
-        )
+        options = ScanOptions(start, on_lost=on_lost, follow=True, idle_timeout=idle_timeout)
+        return self._log.scanner.stream_records([self._name], options)
 
     def follow_batches(
         self,
@@ -301,9 +301,8 @@ class Stream:
         idle_timeout: float | None = None,
     ) -> AsyncGenerator[list[StreamRecord], None]:
         """Like `follow`, but yield lists of records as they arrive."""
-        return self._log.follow_batches(
-            start, streams=[self._name], on_lost=on_lost, idle_timeout=idle_timeout
-        )
+        options = ScanOptions(start, on_lost=on_lost, follow=True, idle_timeout=idle_timeout)
+        return self._log.scanner.stream_batches([self._name], options)
 
     def scan_arrow(
         self,
@@ -314,9 +313,8 @@ class Stream:
         timeout: float | None = None,
     ) -> AsyncGenerator[RecordBatch, None]:
         """Like `scan`, but yield Arrow record batches. See `Log.scan_arrow`."""
-        return self._log.scan_arrow(
-            start, end, streams=[self._name], on_lost=on_lost, timeout=timeout
-        )
+        options = ScanOptions(start, end, on_lost, timeout)
+        return self._log.scanner.arrow_batches([self._name], options)
 
     def follow_arrow(
         self,
@@ -326,9 +324,8 @@ class Stream:
         idle_timeout: float | None = None,
     ) -> AsyncGenerator[RecordBatch, None]:
         """Like `follow`, but yield Arrow record batches. See `Log.follow_arrow`."""
-        return self._log.follow_arrow(
-            start, streams=[self._name], on_lost=on_lost, idle_timeout=idle_timeout
-        )
+        options = ScanOptions(start, on_lost=on_lost, follow=True, idle_timeout=idle_timeout)
+        return self._log.scanner.arrow_batches([self._name], options)
 
     async def to_arrow(
         self,
@@ -339,22 +336,10 @@ class Stream:
         timeout: float | None = None,
     ) -> Table:
         """Return this stream's records as one Arrow table. See `Log.to_arrow`."""
-        return await self._log.to_arrow(
-            start, end, streams=[self._name], on_lost=on_lost, timeout=timeout
-        )
+        return await table_of(self.scan_arrow(start, end, on_lost=on_lost, timeout=timeout))
 
 
 # Argument validation.
-
-
-def checked_streams(names: Iterable[str]) -> tuple[str, ...]:
-    """Return the stream names without duplicates. Raises UsageError if invalid or empty."""
-    if isinstance(names, str | bytes) or not isinstance(names, Iterable):
-        raise UsageError(f'streams must be a list of names, such as ["a"], not {names!r}')
-    found = tuple(dict.fromkeys(map(checked_name, names)))
-    if not found:
-        raise UsageError("the list of streams is empty: name at least one")
-    return found
 
 
 def checked_bytes(value: bytes | str | None, what: str) -> bytes | None:

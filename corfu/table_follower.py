@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Coroutine, Iterable
 from contextlib import aclosing
 from copy import copy
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from corfu.backend import ScanRules, TombstoneCheck
 from corfu.errors import (
@@ -19,14 +19,13 @@ from corfu.errors import (
     TrimmedError,
     UnavailableError,
 )
+from corfu.log_context import LogContext
 from corfu.messages import GuardedInfo
 from corfu.places import EARLIEST, OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
+from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 Rows = dict[bytes, bytes]
 
@@ -67,17 +66,18 @@ class TableFollower:
         written_until: This client's commits are below this offset. Stale reads include them.
     """
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: LogContext, scanner: Scanner) -> None:
         self.rows: dict[str, Rows] = {}
         self.offset = Offset(0)
         self.read_sets: dict[ReadSet, None] = {}
         self.confirmed_at = -math.inf
         self.written_until = Offset(0)
         self._log = log
+        self._scanner = scanner
         self._is_snapshot = True
         """False from a read of the archive until a later tail (rule `history-is-no-snapshot`)."""
         self._wanted = Offset(0)
-        self._losses: dict[str, TrimmedError | LostError] = {}
+        self.losses: dict[str, TrimmedError | LostError] = {}
         """Why each loaded table that may lack rows does so. Only `on_lost="skip"` accepts it."""
         self._step: asyncio.Task[None] | None = None
 
@@ -88,7 +88,7 @@ class TableFollower:
         )
 
     def _loss(self, table: TableSource) -> TrimmedError | LostError | None:
-        return None if table.on_lost == "skip" else self._losses.get(table.stream.name)
+        return None if table.on_lost == "skip" else self.losses.get(table.stream.name)
 
     def on_written(self, offset: Offset) -> None:
         """Record that this client has committed at an offset."""
@@ -96,8 +96,8 @@ class TableFollower:
 
     async def catch_up(self, tables: Collection[TableSource], deadline: float) -> None:
         """Like `reach`, for a tail that is confirmed during this call."""
-        began = self._log._now()
-        await self.reach((await self._log._backend.edges(deadline)).tail, tables, deadline)
+        began = self._log.now()
+        await self.reach((await self._log.backend.edges(deadline)).tail, tables, deadline)
         self.confirmed_at = max(self.confirmed_at, began)
 
     async def reach(self, until: Offset, tables: Collection[TableSource], deadline: float) -> None:
@@ -111,7 +111,7 @@ class TableFollower:
         log = self._log
         self._wanted = max(self._wanted, until)
         while not (self.offset >= until and self.has(tables)):
-            log._enter()
+            log.enter()
             for loss in filter(None, map(self._loss, tables)):
                 raise copy(loss)
             is_own = self._step is None or self._step.done()
@@ -121,7 +121,7 @@ class TableFollower:
                 self._start(self._load(missing[0]) if loads else self._advance())
             step = self._step
             assert step is not None
-            if not await wait_until_done(step, max(0.0, deadline - log._now())):
+            if not await wait_until_done(step, max(0.0, deadline - log.now())):
                 raise UnavailableError("the tables were still loading or catching up: try again")
             if is_own:
                 step.result()
@@ -144,15 +144,15 @@ class TableFollower:
                 raise
             await self._read_rows(stream, "skip")
             if stream.name in self.rows:
-                self._losses[stream.name] = error.with_traceback(None)
+                self.losses[stream.name] = error.with_traceback(None)
 
     async def _read_rows(self, stream: GuardedInfo, on_lost: OnLost) -> None:
         log = self._log
         wanted, skips = {stream.id: stream.name}, on_lost == "skip"
         rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
-        start = max(stream.start, log._backend.known.trim_mark) if skips else stream.start
+        start = max(stream.start, log.backend.known.trim_mark) if skips else stream.start
         rows: Rows = {}
-        batches = log._select_streams(
+        batches = self._scanner.select_streams(
             wanted, start, self.offset, EARLIEST if skips else start, on_lost=on_lost, rules=rules
         )
         try:
@@ -164,19 +164,19 @@ class TableFollower:
         except MissedTombstoneError:
             return
         self.rows[stream.name] = rows
-        self._is_snapshot = start >= log._backend.archived_until
+        self._is_snapshot = start >= log.backend.archived_until
 
     async def _advance(self) -> None:
-        log, backend = self._log, self._log._backend
+        log, backend = self._log, self._log.backend
         if not self._is_snapshot:
             # Compaction has not passed a tail that is confirmed after the archive was read.
-            self._wanted = max(self._wanted, (await backend.edges(log._deadline(None))).tail)
+            self._wanted = max(self._wanted, (await backend.edges(log.deadline(None))).tail)
         start, until = self.offset, self._wanted
         is_archived = False
         if self.rows and start < until:
             wanted = {backend.guarded[name].id: name for name in self.rows}
             rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.ALL)
-            batches = log._select_streams(wanted, start, until, rules=rules)
+            batches = self._scanner.select_streams(wanted, start, until, rules=rules)
             try:
                 async with aclosing(batches):
                     async for batch in batches:
@@ -201,7 +201,7 @@ class TableFollower:
                 reads.has_changed |= keys is None or not changed[name].isdisjoint(keys)
 
     def _unload(self) -> None:
-        self.rows, self._losses = {}, {}
+        self.rows, self.losses = {}, {}
         for reads in list(self.read_sets):
             reads.has_changed |= bool(reads.keys)
 

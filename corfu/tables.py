@@ -4,25 +4,23 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, overload
+from typing import NamedTuple, TypeVar, overload
 
 from corfu.backend import ScanRules, TombstoneCheck
 from corfu.errors import NotAppendedError, UnavailableError, UsageError
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import NewRecord, new_record
 from corfu.guarded import check_one_append, checked_kind, open_guarded
+from corfu.log_internals import LogInternals
 from corfu.messages import GuardedKind
 from corfu.places import OnLost, checked_timeout
 from corfu.scans.iterators import ResumableIterator
 from corfu.streams import checked_bytes
 from corfu.table_follower import GAP_ERRORS, Rows, TableSource, apply_record
 from corfu.types import Position
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 T = TypeVar("T")
 
@@ -48,7 +46,7 @@ class Table:
     Besides the errors of `Log`, a read raises TrimmedError or LostError if the table may lack rows.
     """
 
-    def __init__(self, log: Log, name: str, on_lost: OnLost) -> None:
+    def __init__(self, log: LogInternals, name: str, on_lost: OnLost) -> None:
         """Create a handle for a validated name. This sends no request."""
         self._log = log
         self._name = name
@@ -64,7 +62,7 @@ class Table:
 
     async def create(self, *, timeout: float | None = None) -> None:
         """Create the table if it does not exist. Raises UsageError if a stream has its name."""
-        await self._open(self._log._deadline(timeout))
+        await self._open(self._log.deadline(timeout))
 
     @overload
     async def get(
@@ -90,13 +88,13 @@ class Table:
         request. While the cluster is unreachable, it then returns the last known value.
         """
         own = checked_key(key)
-        return (await self._rows(self._log._deadline(timeout), stale=stale)).get(own, default)
+        return (await self._rows(timeout, stale=stale)).get(own, default)
 
     async def items(
         self, *, stale: bool = False, timeout: float | None = None
     ) -> list[tuple[bytes, bytes]]:
         """Return all rows as of one moment, sorted by key. See `get` for `stale`."""
-        return sorted((await self._rows(self._log._deadline(timeout), stale=stale)).items())
+        return sorted((await self._rows(timeout, stale=stale)).items())
 
     async def put(
         self, key: bytes | str, value: bytes | str, *, timeout: float | None = None
@@ -114,7 +112,7 @@ class Table:
         A reader that is far behind may get only the last of a key's changes. It creates the table
         if necessary. See `Log.follow` for `idle_timeout`, and for cancelled waits.
         """
-        self._log._check()
+        self._log.check()
         idle_s = checked_timeout(idle_timeout, name="idle_timeout")
         return ResumableIterator(self._changes(), idle_s)
 
@@ -122,42 +120,34 @@ class Table:
         return new_record(self._name, value, key, (), None)
 
     async def _open(self, deadline: float) -> TableSource:
-        stream = await open_guarded(self._log._backend, self._name, GuardedKind.TABLE, deadline)
+        stream = await open_guarded(self._log.backend, self._name, GuardedKind.TABLE, deadline)
         return TableSource(stream, self._on_lost)
 
-    async def _rows(self, deadline: float, *, stale: bool) -> Rows:
-        log, follower = self._log, self._log._tables
-        if (stream := await log._backend.find_guarded(self._name, deadline)) is None:
-            return {}
-        tables = (TableSource(checked_kind(stream, GuardedKind.TABLE), self._on_lost),)
-        if stale and follower.has(tables) and log._now() - follower.confirmed_at > _STALE_S:
-            with suppress(UnavailableError):
-                await follower.catch_up(tables, min(deadline, log._now() + _REFRESH_S))
-        if not (stale and follower.has(tables) and follower.offset >= follower.written_until):
-            await follower.catch_up(tables, deadline)
-        return follower.rows[self._name]
+    def _rows(self, timeout: float | None, *, stale: bool) -> Awaitable[Rows]:
+        log = self._log
+        return read_rows(log, self._name, self._on_lost, log.deadline(timeout), stale=stale)
 
     async def _write(self, record: NewRecord, timeout: float | None) -> Position:
         log = self._log
-        deadline = log._deadline(timeout)
-        check_one_append((record,), large=log._backend.allows_large)
+        deadline = log.deadline(timeout)
+        check_one_append((record,), large=log.backend.allows_large)
         try:
             stream = (await self._open(deadline)).stream
         except UnavailableError as error:
             raise NotAppendedError(str(error)) from error
         condition = Condition.always({stream.id: [record.key or b""]})
-        (position,) = await log._backend.append_if((record,), condition, deadline)
-        log._tables.on_written(position.offset)
+        (position,) = await log.backend.append_if((record,), condition, deadline)
+        log.tables.on_written(position.offset)
         return position
 
     async def _changes(self) -> AsyncGenerator[list[Change], None]:
-        log, follower = self._log, self._log._tables
-        table = await self._open(log._deadline(None))
+        log, follower = self._log, self._log.tables
+        table = await self._open(log.deadline(None))
         rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.ALL)
         seen: Rows = {}
         while True:
             catch_up = partial(follower.catch_up, (table,))
-            await log._ask_until_available(catch_up, log._timeout_s, waits=True)
+            await log.ask_until_available(catch_up, log.timeout_s, waits=True)
             start, rows = follower.offset, dict(follower.rows[self._name])
             changes = [Change(key, None) for key in seen if key not in rows]
             changes += [Change(*row) for row in rows.items() if seen.get(row[0]) != row[1]]
@@ -167,12 +157,30 @@ class Table:
             wanted = {table.stream.id: self._name}
             # Rule `dropped-tombstone-is-loud`: after a gap, the difference is yielded.
             with suppress(*GAP_ERRORS):
-                async with aclosing(log._select_streams(wanted, start, None, rules=rules)) as found:
+                async with aclosing(
+                    log.scanner.select_streams(wanted, start, None, rules=rules)
+                ) as found:
                     async for batch in found:
                         if records := batch.records:
                             for record in records:
                                 apply_record(seen, record)
                             yield [Change(each.key or b"", each.data) for each in records]
+
+
+async def read_rows(
+    log: LogInternals, name: str, on_lost: OnLost, deadline: float, *, stale: bool = False
+) -> Rows:
+    """Return a table's rows, which may change when the caller next waits. See `Table.get`."""
+    follower = log.tables
+    if (stream := await log.backend.find_guarded(name, deadline)) is None:
+        return {}
+    tables = (TableSource(checked_kind(stream, GuardedKind.TABLE), on_lost),)
+    if stale and follower.has(tables) and log.now() - follower.confirmed_at > _STALE_S:
+        with suppress(UnavailableError):
+            await follower.catch_up(tables, min(deadline, log.now() + _REFRESH_S))
+    if not (stale and follower.has(tables) and follower.offset >= follower.written_until):
+        await follower.catch_up(tables, deadline)
+    return follower.rows[name]
 
 
 def checked_key(key: bytes | str) -> bytes:

@@ -63,7 +63,7 @@ def trace_calls(log: Log, name: str, provider: TracerProvider | None) -> None:
         return stream
 
     def traced_guarded_stream(name: str) -> Stream:
-        stream, own = GuardedStream(log, name), _Spans(log, name, tracer, ending)
+        stream, own = GuardedStream(log.internals, name), _Spans(log, name, tracer, ending)
         vars(stream).update(
             append=own.around(stream.append, _appended),
             append_many=own.around(stream.append_many, _all_appended),

@@ -6,8 +6,9 @@ import asyncio
 import inspect
 from collections.abc import Callable, Coroutine
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
 
+from corfu.client.directory import checked_name
 from corfu.errors import (
     ChangedError,
     NotAppendedError,
@@ -19,15 +20,13 @@ from corfu.errors import (
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord
 from corfu.guarded import GuardedStream, check_one_append, checked_kind
+from corfu.log_internals import LogInternals
 from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream
 from corfu.table_follower import ReadSet, Rows, TableSource
 from corfu.tables import Table, checked_key, checked_value
 from corfu.types import Offset
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 T = TypeVar("T")
 
@@ -44,10 +43,10 @@ class Transaction:
     date; let that propagate, and the function is called again.
     """
 
-    def __init__(self, log: Log, deadline: float | None) -> None:
+    def __init__(self, log: LogInternals, deadline: float | None) -> None:
         """Without a deadline, each read and the commit have the log's default timeout."""
         self._log = log
-        self._follower = log._tables
+        self._follower = log.tables
         self._fixed_deadline = deadline
         self._reads = ReadSet()
         self._sources: dict[str, TableSource] = {}
@@ -58,7 +57,8 @@ class Transaction:
         """For each write: its row, whether that had a buffered write before, and which."""
         self._appends: list[NewRecord] = []
         self._slots: list[int | None] = []
-        """The hash slots of `_appends`, in a `CopyTransaction`."""
+        """The hash slots of `_appends`, if they come from `ManualTransaction.append_copy`."""
+        self._named_streams: dict[str, Stream] = {}
         self._guarded: dict[str, GuardedStream] = {}
         self._failure: ChangedError | UnavailableError | None = None
         """Why a read has failed. The attempt is void then, even if the function caught that."""
@@ -112,12 +112,18 @@ class Transaction:
         """Append a record to a plain or guarded stream. See `Stream.record` for the arguments."""
         self._check_running()
         if not isinstance(stream, Stream):
-            stream = self._log.stream(stream)
+            stream = self._stream_named(stream)
         elif stream._log is not self._log:
             raise UsageError(f"the stream {stream.name!r} belongs to another log object")
         elif isinstance(stream, GuardedStream):
             self._guarded[stream.name] = stream
         self._appends.append(stream.record(data, key=key, headers=headers, time=time, delay=delay))
+
+    def _stream_named(self, name: str) -> Stream:
+        self._log.check()
+        if not isinstance(name, str) or name not in self._named_streams:
+            self._named_streams[name] = Stream(self._log, checked_name(name))
+        return self._named_streams[name]
 
     def _check_running(self) -> None:
         if self._has_ended:
@@ -138,7 +144,7 @@ class Transaction:
         self._writes[row] = value
 
     def _deadline(self) -> float:
-        return self._log._deadline(None) if self._fixed_deadline is None else self._fixed_deadline
+        return self._log.deadline(None) if self._fixed_deadline is None else self._fixed_deadline
 
     async def _rows(self, table: Table) -> Rows:
         follower, name, sources = self._follower, table._name, self._sources
@@ -199,7 +205,7 @@ class Transaction:
         Without writes, the transaction took effect at its last read. Raises TooLargeError, and the
         errors of `Log.append`.
         """
-        log, backend, tables = self._log, self._log._backend, self._written_tables
+        log, backend, tables = self._log, self._log.backend, self._written_tables
         rows = [tables[name]._record(key, value) for (name, key), value in self._writes.items()]
         if not (records := (*rows, *self._appends)):
             return
@@ -222,11 +228,11 @@ class Transaction:
         slots = [None] * len(rows) + self._slots if self._slots else None
         condition = Condition(snapshot, read, written, self._check_log)
         first, *_ = await backend.append_if(records, condition, deadline, slots)
-        log._tables.on_written(first.offset)
+        log.tables.on_written(first.offset)
 
     async def _open_streams(self, deadline: float) -> None:
         """Learn the ids of all streams that are written, and create those that do not exist."""
-        backend = self._log._backend
+        backend = self._log.backend
         for table in self._written_tables.values():
             await table._open(deadline)
         for stream in self._guarded.values():
@@ -266,7 +272,7 @@ class Caller:
 
 
 async def run_transaction(
-    log: Log,
+    log: LogInternals,
     caller: Caller,
     function: Callable[..., object],
     args: tuple[object, ...],
@@ -275,12 +281,12 @@ async def run_transaction(
     """See `Log.transact`."""
 
     async def begin() -> tuple[float, Callable[[], float]]:
-        return log._deadline(timeout), log._backend.new_backoff()
+        return log.deadline(timeout), log.backend.new_backoff()
 
     async def pause(attempts: int) -> None:
-        if (left := deadline - log._now()) > 0 and attempts > 1:
+        if (left := deadline - log.now()) > 0 and attempts > 1:
             await asyncio.sleep(min(left, next_pause_s()))
-        if log._now() >= deadline:
+        if log.now() >= deadline:
             raise ChangedError(f"not committed in time, after {attempts} attempts: {_CHANGED}")
 
     if not callable(function):

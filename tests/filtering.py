@@ -25,7 +25,7 @@ def only(*streams, slots=range(SLOTS)):
 
 
 async def token(log):
-    cluster, request = log._backend.cluster, log.endpoint.new_request()
+    cluster, request = log.internals.backend.cluster, log.endpoint.new_request()
     asked = GetToken(request, cluster.layout.epoch, 1, request.sequence, 0, 0, 0)
     grant = await cluster.ask_leader(asked, log.endpoint.now() + 2, "token")
     if isinstance(grant, Grant) and grant.epoch == cluster.layout.epoch:
@@ -37,7 +37,7 @@ async def token(log):
 async def put(log, entry, grant=None):
     """Try once to write an entry; return its offset."""
     grant = grant or await token(log)
-    layout, offset = log._backend.cluster.layout, grant.offset
+    layout, offset = log.internals.backend.cluster.layout, grant.offset
     chains = layout.segment_of(offset).chains
     head = layout.unit(chains[offset % len(chains)][0])
     id_ = (offset + 1).to_bytes(16)
@@ -54,7 +54,7 @@ class Seen:
         self.reached = 0
 
     async def read(self, log, wanted, start=0, end=None, timeout_s=30):
-        async with aclosing(log._backend.scan(start, end, timeout_s, wanted)) as lists:
+        async with aclosing(log.internals.backend.scan(start, end, timeout_s, wanted)) as lists:
             async for values in lists:
                 for value in values:
                     assert value.offset >= self.reached

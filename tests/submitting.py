@@ -11,7 +11,7 @@ class Submitting:
     """A `Submitter` in the running loop. `python_calls` counts the records that Python added."""
 
     def __init__(self, log, native):
-        self.submitter = Submitter(log, asyncio.get_running_loop(), log._check)
+        self.submitter = Submitter(log.internals, asyncio.get_running_loop(), log.internals.check)
         self.python_calls = 0
         self._log = log
         self._native = native

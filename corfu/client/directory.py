@@ -91,6 +91,16 @@ def checked_name(name: object, what: str = "stream") -> str:
     return name
 
 
+def checked_streams(names: Iterable[str]) -> tuple[str, ...]:
+    """Return the stream names without duplicates. Raises UsageError if invalid or empty."""
+    if isinstance(names, str | bytes) or not isinstance(names, Iterable):
+        raise UsageError(f'streams must be a list of names, such as ["a"], not {names!r}')
+    found = tuple(dict.fromkeys(map(checked_name, names)))
+    if not found:
+        raise UsageError("the list of streams is empty: name at least one")
+    return found
+
+
 def nearest(name: str, names: Iterable[str]) -> str | None:
     """Return the name most similar to `name`, or None if none is similar."""
     from difflib import get_close_matches

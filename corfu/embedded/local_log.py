@@ -29,6 +29,7 @@ from corfu.formats.filters import Filter
 from corfu.formats.value import Value, data_value
 from corfu.journal.format import JournalFullError
 from corfu.log import Log
+from corfu.log_internals import LogInternals
 from corfu.messages import GuardedInfo, GuardedKind, MemberId
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import Committer
@@ -505,8 +506,6 @@ def _end_trims(trims: list[tuple[Offset, asyncio.Future[None]]]) -> None:
 class LocalLog(Log):
     """A log in one folder, for one process. An append returns after its fsync."""
 
-    _backend: LocalBackend
-
     def __init__(
         self,
         store: LocalStore,
@@ -537,7 +536,7 @@ class LocalLog(Log):
             new_lock: Returns a lock for a group member that other threads use.
             lease_clock: The clock of group members. The default is that of `loop`.
         """
-        backend = LocalBackend(
+        self._backend = LocalBackend(
             store,
             worker,
             loop=loop,
@@ -545,9 +544,8 @@ class LocalLog(Log):
             on_close=on_close,
             codec=codec or EntryCodec(Compression()),
         )
-        super().__init__(
-            backend,
-            client_id=client_id,
+        internals = LogInternals(
+            self._backend,
             now=loop.time,
             wall_us=wall_us,
             timeout_s=_TIMEOUT_S,
@@ -555,6 +553,7 @@ class LocalLog(Log):
             pid=pid,
             here=here,
         )
+        super().__init__(internals, client_id)
         self._opened = loop.time()
         self._new_lock = new_lock
         self._lease_clock = lease_clock or loop.time
@@ -569,7 +568,7 @@ class LocalLog(Log):
     def on_disk_error(self, error: OSError) -> None:
         """Stop the log after a failed write or sync, which leaves the disk's contents unknown."""
         reason = f"the folder cannot be written: {error}; open the log again"
-        self._fatal_error = UnavailableError(reason)
+        self.internals.fatal_error = UnavailableError(reason)
         self._backend.on_disk_error(error)
 
     def _group_connection(self, _label: str | None) -> LocalGroupConnection:

@@ -7,11 +7,12 @@ import math
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from corfu.client.directory import checked_name
 from corfu.errors import ChangedError, UsageError
 from corfu.groups.group_connection import GroupConnection
+from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import Edge, OnLost, Place, checked_integer
 from corfu.queues.jobs import JobBuffer, Outcomes
@@ -19,9 +20,6 @@ from corfu.queues.membership import QueueMembership
 from corfu.queues.reading import QueueReader
 from corfu.queues.table import QueueTable
 from corfu.runtime.event_loop import call_soon_if_open
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 _NAME_MAX = 249 - len(QUEUE_GROUP_SUFFIX)
 _TRIES_MAX = 1_000_000
@@ -67,12 +65,14 @@ class WorkerContext:
         has_raised: Whether an exception is the cause of that.
     """
 
-    def __init__(self, log: Log, options: QueueOptions, connection: GroupConnection) -> None:
+    def __init__(
+        self, log: LogInternals, options: QueueOptions, connection: GroupConnection
+    ) -> None:
         self.options = options
-        self.now = log._now
-        self.wall_time = log._wall_time
+        self.now = log.now
+        self.wall_time = log.wall_time
         self.allows_large = connection.allows_large
-        self.buffer, self.outcomes = JobBuffer(), Outcomes(log._wall_time)
+        self.buffer, self.outcomes = JobBuffer(), Outcomes(log.wall_time)
         self.membership = QueueMembership(connection.now, connection.lock, self.buffer)
         self.table = QueueTable(log, options.name, options.on_lost)
         self.reader = QueueReader(log, options.name, options.streams, options.on_lost)

@@ -6,19 +6,16 @@ import asyncio
 from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING
 
 from corfu.backend import KEPT, ScanRules
 from corfu.errors import TrimmedError
+from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import OnLost
 from corfu.queues.table import until_available
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamBatch, StreamRecord
 from corfu.types import Offset, Position
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 _NEAR_OFFSETS = 32
 """Parked records that are at most this far apart are read by one scan."""
@@ -29,7 +26,9 @@ _SCANS_MAX = 16
 class QueueReader:
     """Reads the records of one queue."""
 
-    def __init__(self, log: Log, name: str, streams: Sequence[str], on_lost: OnLost) -> None:
+    def __init__(
+        self, log: LogInternals, name: str, streams: Sequence[str], on_lost: OnLost
+    ) -> None:
         self._log = log
         self._name = name
         self._streams = streams
@@ -40,9 +39,9 @@ class QueueReader:
     ) -> AsyncGenerator[StreamBatch, None]:
         """Yield the records from `start` on. Warn if some from `expected` on may be missing."""
         log, rules = self._log, ScanRules(group=self._name + QUEUE_GROUP_SUFFIX)
-        await until_available(log, self._name, partial(log._check_granted, start.offset))
+        await until_available(log, self._name, partial(log.scanner.check_granted, start.offset))
         while True:
-            batches = log._read_streams(
+            batches = log.scanner.read_streams(
                 self._streams, start, follow=True, on_lost=self._on_lost, rules=rules
             )
             try:
@@ -83,11 +82,11 @@ class QueueReader:
     async def _scan(self, positions: list[Position], found: dict[Position, StreamRecord]) -> None:
         log, wanted, start = self._log, set(positions), positions[0]
         end = Position(positions[-1].offset, positions[-1].index + 1)
-        ids = await log._ids_of(self._streams, log._timeout_s, waits=False)
+        ids = await log.scanner.ids_of(self._streams, log.timeout_s, waits=False)
         streams = dict(zip(ids, self._streams, strict=True))
         while start < end:
             offsets = start.offset, Offset(end.offset + 1)
-            batches = log._select_streams(
+            batches = log.scanner.select_streams(
                 streams, *offsets, start, end, on_lost=self._on_lost, rules=KEPT
             )
             try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from copy import copy
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from corfu.errors import (
     AppendError,
@@ -17,6 +17,8 @@ from corfu.errors import (
 )
 from corfu.formats.labels import NewRecord
 from corfu.groups.batch_options import RETRY_S_MAX, RETRY_S_MIN
+from corfu.log_internals import LogInternals
+from corfu.manual_transaction import ManualTransaction
 from corfu.messages import QUEUE_PREFIX, RangeCursor
 from corfu.places import OnLost
 from corfu.queues.ranges import (
@@ -34,12 +36,9 @@ from corfu.queues.rows import encode_parked, rows_per_write
 from corfu.queues.state import QueueWrite
 from corfu.runtime.loggers import LOG
 from corfu.table_follower import Rows
-from corfu.tables import Table
-from corfu.transactions import Transaction
+from corfu.tables import Table, read_rows
+from corfu.transactions import Caller, Transaction, run_transaction
 from corfu.types import Position
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 T = TypeVar("T")
 
@@ -48,9 +47,9 @@ class SlotsLostError(Exception):
     """A worker no longer owns its slots, so its transaction was not committed."""
 
 
-async def until_available(log: Log, name: str, attempt: Callable[[], Awaitable[T]]) -> T:
+async def until_available(log: LogInternals, name: str, attempt: Callable[[], Awaitable[T]]) -> T:
     """Repeat an attempt for the queue `name` through conflicts and outages."""
-    pause_s, next_conflict_s = RETRY_S_MIN, log._backend.new_backoff()
+    pause_s, next_conflict_s = RETRY_S_MIN, log.backend.new_backoff()
     while True:
         try:
             return await attempt()
@@ -67,7 +66,7 @@ async def until_available(log: Log, name: str, attempt: Callable[[], Awaitable[T
 class QueueTable:
     """The rows of one queue. `corfu.queues.ranges` decides what they must hold."""
 
-    def __init__(self, log: Log, name: str, on_lost: OnLost = "raise") -> None:
+    def __init__(self, log: LogInternals, name: str, on_lost: OnLost = "raise") -> None:
         self._log = log
         self._name = name
         self._on_lost = on_lost
@@ -80,7 +79,8 @@ class QueueTable:
 
     async def rows(self) -> Rows:
         """Return the present rows. They may change when the caller next waits."""
-        return self._checked(await self._table._rows(self._log._deadline(None), stale=False))
+        log = self._log
+        return self._checked(await read_rows(log, self._table.name, "skip", log.deadline(None)))
 
     async def claim(
         self,
@@ -100,7 +100,7 @@ class QueueTable:
             await self._write(tx, change)
             return change.ranges
 
-        ranges = await until_available(self._log, self._name, lambda: self._log.transact(attempt))
+        ranges = await until_available(self._log, self._name, lambda: self._transact(attempt))
         return OwnedRanges(ranges, await until_available(self._log, self._name, self.rows), taken)
 
     async def store(
@@ -114,18 +114,15 @@ class QueueTable:
         """
 
         async def attempt() -> None:
-            tx = Transaction(self._log, None)
-            try:
+            with ManualTransaction(self._log) as tx:
                 rows = await self._read(tx)
                 if owned.is_stored(rows):
                     return
                 if owned.is_fenced(rows):
                     raise SlotsLostError
                 await self._write(tx, write)
-                tx._appends += letters
-                await tx._commit(large=large)
-            finally:
-                tx._end()
+                tx.append_records(letters)
+                await tx.commit(large=large)
 
         await until_available(self._log, self._name, attempt)
 
@@ -137,7 +134,7 @@ class QueueTable:
             await self._write(tx, reset_ranges(rows, cursor, fence))
             return fence
 
-        return await self._log.transact(attempt)
+        return await self._transact(attempt)
 
     async def delete_obsolete_rows(self, progress: Callable[[int, int], None]) -> None:
         """Delete the parked rows from before a reset, unless a worker has taken over that work."""
@@ -153,27 +150,34 @@ class QueueTable:
         _, obsolete = parked_records(rows, stored_ranges(rows))
         for at in range(0, len(obsolete), size):
             progress(at, len(obsolete))
-            if not await self._log.transact(attempt, obsolete[at : at + size]):
+            if not await self._transact(attempt, obsolete[at : at + size]):
                 return
+
+    async def _transact(self, function: Callable[..., Awaitable[T]], *args: object) -> T:
+        result: T = await run_transaction(self._log, Caller(), function, args, None)
+        return result
 
     async def _read(self, tx: Transaction) -> Rows:
         """Make a transaction depend on there being no new fence. Return the rows that it sees."""
         await tx.get(self._table, FENCE_KEY)
-        return self._checked(self._log._tables.rows[self._table.name])
+        return self._checked(self._log.tables.rows[self._table.name])
 
     async def _write(self, tx: Transaction, change: RangeChange | RangeWrite) -> None:
         # The table is loaded, so these reads do not wait, and see the same rows as `_read` did.
         for key in change.reads:
             await tx.get(self._table, key)
         for key, value in change.rows:
-            tx._write(self._table, key, value)
+            if value is None:
+                tx.delete(self._table, key)
+            else:
+                tx.put(self._table, key, value)
 
     def _next_fence(self) -> int:
         """Return a fence above all committed ones, even if their rows were trimmed."""
-        return self._log._tables.offset + 1
+        return self._log.tables.offset + 1
 
     def _checked(self, rows: Rows) -> Rows:
-        loss = self._log._tables._losses.get(self._table.name)
+        loss = self._log.tables.losses.get(self._table.name)
         if isinstance(loss, LostError) and self._on_lost != "skip":
             error = copy(loss)
             error.args = (

@@ -7,11 +7,12 @@ from __future__ import annotations
 import asyncio
 import math
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.heartbeat import ThreadSafeEvent
+from corfu.log_internals import JoinedWorker, LogInternals
 from corfu.member import Waker, start_position, wait_for_admission
 from corfu.queues.context import QueueOptions, WorkerContext, queue_group
 from corfu.queues.jobs import Job
@@ -19,10 +20,8 @@ from corfu.queues.session import QueueSession
 from corfu.queues.table import SlotsLostError
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
+from corfu.streams import Stream
 from corfu.types import Position
-
-if TYPE_CHECKING:
-    from corfu.log import Log
 
 _YIELD_INTERVAL_S = 0.002
 """The longest time that a loop which never awaits can keep the worker's tasks from running."""
@@ -40,7 +39,9 @@ class WorkQueue:
     recently finished jobs may be delivered again.
     """
 
-    def __init__(self, log: Log, options: QueueOptions, connection: GroupConnection) -> None:
+    def __init__(
+        self, log: LogInternals, options: QueueOptions, connection: GroupConnection
+    ) -> None:
         self._log = log
         self._options = options
         self._connection = connection
@@ -56,7 +57,7 @@ class WorkQueue:
         return f"<WorkQueue {self._options.name!r}>"
 
     def __aiter__(self) -> Self:
-        self._log._enter()
+        self._log.enter()
         self._check_entered()
         return self
 
@@ -91,14 +92,14 @@ class WorkQueue:
             UnavailableError: The outcomes were not stored in time, and may still be.
         """
         log, context = self._log, self._context
-        deadline = log._deadline(timeout)
+        deadline = log.deadline(timeout)
         _, sessions = self._check_entered()
         stored = asyncio.get_running_loop().create_future()
         context.flushes.append(stored)
         context.wake()
         try:
             await asyncio.wait(
-                (stored, sessions), timeout=deadline - log._now(), return_when="FIRST_COMPLETED"
+                (stored, sessions), timeout=deadline - log.now(), return_when="FIRST_COMPLETED"
             )
         finally:
             stored.cancel()
@@ -109,23 +110,23 @@ class WorkQueue:
 
     async def __aenter__(self) -> Self:
         log, options, context = self._log, self._options, self._context
-        deadline = log._deadline(None)
+        deadline = log.deadline(None)
         if self._is_entered:
             raise UsageError("a worker can join only once: call log.queue(...) for a new one")
-        if log._backend.is_read_only:
+        if log.backend.is_read_only:
             raise AccessError(
                 f"queue {options.name}: workers append their acknowledgements, so they need a "
                 "writer key, not a reader key"
             )
         self._is_entered = True
-        await log._backend.stream_ids(options.streams, deadline, create=False)
+        await log.backend.stream_ids(options.streams, deadline, create=False)
         start = await start_position(log, options.start)
         await context.table.create()
         if options.dead is not None:
-            await log.stream(options.dead).create()
+            await Stream(log, options.dead).create()
         group = queue_group(options.name)
         await self._connection.open_group(group, options.streams, start, deadline)
-        log._enter()
+        log.enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
         context.start(loop)
         heartbeats = self._connection.send_heartbeats(context.membership, admitted.notify)
@@ -133,7 +134,7 @@ class WorkQueue:
         for task in self._tasks:
             task.add_done_callback(self._on_task_ended)
             task.add_done_callback(lambda _: admitted.set())
-        log._queues.append(self)
+        log.workers.append(self._callbacks())
         name, check = f"queue {options.name}", self._buffer.raise_failure
         await wait_for_admission(log, name, admitted, deadline, check, self._leave)
         return self
@@ -145,11 +146,14 @@ class WorkQueue:
         traceback: TracebackType | None,
     ) -> None:
         self._context.has_raised = isinstance(error, Exception)
-        problem = await self._leave(self._log._timeout_s if error is None else self._log._close_s)
+        problem = await self._leave(self._log.timeout_s if error is None else self._log.close_s)
         if problem is not None and error is None:
             raise problem
 
     # Internal methods, also used by `corfu.sync.SyncWorkQueue`.
+
+    def _callbacks(self) -> JoinedWorker:
+        return JoinedWorker(self._leave, self._buffer.fail)
 
     def _check_entered(self) -> tuple[asyncio.Task[None], asyncio.Task[None]]:
         if self._tasks is None:
@@ -161,7 +165,7 @@ class WorkQueue:
         buffer, notify = self._buffer, event.notify
         idle_until = self._now() + (self._options.idle_timeout or math.inf)
         while not self._is_stopped:
-            self._log._check()
+            self._log.check()
             self._check_entered()
             if (job := buffer.poll(now := self._now())) is not None:
                 return job
@@ -243,7 +247,7 @@ class WorkQueue:
             await asyncio.wait((heartbeats, sessions))
             if self._tasks is not None:
                 self._tasks = None
-                self._log._queues.remove(self)
+                self._log.workers.remove(self._callbacks())
         if sessions.cancelled():
             text = f"queue {self._options.name}: the last outcomes were not stored in time"
             LOG.warning("%s; those jobs may be delivered again", text)

@@ -6,10 +6,10 @@ from collections.abc import Generator, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from corfu.client.directory import checked_streams
 from corfu.log import Log
 from corfu.places import Edge, OnLost, Place, check_on_lost, checked_place
 from corfu.scans.arrow import load_pyarrow, schema
-from corfu.streams import checked_streams
 from corfu.sync.iterators import blocking
 from corfu.sync.thread import LogThread
 from corfu.types import Position
@@ -46,7 +46,7 @@ class ArrowScan:
         start, end = checked_place(start), None if end is None else checked_place(end)
         check_on_lost(on_lost)
         names = None if streams is None else checked_streams(streams)
-        timeout_s = log._timeout_seconds(timeout)
+        timeout_s = log.internals.timeout_seconds(timeout)
         self.end: Place = thread.call(_fixed_end(log, start, end, names, timeout_s))
         self._thread = thread
         self._scan = partial(
@@ -76,7 +76,7 @@ async def _fixed_end(
     names: tuple[str, ...] | None,
     timeout_s: float,
 ) -> Place:
-    _, stop = await log._scan_range(start, end, timeout_s)
+    _, stop = await log.internals.scanner.scan_range(start, end, timeout_s)
     if names is not None:
-        await log._ids_of(names, timeout_s, waits=False)
+        await log.internals.scanner.ids_of(names, timeout_s, waits=False)
     return end if isinstance(end, Position) and end.offset < stop else stop

@@ -63,7 +63,7 @@ class SyncLog:
         except BaseException:
             self._thread.stop()
             raise
-        self._submitter = Submitter(self._log, self._thread.loop, self._thread.check)
+        self._submitter = Submitter(self._log.internals, self._thread.loop, self._thread.check)
         self._thread.before_call = self._submitter.flush
         self._bind_fast_path(self, None)
         _open_logs.add(self)
@@ -99,7 +99,9 @@ class SyncLog:
     ) -> T:
         """See `Log.transact`. Calls `function` in this thread, with a `SyncTransaction`."""
         caller = BlockingCaller(self._thread)
-        result: T = run_blocking(run_transaction(self._log, caller, function, args, timeout))
+        result: T = run_blocking(
+            run_transaction(self._log.internals, caller, function, args, timeout)
+        )
         return result
 
     def streams(self, *, timeout: float | None = None) -> list[str]:
@@ -137,7 +139,7 @@ class SyncLog:
     def drain(self) -> None:
         """See `Log.drain`."""
         self._thread.check()
-        self._log._check()
+        self._log.internals.check()
         if self._traced or not self._submitter.has_room():
             self._thread.call(self._log.drain())
 

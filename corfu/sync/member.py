@@ -112,7 +112,7 @@ class SyncMember:
 
         try:
             if dead is not None:
-                self._thread.call(self._member._log.stream(dead).create())
+                self._thread.call(self._member._create_stream(dead))
             for worker in job.workers[1:]:
                 thread = threading.Thread(target=work, args=(worker,), daemon=True)
                 thread.start()

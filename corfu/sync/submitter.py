@@ -19,7 +19,7 @@ from types import ModuleType
 from corfu.client.appends.packing import EARLIER_APPEND_FAILED, AnyRecord
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.errors import CorfuError, NotAppendedError
-from corfu.log import Log
+from corfu.log_internals import LogInternals
 from corfu.runtime.program import print_error
 from corfu.sync.futures import SubmittedBatch, SubmittedFuture
 from corfu.types import Position
@@ -41,12 +41,12 @@ class Submitter:
     """
 
     def __init__(
-        self, log: Log, loop: asyncio.AbstractEventLoop, check: Callable[[], None]
+        self, log: LogInternals, loop: asyncio.AbstractEventLoop, check: Callable[[], None]
     ) -> None:
         """Create an empty queue. `check` raises UsageError if the log accepts no more calls."""
         self._log = log
-        self._backend = log._backend
-        self._rules = log._backend.queue_rules
+        self._backend = log.backend
+        self._rules = log.backend.queue_rules
         self._loop = loop
         self._check = check
         self._lock = threading.RLock()
@@ -234,7 +234,7 @@ class Submitter:
             return
         size, batch.buffer = buffer.packed, None
         try:
-            append = self._backend.begin_buffer(buffer, self._log._deadline(batch.timeout))
+            append = self._backend.begin_buffer(buffer, self._log.deadline(batch.timeout))
         except Exception as error:  # noqa: BLE001 - the futures raise it
             batch.complete(error.with_traceback(None) if isinstance(error, CorfuError) else error)
         else:

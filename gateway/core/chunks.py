@@ -104,7 +104,9 @@ async def scan_kept(
     only = Filter(frozenset(streams))
     while end is None or start < end:
         try:
-            async with aclosing(log._joined_scan(start, end, log._timeout_s, only, KEPT)) as scan:
+            async with aclosing(
+                log.internals.scanner.joined_scan(start, end, log.internals.timeout_s, only, KEPT)
+            ) as scan:
                 async for values in scan:
                     if values:
                         start = Offset(values[-1].offset + 1)

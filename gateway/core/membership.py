@@ -99,7 +99,9 @@ class GatewayMembership:
     async def run(self) -> None:
         """Send heartbeats, even without replies, until `leave` has handed over all slots."""
         identity = self.group, await self._group_id(), self.member
-        self._heartbeats = HeartbeatLoop(self._log._backend.cluster, self, identity, self._label)
+        self._heartbeats = HeartbeatLoop(
+            self._log.internals.backend.cluster, self, identity, self._label
+        )
         try:
             while True:
                 await self._heartbeats.run_until_left(lambda: None)

@@ -129,7 +129,7 @@ class ReachabilityMonitor:
 
     async def _probe(self) -> list[Address]:
         """Return the heads and tail units of the current chains that do not answer."""
-        cluster = self._log._backend.cluster
+        cluster = self._log.internals.backend.cluster
         ends = {
             id_ for chain in cluster.layout.open_segment.chains for id_ in chain[:1] + chain[-1:]
         }

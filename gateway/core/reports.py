@@ -41,7 +41,7 @@ async def report_stop(log: LogClient, status: _Status) -> None:
 
 
 async def _report(log: LogClient, status: _Status, *, is_stopping: bool = False) -> None:
-    request, deadline = log.endpoint.new_request(), log._deadline(REPORT_INTERVAL_S)
+    request, deadline = log.endpoint.new_request(), log.internals.deadline(REPORT_INTERVAL_S)
     expect, doing = log.directory.expect, "report to the leader"
     if isinstance(status, messages.KinesisGatewayStatus):
         kinesis = messages.ReportKinesisGateway(request, status, is_stopping)

@@ -45,8 +45,8 @@ async def scan_table(
 ) -> None:
     """Call `apply` for a table's records in a range of offsets. Raises the errors of a scan."""
     (start, end), table, skips = offsets, source.stream, source.on_lost == "skip"
-    begin = max(start, log._backend.known.trim_mark) if skips else start
-    batches = log._select_streams(
+    begin = max(start, log.internals.backend.known.trim_mark) if skips else start
+    batches = log.internals.scanner.select_streams(
         {table.id: table.name},
         begin,
         end,

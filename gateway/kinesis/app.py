@@ -120,7 +120,9 @@ class KinesisApp:
             caller = await authenticator.verify(signature, body)
         request = encoding.decode(body, route.request)
         del body
-        call = KinesisCall(caller, encoding, signed_region(head), service.log._deadline(None))
+        call = KinesisCall(
+            caller, encoding, signed_region(head), service.log.internals.deadline(None)
+        )
         result = await route.handler(service, call, request)
         del request
         exchange.release()
@@ -174,7 +176,7 @@ class KinesisApp:
             error = KinesisError(ErrorType.INTERNAL_FAILURE, str(error))
         elif isinstance(error, HttpError):
             error = KinesisError(_ERROR_TYPES[error.status], str(error))
-        counts, now = self.service.counts, self.service.log._now()
+        counts, now = self.service.counts, self.service.log.internals.now()
         is_failure = error.type is ErrorType.INTERNAL_FAILURE
         counts["failed" if is_failure else "refused"] += 1
         counts["denied"] += error.type in _DENIALS

@@ -89,11 +89,11 @@ class Authenticator:
     ) -> tuple[SigningKey, ...]:
         scope = signature.label, signature.date, signature.region
         seen = self._fetched.get(scope)
-        if seen is not None and not (is_retry and self._log._now() - seen.at >= _RETRY_S):
+        if seen is not None and not (is_retry and self._log.internals.now() - seen.at >= _RETRY_S):
             return seen.keys
         async with self._lookups:
             if (fetched := self._fetched.get(scope)) is None or fetched is seen:
-                fetched = _FetchedKeys(self._log._now(), await self._fetch(scope))
+                fetched = _FetchedKeys(self._log.internals.now(), await self._fetch(scope))
                 self._fetched[scope] = fetched
                 if len(self._fetched) > _SCOPES_MAX:
                     del self._fetched[next(iter(self._fetched))]
@@ -102,7 +102,7 @@ class Authenticator:
     async def _fetch(self, scope: tuple[str, str, str]) -> tuple[SigningKey, ...]:
         log = self._log
         message = GetSigningKeys(log.endpoint.new_request(), *scope)
-        deadline, doing = log._deadline(None), "get signing keys"
+        deadline, doing = log.internals.deadline(None), "get signing keys"
         return (await log.directory.expect(SigningKeysAre, message, deadline, doing)).keys
 
 

@@ -81,7 +81,7 @@ class StreamCatalog:
 
     async def catch_up(self, deadline: float) -> Offset:
         """Reach a tail that is confirmed during this call, and return it. See `reach`."""
-        tail = (await self._log._backend.edges(deadline)).tail
+        tail = (await self._log.internals.backend.edges(deadline)).tail
         await self.reach(tail, deadline)
         return tail
 
@@ -99,7 +99,7 @@ class StreamCatalog:
                 # If all callers have left, the next one repeats the read and gets its error.
                 self._reading.add_done_callback(retrieve_error)
             reading = self._reading
-            await asyncio.wait((reading,), timeout=max(0.0, deadline - self._log._now()))
+            await asyncio.wait((reading,), timeout=max(0.0, deadline - self._log.internals.now()))
             if not reading.done():
                 raise UnavailableError(f"the table {TABLE} is still catching up")
             reading.result()
@@ -114,7 +114,7 @@ class StreamCatalog:
 
         Raises the errors of `change`, `reach` and `Log.append`.
         """
-        backend = self._log._backend
+        backend = self._log.internals.backend
         next_pause_s = backend.new_backoff()
         while True:
             await self.catch_up(deadline)
@@ -137,7 +137,7 @@ class StreamCatalog:
                 condition = Condition(snapshot, keys, keys, check)
                 (position,) = await backend.append_if((record,), condition, deadline)
             except ChangedError:
-                if self._log._now() >= deadline:
+                if self._log.internals.now() >= deadline:
                     raise
                 await self._log.endpoint.sleep(next_pause_s())
             else:
@@ -152,7 +152,7 @@ class StreamCatalog:
         return self.offset
 
     async def _read(self) -> None:
-        log, backend = self._log, self._log._backend
+        log, backend = self._log, self._log.internals.backend
         start, end = self.offset, self._wanted
         while start < end:
             await scan_table(log, self._source, (start, end), KEPT, self.apply)
@@ -160,6 +160,6 @@ class StreamCatalog:
             if is_archived:
                 # Compaction may have removed a row in favour of a version beyond `end`. It has not
                 # passed a tail that is confirmed now.
-                end = (await backend.edges(log._deadline(None))).tail
+                end = (await backend.edges(log.internals.deadline(None))).tail
         self.offset = max(self.offset, end)
         self._own_offsets = {each for each in self._own_offsets if each >= self.offset}

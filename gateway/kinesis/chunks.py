@@ -79,7 +79,7 @@ class ChunkCache(ChunkStore[Chunk]):
     def __init__(
         self, log: LogClient, catalog: StreamCatalog, bytes_max: int = CACHE_BYTES
     ) -> None:
-        super().__init__(log._now, bytes_max)
+        super().__init__(log.internals.now, bytes_max)
         self._log = log
         self._catalog = catalog
         self._loads: dict[tuple[StreamId, Offset], asyncio.Task[Chunk]] = {}
@@ -108,12 +108,12 @@ class ChunkCache(ChunkStore[Chunk]):
         whole = Chunk(stream.id, start, start)
         try:
             async with self._load_semaphore, aclosing(self._scan(stream, start, end)) as chunks:
-                until = self._log._now() + _LOAD_S
+                until = self._log.internals.now() + _LOAD_S
                 async for chunk in chunks:
                     whole.end = chunk.end
                     whole.entries += chunk.entries
                     whole.size_bytes += chunk.size_bytes
-                    if whole.size_bytes >= CHUNK_BYTES or self._log._now() >= until:
+                    if whole.size_bytes >= CHUNK_BYTES or self._log.internals.now() >= until:
                         break
         finally:
             del self._loads[stream.id, start]
@@ -129,7 +129,9 @@ class ChunkCache(ChunkStore[Chunk]):
         """
         log, table = self._log, self._catalog.table
         names = {stream.id: stream.name, table.id: table.name}
-        selector = RecordSelector(names, None, 0, None, log._backend.codec, may_be_shaped=False)
+        selector = RecordSelector(
+            names, None, 0, None, log.internals.backend.codec, may_be_shaped=False
+        )
         async with aclosing(scan_kept(log, names, start, end)) as scan:
             async for values in scan:
                 left = deque(values)
@@ -140,7 +142,7 @@ class ChunkCache(ChunkStore[Chunk]):
 
     def _decode(self, chunk: Chunk, values: deque[Value], selector: RecordSelector) -> Chunk:
         """Move values into an empty chunk until it is full."""
-        has_gap = chunk.start < self._log._backend.archived_until
+        has_gap = chunk.start < self._log.internals.backend.archived_until
         while values and chunk.size_bytes < CHUNK_BYTES:
             value = values.popleft()
             chunk.end = Offset(value.offset + 1)
@@ -161,7 +163,7 @@ class ChunkCache(ChunkStore[Chunk]):
         log, table, is_done = self._log, self._catalog.table.name, False
         while not is_done:
             is_done = selector.take(value)
-            for record in selector.batch(log._read, log._now()).records:
+            for record in selector.batch(log.internals.reads, log.internals.now()).records:
                 if record.stream == table:
                     self._catalog.apply(record)
                 else:

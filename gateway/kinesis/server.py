@@ -55,7 +55,9 @@ async def _run(process: GatewayProcess, options: KinesisOptions, http: HttpServe
             log, wall_ms, sets_policies=options.role in (None, Role.ADMIN), on_lost=options.on_lost
         )
         loss = "streams may lose their shards, tags and consumers"
-        await load_at_start(log, lambda: service.catalog.catch_up(log._deadline(None)), TABLE, loss)
+        await load_at_start(
+            log, lambda: service.catalog.catch_up(log.internals.deadline(None)), TABLE, loss
+        )
         app = KinesisApp(service, authenticator)
         polls = () if authenticator is None else (authenticator.access.run(),)
         await run_until_first(_serve(process, options, http, app), service.run(), *polls)

@@ -77,7 +77,9 @@ class KinesisService:
         on_lost: OnLost = "raise",
     ) -> Self:
         """Create the table if necessary. The caller loads it, with `catalog.catch_up`."""
-        table = await open_guarded(log._backend, TABLE, GuardedKind.TABLE, log._deadline(None))
+        table = await open_guarded(
+            log.internals.backend, TABLE, GuardedKind.TABLE, log.internals.deadline(None)
+        )
         return cls(log, StreamCatalog(log, table, on_lost), wall_ms, sets_policies=sets_policies)
 
     async def run(self) -> None:
@@ -86,7 +88,7 @@ class KinesisService:
 
         async def maintain() -> None:
             self.cache.evict()
-            await self.catalog.catch_up(log._deadline(None))
+            await self.catalog.catch_up(log.internals.deadline(None))
 
         await log.endpoint.sleep(_MAINTENANCE_S)
         await run_periodically(log, _MAINTENANCE_S, maintain, "cannot read the shards of streams")
@@ -129,7 +131,7 @@ class KinesisService:
         if name_problem(name):
             return None
         try:
-            (id_,) = await self.log._backend.stream_ids((name,), deadline, create=False)
+            (id_,) = await self.log.internals.backend.stream_ids((name,), deadline, create=False)
         except UnknownStreamError:
             return None
         return NamedStream(name, id_)
@@ -148,7 +150,7 @@ class KinesisService:
     async def trim_horizon(self, stream: KinesisStream, deadline: float) -> Offset:
         """Return the offset below which a stream has no records."""
         state = await self.policy_state(stream.in_log, deadline)
-        trim_mark = self.log._backend.known.trim_mark
+        trim_mark = self.log.internals.backend.known.trim_mark
         return max(stream.row.start, trim_mark, Offset(0) if state is None else state.start)
 
     def shard_map(self, name: str, row: StreamRow, offset: Offset) -> ShardMap:
@@ -168,7 +170,7 @@ class KinesisService:
         if found is None and row is not None and row.is_managed:
             # CreateStream writes the row first, and its gateway may have failed after that.
             await self.create_managed(name, deadline)
-            (id_,) = await self.log._backend.stream_ids((name,), deadline, create=True)
+            (id_,) = await self.log.internals.backend.stream_ids((name,), deadline, create=True)
             found = NamedStream(name, id_)
         if found is None:
             raise missing_stream(name)

@@ -110,8 +110,10 @@ class PulsarService:
         `member` is a random, nonzero 64-bit id. With `on_lost="skip"`, tables are loaded even if
         trimmed or lost offsets may have held rows.
         """
-        deadline = log._deadline(None)
-        table = await open_guarded(log._backend, PULSAR_CATALOG, GuardedKind.TABLE, deadline)
+        deadline = log.internals.deadline(None)
+        table = await open_guarded(
+            log.internals.backend, PULSAR_CATALOG, GuardedKind.TABLE, deadline
+        )
         catalog = PulsarCatalog(log, TableSource(table, on_lost))
         await catalog.catch_up()
         service = cls(log, catalog, urls, member, wall_ms, defaults or PulsarTopicSettings())
@@ -265,8 +267,8 @@ class PulsarService:
     async def _load(self, name: TopicName, found: TopicRow) -> LoadedTopic:
         log, catalog = self.log, self.catalog
         stream = await catalog.open_stream(name.stream)
-        table_name, deadline = f"{PULSAR_PREFIX}state.{stream.id}", log._deadline(None)
-        table = await open_guarded(log._backend, table_name, GuardedKind.TABLE, deadline)
+        table_name, deadline = f"{PULSAR_PREFIX}state.{stream.id}", log.internals.deadline(None)
+        table = await open_guarded(log.internals.backend, table_name, GuardedKind.TABLE, deadline)
         # The fence comes first: rows that are read before it may miss the last owner's last append.
         fence = await self._take_fence(name, found)
         row, range_ = catalog.row(name.stream) or found, catalog.state_range(name.stream)
@@ -310,7 +312,7 @@ class PulsarService:
         """Disconnect the clients of a gateway that is cut off, so that they find the new owner."""
         while True:
             await self.log.endpoint.sleep(_LEASE_CHECK_S)
-            if self.log._now() > self.ownership.membership.lease_until + _LEASE_GRACE_S:
+            if self.log.internals.now() > self.ownership.membership.lease_until + _LEASE_GRACE_S:
                 for topic in self.loaded_topics():
                     topic.close("the gateway is cut off from the cluster")
 

@@ -169,7 +169,7 @@ class ClientTarget:
     def take(self, datagram: bytes, kind: int) -> None:
         """Feed a datagram to the client's driver, as a reply to a pending request."""
         # A client that has seen another cluster's id sends no more requests.
-        if not self._left or self.client._fatal_error is not None:
+        if not self._left or self.client.internals.fatal_error is not None:
             self.finish()
             self._renew()
         self._left -= 1

@@ -33,7 +33,9 @@ async def check_reader(reader, writer):
     # A writer dies with three tokens. The reader may not fill them, and gets past all the same.
     request = writer.endpoint.new_request()
     tokens = GetToken(request, writer.epoch, 3, request.sequence, 0, 0, 0)
-    await writer._backend.cluster.ask_leader(tokens, writer.endpoint.now() + SOON_S, "tokens")
+    await writer.internals.backend.cluster.ask_leader(
+        tokens, writer.endpoint.now() + SOON_S, "tokens"
+    )
     await writer.stream("orders").append(b"two")
     assert [record.data async for record in reader.scan()] == [b"one", b"two"]
 
@@ -50,7 +52,7 @@ async def test_programs_are_limited_to_their_roles_and_errors_explain_why(
         local_cluster(tmp_path, sequencers=3, chains=1, replicas=2, keys=True) as running,
         corfu.connect(running.cluster, key=running.key) as admin,
     ):
-        keys, deadline = KeyAdmin(admin._backend.cluster), admin.endpoint.now() + 60
+        keys, deadline = KeyAdmin(admin.internals.backend.cluster), admin.endpoint.now() + 60
 
         async def connect(role):
             made = await keys.create(role, str(role), deadline)

@@ -12,7 +12,7 @@ from corfu.archiver.entries import OpenEntry
 from corfu.archiver.inventory import Inventory
 from corfu.archiver.kafka_offsets import KafkaOffsets
 from corfu.archiver.store import FolderStore
-from corfu.client.log_client import ClusterBackend
+from corfu.client.cluster_backend import ClusterBackend
 from corfu.client.settings import ClientSettings
 from corfu.groups.group_readers import GroupReaders
 from corfu.sequencer.handlers.archive import ArchiveHandler

@@ -33,7 +33,7 @@ BUGS = (
         *(QueueTable, "claim"),
         (
             "    ranges = await until_available(",
-            "    early = planted(dict(self._log._tables.rows.get(self._table.name, {})))\n"
+            "    early = planted(dict(self._log.tables.rows.get(self._table.name, {})))\n"
             "    ranges = await until_available(",
         ),
         ("(ranges, await until_available(self._log, self._name, self.rows)", "(ranges, early"),
@@ -63,8 +63,8 @@ BUGS = (
             "            await self._write(tx, write._replace(rows=cursors))",
         ),
         (
-            "await tx._commit(large=large)",
-            "await tx._commit(large=large)\n"
+            "await tx.commit(large=large)",
+            "await tx.commit(large=large)\n"
             "            for key, value in planted(parked):\n"
             "                await self._table._write(self._table._record(key, value), None)",
         ),
@@ -74,7 +74,10 @@ BUGS = (
         "queue-dead-letter-written-separately",
         "A worker appends dead letters before the write that finishes their jobs.",
         *(QueueTable, "store"),
-        ("tx._appends += letters", "await self._log.append_many(planted(letters))"),
+        (
+            "tx.append_records(letters)",
+            "await self._log.append_all(tuple(planted(letters)), self._log.deadline(None))",
+        ),
     ),
     _bug(
         "queue-reset-under-old-fence",

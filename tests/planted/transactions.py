@@ -129,7 +129,7 @@ BUGS = (
             edit(
                 guarded,
                 "_check_stream",
-                ("timeout_s=max(deadline - log._now(), 0.001)", "timeout_s=0.005"),
+                ("timeout_s=max(deadline - log.now(), 0.001)", "timeout_s=0.005"),
                 (
                     "except LogState",
                     "except UnavailableError:\n        planted()\n    except LogState",

@@ -259,7 +259,9 @@ class KinesisHost:
         service = await retry_until_available(
             log, lambda: KinesisService.open(log, self.wall_ms, **options)
         )
-        await retry_until_available(log, lambda: service.catalog.catch_up(log._deadline(None)))
+        await retry_until_available(
+            log, lambda: service.catalog.catch_up(log.internals.deadline(None))
+        )
         app = self.app = KinesisApp(service, authenticator, buffer_bytes_max)
         polls = [] if authenticator is None else [authenticator.access.run()]
         reports = run_reports(app.service.log, lambda: app.status(f"http://{self.name}", "1.0"))

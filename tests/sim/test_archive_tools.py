@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import corfu
+from corfu.scans.scanner import ScanOptions
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.group_listing import list_groups
@@ -20,7 +21,7 @@ from tests.sim.test_console_search import all_pages
 
 def admin(log):
     """Return an admin client on the log's endpoint, and the cluster string."""
-    replicas = log._backend.cluster.layout.replicas
+    replicas = log.internals.backend.cluster.layout.replicas
     return AdminClient(log.endpoint), ",".join(str(each.address) for each in replicas)
 
 
@@ -120,9 +121,9 @@ async def test_browser_and_sizes_skip_what_streams_have_deleted(scenario):
     assert [(each.name, each.records) for each in report.streams] == [("a", 2), ("b", 4)]
 
     # As in `corfu read --last`.
-    log._accepts_starts = True
     place = await last_place(log, 5, "raise", ["a", "b"])
-    assert [each.data async for each in log.scan(place, streams=["a", "b"])] == kept[1:]
+    scan = log.internals.scanner.stream_records(["a", "b"], ScanOptions(place, accepts_starts=True))
+    assert [each.data async for each in scan] == kept[1:]
 
 
 @archive_test()

@@ -28,7 +28,7 @@ async def open_orders(world, log):
 
 
 def slow_entries(log):
-    return log._backend.appender.appends.entries_slow_path
+    return log.internals.backend.appender.appends.entries_slow_path
 
 
 async def data_of(log):
@@ -59,7 +59,7 @@ def test_lost_request_is_repeated_with_its_condition(has_conflict):
         world.network.settings = LOST
         appending = asyncio.create_task(orders.append(b"own", key="a", unchanged_since=seen))
         await asyncio.sleep(0.001)
-        assert writer._backend.appender.fast_path.load.entries == 1
+        assert writer.internals.backend.appender.fast_path.load.entries == 1
         world.network.settings = NEAR
         (result,) = await asyncio.gather(appending, return_exceptions=True)
         assert isinstance(result, ChangedError) == has_conflict

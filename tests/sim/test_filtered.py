@@ -207,7 +207,7 @@ def test_follower_that_is_not_asked_for_more_stops_reading():
     async def steps(_world, writer, reader):
         for _ in range(100):
             await put(writer, OTHER)
-        lists = reader._backend.scan(0, None, 30, only(2))
+        lists = reader.internals.backend.scan(0, None, 30, only(2))
         await anext(lists)
         await asyncio.sleep(2)
         assert reader.endpoint.counters().bytes_in < 30_000
@@ -225,7 +225,10 @@ def test_readers_continue_into_a_segment_with_more_chains():
         await asyncio.sleep(2)
         await operator.finish()
         await writer.tail()
-        assert [len(each.chains) for each in writer._backend.cluster.layout.segments] == [2, 3]
+        assert [len(each.chains) for each in writer.internals.backend.cluster.layout.segments] == [
+            2,
+            3,
+        ]
         own += [await put(writer, entry) for entry in (MINE, OTHER) * 3][::2]
         await asyncio.sleep(0.5)
         assert seen.offsets == own

@@ -41,9 +41,9 @@ def legacy_members(monkeypatch):
 
 
 async def shape(log, partitions, hash_=KeyHash.MURMUR2, name="s"):
-    await log.directory.open_gateways(log._deadline(None))
+    await log.directory.open_gateways(log.internals.deadline(None))
     shapes = {name: Shape(partitions, hash_, False, partitions)}
-    await log.directory.shape_streams(shapes, log._deadline(None))
+    await log.directory.shape_streams(shapes, log.internals.deadline(None))
 
 
 async def produce_batches(log, numbers, keys, rng):
@@ -202,7 +202,7 @@ async def test_running_group_switches_when_the_first_gateway_starts(log, world):
     await workers.start()
     await workers.start()
     await workers.reach(20)
-    await log.directory.open_gateways(log._deadline(None))
+    await log.directory.open_gateways(log.internals.deadline(None))
     await asyncio.sleep(0.5)
     await produce_batches(log, range(100, 140), 10, workers.rng)
     await workers.reach(140)

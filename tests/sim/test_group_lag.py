@@ -122,7 +122,7 @@ async def test_stopped_group_survives_retention_of_other_streams(log, world):
     for pause_s in (2.5, 1.2):
         # Each change of the policy makes the leader sample the tail and trim at once.
         await asyncio.sleep(pause_s)
-        await log.directory.set_retention(1, 0, log._deadline(None))
+        await log.directory.set_retention(1, 0, log.internals.deadline(None))
     await asyncio.sleep(0.1)
     assert (await GroupClient(log).one("g")).trim_mark == 20
     await produce(log, [1])

@@ -146,7 +146,7 @@ async def test_consumers_skip_a_batch_with_a_lost_part(scenario, caplog):
     await produce(scenario, batch(0), batch("x" * 3000, "y"), batch(3))
     (main,) = await main_entries(await scenario.log())
     await restart(scenario)
-    backend, lost = broker_of(scenario).log._backend, parts_of(main).offsets[1]
+    backend, lost = broker_of(scenario).log.internals.backend, parts_of(main).offsets[1]
     read = backend.read
 
     async def read_with_loss(offset, deadline):

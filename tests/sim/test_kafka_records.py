@@ -98,7 +98,7 @@ async def test_highly_compressed_entry_is_yielded_in_parts_that_report_their_ext
     offset = await log.append_entry(entry_of(*parts, codec=Codec.ZSTD))
     found = [
         ([record.position.index for record in batch.records], batch.reached)
-        async for batch in log._read_streams(
+        async for batch in log.internals.scanner.read_streams(
             ["s"], offset, follow=False, slots={0}, mapping=SlotMapping.STORED
         )
     ]
@@ -151,11 +151,13 @@ async def test_native_writer_puts_keys_where_kafkas_producers_do(log, world):
     }
     for revision, (hash_, slots) in enumerate(wanted.items(), 1):
         shape, start = Shape(7, hash_, False, revision), await log.tail()
-        await log.directory.open_gateways(log._deadline(None))
-        await log.directory.shape_streams({"s": shape}, log._deadline(None))
+        await log.directory.open_gateways(log.internals.deadline(None))
+        await log.directory.shape_streams({"s": shape}, log.internals.deadline(None))
         for submitted in [log.stream("s").submit(b"", key=key) for key in keys]:
             await submitted
-        stored = log._read_streams(["s"], start, follow=False, mapping=SlotMapping.STORED)
+        stored = log.internals.scanner.read_streams(
+            ["s"], start, follow=False, mapping=SlotMapping.STORED
+        )
         assert [record.slot async for batch in stored for record in batch.records] == slots
         assert [record.slot for record in await scanned(log, start)] == wanted[KeyHash.NATIVE]
         assert [slot_of(key, shape) for key in keys] == slots

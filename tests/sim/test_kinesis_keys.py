@@ -47,7 +47,7 @@ class Site:
         site = cls()
         site.scenario = scenario
         site.log = await scenario.gateway_log(scenario.cluster_keys[0].first_admin()).open()
-        site.keys = KeyAdmin(site.log._backend.cluster)
+        site.keys = KeyAdmin(site.log.internals.backend.cluster)
         key = await site.key("gateway", Role.WRITER)
         await site.log.tenants.mark_gateway("gateway", scenario.deadline())
         site.gateway_key = key
@@ -271,7 +271,7 @@ class ArchivedSite(Site):
 
     async def state(self, name):
         deadline = self.scenario.deadline()
-        (id_,) = await self.log._backend.stream_ids((name,), deadline, create=False)
+        (id_,) = await self.log.internals.backend.stream_ids((name,), deadline, create=False)
         return await self.log.archive.state_of(id_, deadline)
 
     async def stored(self, *names):

@@ -184,7 +184,7 @@ async def test_aggregate_is_unpacked_and_its_records_follow_their_own_keys(scena
 async def test_put_records_fails_from_the_first_failed_entry_on(scenario):
     client = Client((await scenario.kinesis()).host, CBOR)
     await client.create()
-    backend = client.host.app.service.log._backend
+    backend = client.host.app.service.log.internals.backend
     append = backend.append
 
     async def append_then_stop_the_unit(*arguments):
@@ -267,12 +267,12 @@ async def test_lost_entry_is_skipped_and_counted(scenario):
     await client.create()
     for data in (b"1", b"lost", b"2"):
         await client.put(data)
-    scan = log._joined_scan
+    scan = log.internals.scanner.joined_scan
 
     async def scan_with_loss(*arguments):
         async for values in scan(*arguments):
             yield [Value(e.offset, State.LOST) if b"lost" in list(e.records) else e for e in values]
 
-    log._joined_scan = scan_with_loss
+    log.internals.scanner.joined_scan = scan_with_loss
     assert await client.data() == [b"1", b"2"]
     assert client.host.app.status("", "").counters.lost_entries == 1

@@ -231,7 +231,7 @@ async def test_unreadable_row_fails_only_its_stream(scenario):
     client, log = await scenario.kinesis(), await scenario.log()
     await client.create("s")
     await client.create("t")
-    await Table(log, TABLE, "raise").put("s", b'{"format":2}')
+    await Table(log.internals, TABLE, "raise").put("s", b'{"format":2}')
     assert await client.error("ListShards", StreamName="s") == "InternalFailureException"
     assert len(await client.shards("t")) == 1
 

@@ -36,7 +36,9 @@ def run_large(steps, settings=None, **options):
 
 async def stored(log):
     """Return the values of the whole log as they are stored."""
-    return await log._range_reader(log._deadline(None))(0, await log.tail())
+    return await log.internals.scanner.range_reader(log.internals.deadline(None))(
+        0, await log.tail()
+    )
 
 
 async def data_of(records):
@@ -45,7 +47,7 @@ async def data_of(records):
 
 def around_parts(log, before=lambda _: asyncio.sleep(0), after=lambda: asyncio.sleep(0)):
     """Await `before(token)` and `after()` around the parts of each attempt of a large append."""
-    writer = log._backend.appender._large_writer
+    writer = log.internals.backend.appender._large_writer
     write_parts = writer._write_parts
 
     async def delayed(entry, granted):
@@ -229,13 +231,13 @@ def test_lost_part_makes_the_main_entry_lost():
     async def steps(_world, writer, reader):
         position = await writer.stream("s").append(b"large", key=KEY)
         await writer.stream("s").append(b"after")
-        read = reader._backend.read_stored
+        read = reader.internals.backend.read_stored
 
         async def lose_one(offset, deadline):
             is_lost = offset == position.offset + 2
             return Value(offset, State.LOST) if is_lost else await read(offset, deadline)
 
-        reader._backend.read_stored = lose_one
+        reader.internals.backend.read_stored = lose_one
         for reading in (reader.read(position), data_of(reader.stream("s").scan())):
             with pytest.raises(LostError) as lost:
                 await reading
@@ -262,7 +264,7 @@ def test_main_entry_without_parts_stops_only_the_readers_of_its_stream():
 
 def test_gateway_level_1_refuses_before_a_token_is_taken():
     async def steps(_world, writer, _reader):
-        directory, deadline = writer.directory, writer._deadline(None)
+        directory, deadline = writer.directory, writer.internals.deadline(None)
         await directory.open_gateways(deadline)
         await directory.raise_cell(Cell(POINTER_CELL, 1, (1).to_bytes(2)), deadline)
         stream = writer.stream("s")
@@ -296,7 +298,7 @@ def test_appends_beyond_the_limits_are_refused_and_name_the_limit(native_share):
                 await call
         with pytest.raises(UsageError, match="only `append` and `append_many`"):
             a.submit(big)
-        reader._backend.allows_large = False
+        reader.internals.backend.allows_large = False
         for call in (reader.stream("a").append(big), reader.append_many([large])):
             with pytest.raises(UsageError, match="large=True"):
                 await call

@@ -41,7 +41,7 @@ def test_long_entries_are_sent_in_bursts_only_while_those_get_through(network, b
         for _ in range(4):
             appending = asyncio.create_task(writer.append_entry(LONG))
             await asyncio.sleep(0)
-            compiled += writer._backend.appender.fast_path.load.entries
+            compiled += writer.internals.backend.appender.fast_path.load.entries
             offsets.append(await appending)
         assert compiled == bursts
         heads = reader.heads(0, offsets[-1] + 1)

@@ -52,7 +52,9 @@ async def rest(log, **more):
 
 
 async def reset(log, to):
-    ask = functools.partial(log._backend.cluster.ask_leader, deadline=log._now() + 5, doing="")
+    ask = functools.partial(
+        log.internals.backend.cluster.ask_leader, deadline=log.internals.now() + 5, doing=""
+    )
     shown = await ask(GetGroup(log.endpoint.new_request(), "g"))
     run = RangeCursor(0, 1024, shown.fence, to)
     answer = await ask(
@@ -217,7 +219,7 @@ async def test_member_that_is_cut_off_stops_with_its_lease_and_comes_back(log, w
 
 @simulated
 async def test_unconfirmed_leave_is_an_error(log, world):
-    log._timeout_s = 2
+    log.internals.timeout_s = 2
     with pytest.raises(corfu.UnavailableError, match="may be delivered again"):
         async with join(log):
             world.network.isolate(world.client_addresses[-1])

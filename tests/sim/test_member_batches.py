@@ -43,11 +43,11 @@ async def test_batch_waits_to_fill_and_a_cancelled_wait_loses_nothing(log, world
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(batches), 1)
         await produce(log, [1, 2, 3])
-        began = log._now()
+        began = log.internals.now()
         assert numbers(await anext(batches)) == [0, 1, 2]
-        assert log._now() - began < 0.1
+        assert log.internals.now() - began < 0.1
         assert numbers(await anext(batches)) == [3]
-        assert 2 <= log._now() - began < 2.2
+        assert 2 <= log.internals.now() - began < 2.2
         for wrong in ({"size": 0}, {"size": 1.5}, {"wait": -1}, {"wait": None}):
             with pytest.raises(corfu.UsageError, match=next(iter(wrong))):
                 member.batches(**wrong)
@@ -103,7 +103,7 @@ async def test_skip_cancels_a_stuck_batch_and_its_other_records_are_redelivered(
 
     async def ask(kind, *arguments):
         message = kind(log.endpoint.new_request(), "g", *arguments)
-        return await log.directory.ask(message, log._now() + 5, "")
+        return await log.directory.ask(message, log.internals.now() + 5, "")
 
     async with join(log, idle_timeout=0.5) as member:
         running = asyncio.create_task(member.run_batches(handle))

@@ -101,7 +101,7 @@ class Site:
         site.scenario = scenario
         if has_keys:
             site.log = await scenario.gateway_log(scenario.cluster_keys[0].first_admin()).open()
-            site.keys = KeyAdmin(site.log._backend.cluster)
+            site.keys = KeyAdmin(site.log.internals.backend.cluster)
             key = parse_key(await site.token("gateway", Role.WRITER))
             await site.log.tenants.mark_gateway("gateway", scenario.deadline())
         site.group, started = scenario.loop.group("pulsar"), scenario.loop.create_future()
@@ -114,7 +114,7 @@ class Site:
         log = await self.scenario.gateway_log(key).open()
         authenticator = TokenAuthenticator(log, has_key=key is not None)
         self.service = await PulsarService.open(
-            log, GatewayUrls("pulsar://gateway:6650"), 1, lambda: int(log._now() * 1000)
+            log, GatewayUrls("pulsar://gateway:6650"), 1, lambda: int(log.internals.now() * 1000)
         )
         await self.service.catalog.set_namespace("shop/eu", NamespaceRow())
         self.all = PulsarConnections(CommandDispatcher(self.service, authenticator))

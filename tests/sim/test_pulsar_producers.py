@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from corfu.backend import STRICT
 from corfu.formats.origins import origins_of
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.pulsar.handlers import producers
@@ -218,10 +219,10 @@ async def test_large_batch_is_one_append_and_an_oversized_one_is_stored_unopened
         body = keyed_batch([(b"%020d" % n, b"x") for n in range(count)], sequence_id=sequence_id)
         offset, _ = await producer.send(sequence_id, body)
         assert await producer.send(sequence_id, body) == DUPLICATE
-        async for value, *_ in log._joined_scan(
-            offset, offset + 1, 10, None, log._scan_rules(0, 0)
+        async for value, *_ in log.internals.scanner.joined_scan(
+            offset, offset + 1, 10, None, STRICT
         ):
-            (origin,) = origins_of(log._backend.codec.columns(value.headers))
+            (origin,) = origins_of(log.internals.backend.codec.columns(value.headers))
         metadata = decode_metadata(origin.metadata)
         assert (metadata.count, metadata.is_opaque) == (count, is_opaque)
     assert len(await stored(gateway)) == 4001

@@ -125,7 +125,7 @@ async def test_workers_share_a_hot_key_and_hand_over_without_repeating_a_job(sce
     await asyncio.gather(work(0, 0, -1), work(1, 0.5, 30), work(2, 0.7, 40))
     assert sorted(job for _, job in seen) == list(range(300))
     assert Counter(number for number, _ in seen) == {0: 230, 1: 30, 2: 40}
-    (merged,) = stored_ranges(await QueueTable(log, "q").rows())
+    (merged,) = stored_ranges(await QueueTable(log.internals, "q").rows())
     assert merged.end == GROUP_SLOTS
 
 
@@ -202,7 +202,7 @@ async def test_rows_and_dead_letters_beyond_one_entry_take_several_writes(scenar
         async for job in queue:
             job.reject("x" * 100)
     assert sorted(int(data) for data, _ in await letters_of(log)) == list(range(4000))
-    assert len(await QueueTable(log, "q").rows()) == 2
+    assert len(await QueueTable(log.internals, "q").rows()) == 2
 
 
 @pytest.mark.rule("scan-before-trim")
@@ -275,7 +275,7 @@ async def test_reset_reaches_an_idle_worker_and_voids_its_jobs_in_progress(scena
     assert await is_half_removed(groups, "q")
     await remove_queue(groups, "q", None, lambda *_: None)
     assert not await is_half_removed(groups, "q")
-    assert len(await QueueTable(log, "q").rows()) == 2
+    assert len(await QueueTable(log.internals, "q").rows()) == 2
     async with worker(log, start=corfu.LATEST) as queue:
         await log.stream("jobs").append(b"5")
         assert await ack_all(queue) == [5]
@@ -316,7 +316,7 @@ async def test_workers_continue_when_a_gateway_changes_the_slot_mapping_of_their
     async def add_kafka_records():
         await asyncio.sleep(2)
         await shape(log, 4, name="jobs")
-        due = (("corfu.due", b"%d" % ((log._wall_time() + 8) * 1000)),)
+        due = (("corfu.due", b"%d" % ((log.internals.wall_time() + 8) * 1000)),)
         records = [(b"k", b"200", due, 0), (b"k", b"201", (), 0)]
         await log.append_entry(entry_of((log.directory.known["jobs"], 0, records)))
 

@@ -103,7 +103,11 @@ def replace_contents(log, tail, junk=range(0)):
         for offset in range(start, end):
             yield [await read(offset, None)]
 
-    log._backend.edges, log._backend.scan, log._read_value = edges, scan, read
+    log.internals.backend.edges, log.internals.backend.scan, log.internals.scanner.read_value = (
+        edges,
+        scan,
+        read,
+    )
     return ranges
 
 
@@ -170,7 +174,7 @@ async def test_streams_are_listed_without_figures_while_the_units_do_not_reply(l
         await asyncio.Event().wait()
         yield []
 
-    log._backend.scan = silent
+    log.internals.backend.scan = silent
     report = await meter_of(log).measure(ReadBudget())
     assert figures(report) == {"s": (None, None, False)}
     assert "no reply in time at offset 0" in report.problems[0]

@@ -109,10 +109,10 @@ async def test_load_fails_if_a_unit_has_served_a_row_that_the_archive_has_droppe
         raise EvictedError
 
     # The client has heard only of an earlier eviction.
-    log._backend.cluster.archived_until = put.offset
+    log.internals.backend.cluster.archived_until = put.offset
     rules = ScanRules(tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
     with pytest.raises(MissedTombstoneError):
-        async for _ in log._backend._tiers.scan(0, tail, lagging_unit, 10, None, rules):
+        async for _ in log.internals.backend._tiers.scan(0, tail, lagging_unit, 10, None, rules):
             pass
 
 
@@ -127,14 +127,18 @@ async def test_deleted_row_does_not_return_if_a_large_row_is_evicted_during_the_
     await log.table("t").put("deleted", "1")
     await log.table("t").put("large", bytes(1_100_000))
     await log.table("t").delete("deleted")
-    read, is_reading, is_evicted = reader._backend.read_stored, asyncio.Event(), asyncio.Event()
+    read, is_reading, is_evicted = (
+        reader.internals.backend.read_stored,
+        asyncio.Event(),
+        asyncio.Event(),
+    )
 
     async def read_late(offset, _deadline):
         is_reading.set()
         await is_evicted.wait()
         return await read(offset, scenario.deadline())
 
-    reader._backend.read_stored = read_late
+    reader.internals.backend.read_stored = read_late
     rows = asyncio.ensure_future(reader.table("t").items(timeout=120))
     await is_reading.wait()
     await drop_tombstones(scenario, log)
@@ -196,7 +200,7 @@ async def test_slow_promotion_does_not_lower_the_done_rows_of_running_members(ea
     before = decode_groups(await table.items())["seller"]
     await Promotion(copy, "east").run()
     await sell_all(copy, 1)
-    done = internal_table(copy, next(n for n in copy._backend.guarded if DONE_PREFIX in n))
+    done = internal_table(copy, next(n for n in copy.internals.backend.guarded if DONE_PREFIX in n))
     rows = await done.items()
     # A second promotion that has read the group's row before the first one ended.
     await table.put(GROUP_PREFIX + b"seller", msgpack.encode(before))

@@ -55,7 +55,7 @@ async def test_follower_that_predates_the_gateways_skips_even_garbage_in_their_s
         await log.stream("s").append(b"before")
         assert (await anext(following)).data == b"before"
         async with await world.client()[0].open() as other:
-            await other.directory.open_gateways(other._deadline(None))
+            await other.directory.open_gateways(other.internals.deadline(None))
             headers = encode_headers([Label(other.directory.known[COMMANDS_STREAM], 77)])
             await other.append_entry(encode_entry([b"garbage"], 0, headers))
         await log.stream("s").append(b"after")

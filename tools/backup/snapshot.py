@@ -35,7 +35,7 @@ async def fetch_snapshot(log: LogClient, timeout_s: float) -> Snapshot:
     """
     endpoint = log.endpoint
     await log.tail(timeout=timeout_s)
-    if (leader := log._backend.cluster.leader) is None:
+    if (leader := log.internals.backend.cluster.leader) is None:
         raise UnavailableError("get the directory: the leader has just changed")
     applied = (await _ask(log, leader, GetStatus(endpoint.new_request()), StatusIs)).applied
     deadline = endpoint.now() + timeout_s + _ASK_S

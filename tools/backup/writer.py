@@ -259,7 +259,7 @@ class BackupWriter:
                 report = ReportBackup(endpoint.new_request(), point.end, age_ms)
                 await endpoint.ask(replica, report, _REPORT_S)
 
-        replicas = self._log._backend.cluster.layout.replicas
+        replicas = self._log.internals.backend.cluster.layout.replicas
         await asyncio.gather(*(tell(replica.address) for replica in replicas))
 
     # Entries.

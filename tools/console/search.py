@@ -111,7 +111,7 @@ class RecordPage:
 async def log_edges(log: LogClient) -> Edges:
     """Return the trim mark and the tail. Without a leader, they are the last known ones."""
     now = log.endpoint.now
-    return await log._backend.edges(now() + log.settings.timeout_s, linearizable=False)
+    return await log.internals.backend.edges(now() + log.settings.timeout_s, linearizable=False)
 
 
 def _check_readable(value: Value) -> None:
@@ -126,7 +126,7 @@ class RecordSearch:
 
     def __init__(self, log: LogClient, only: RecordFilter, *, raw: bool = False) -> None:
         self._log = log
-        self._backend = log._backend
+        self._backend = log.internals.backend
         self._only = only
         self._raw = raw
         self._unit_filter: Filter | None = None

@@ -91,7 +91,9 @@ class _TableCopy:
 
     async def _read(self, tombstones: TombstoneCheck) -> None:
         wanted, rules = {self._table.id: self._table.name}, ScanRules(True, tombstones=tombstones)
-        batches = self.log._select_streams(wanted, self._offset, self._tail, rules=rules)
+        batches = self.log.internals.scanner.select_streams(
+            wanted, self._offset, self._tail, rules=rules
+        )
         async with aclosing(batches):
             async for batch in batches:
                 for record in batch.records:

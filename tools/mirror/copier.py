@@ -16,7 +16,6 @@ from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.copy_transaction import CopyTransaction
 from corfu.errors import (
     AppendError,
     ChangedError,
@@ -27,6 +26,7 @@ from corfu.errors import (
 )
 from corfu.formats.labels import new_record
 from corfu.guarded import open_guarded
+from corfu.manual_transaction import ManualTransaction
 from corfu.messages import (
     DONE_PREFIX,
     MIRROR_REGISTRY,
@@ -115,7 +115,7 @@ class Mirror:
     @property
     def progress(self) -> tuple[Offset, Offset]:
         """The offset below which the source is copied, and its last known tail. Needs `open`."""
-        return self._state.cursor.offset, self._source._backend.known.tail
+        return self._state.cursor.offset, self._source.internals.backend.known.tail
 
     async def open(self, spec: MirrorSpec | None) -> MirrorState:
         """Create the mirror, or check that it has this spec, and create the target's streams."""
@@ -135,7 +135,9 @@ class Mirror:
         _check_names(spec)
         if row is not None:
             self._check_spec(decode_state(row), spec)
-        ids = await source.directory.stream_ids(spec.streams, source._deadline(None), create=False)
+        ids = await source.directory.stream_ids(
+            spec.streams, source.internals.deadline(None), create=False
+        )
         self._streams = dict(zip(ids, spec.streams, strict=True))
         await self._refuse_copies(spec)
         for name in sorted(set(spec.groups) - (await self._read_groups(spec)).keys()):
@@ -143,11 +145,13 @@ class Mirror:
         for name in spec.streams:
             await self._create_stream(name, spec.prefix + name, is_new=row is None)
         positions = positions_stream(self._name)
-        await open_guarded(target._backend, positions, GuardedKind.STREAM, target._deadline(None))
+        await open_guarded(
+            target.internals.backend, positions, GuardedKind.STREAM, target.internals.deadline(None)
+        )
         new = MirrorState(source.cluster, spec, await source.tail(), Position(Offset(0), 0))
         if await source.archive.is_on():
             # From here on, the client also reads no evicted offset from a unit that still has it.
-            status = await source.archive.status(source._deadline(None))
+            status = await source.archive.status(source.internals.deadline(None))
             new = replace(new, first_manifest=status.number)
         self._state = await target.transact(self._register, new)
         # Of two mirrors that register at once, at least one sees the other's targets now.
@@ -158,7 +162,9 @@ class Mirror:
         """Open the stream `own` in the target, which is created like the source's stream `name`."""
         source, target = self._source, self._target
         if (guarded := source.directory.guarded.get(name)) is not None:
-            await open_guarded(target._backend, own, guarded.kind, target._deadline(None))
+            await open_guarded(
+                target.internals.backend, own, guarded.kind, target.internals.deadline(None)
+            )
             return
         shape = source.directory.shapes.get(name)
         if shape is not None and is_new:
@@ -263,7 +269,7 @@ class Mirror:
             # A group or done table that does not exist now has no record below the tail.
             present = await self._read_groups(spec)
             names = [f"{DONE_PREFIX}{group.id}" for group in present.values()]
-            await source.guarded.find(names, source._deadline(None))
+            await source.guarded.find(names, source.internals.deadline(None))
             known = source.directory.guarded
             done = {known[n].id: n for n in names if n in known}
             is_busy = await self._copy_range(start, tail, done)
@@ -285,7 +291,7 @@ class Mirror:
         state = self._state
         changed = {name: each for name, each in groups.items() if self._has_changed(name, each)}
         is_due = began - state.caught_up_at >= (_BUSY_HEARTBEAT_S if is_busy else HEARTBEAT_S)
-        is_in_history = start < end and start.offset < self._source._backend.archived_until
+        is_in_history = start < end and start.offset < self._source.internals.backend.archived_until
         if changed or is_due or state.is_in_history != is_in_history:
             new = replace(state, cursor=end, caught_up_at=began, is_in_history=is_in_history)
             await self._commit([], new, changed)
@@ -310,7 +316,7 @@ class Mirror:
         for name in spec.groups:
             ask, request = source.directory.ask, source.endpoint.new_request
             group = await ask(
-                GetGroup(request(), name), source._deadline(None), f"find group {name}"
+                GetGroup(request(), name), source.internals.deadline(None), f"find group {name}"
             )
             if not isinstance(group, GroupIs):
                 continue
@@ -320,7 +326,7 @@ class Mirror:
             has_same_slots = not any(each in source.directory.shapes for each in streams)
             if not has_same_slots:
                 reply = await ask(
-                    GetGroupMapping(request(), name), source._deadline(None), "find slots"
+                    GetGroupMapping(request(), name), source.internals.deadline(None), "find slots"
                 )
                 by_key = isinstance(reply, GroupMappingIs) and reply.mapping.current
                 has_same_slots = by_key is SlotMapping.KEY
@@ -337,9 +343,9 @@ class Mirror:
         rules = ScanRules(
             is_first or skips, tombstones=check, harmless_drop=self._state.first_manifest
         )
-        trim_mark = source._backend.known.trim_mark
+        trim_mark = source.internals.backend.known.trim_mark
         from_earliest = (skips or not any(start)) and start.offset < trim_mark
-        batches = source._select_streams(
+        batches = source.internals.scanner.select_streams(
             self._streams | dict(done),
             trim_mark if from_earliest else start.offset,
             end,
@@ -374,7 +380,7 @@ class Mirror:
             return
         # Compaction may have passed these records even if a unit has served them, so only the end
         # of a later step clears the flag.
-        state, archived_until = self._state, self._source._backend.archived_until
+        state, archived_until = self._state, self._source.internals.backend.archived_until
         is_in_history = state.is_in_history or state.cursor.offset < archived_until
         try:
             state = replace(state, cursor=reached, is_in_history=is_in_history)
@@ -406,7 +412,7 @@ class Mirror:
         # `SlotMapping.KEY` instead, because cursors and done rows refer to those.
         shapes = () if state.spec.groups else self._source.directory.shapes
         topics = {name for name in shapes if prefix + name in self._target.directory.shapes}
-        with CopyTransaction(self._target) as tx:
+        with ManualTransaction(self._target.internals) as tx:
             if decode_state(await tx.get(table, STATE_KEY, b"")) != self._state:
                 raise ChangedError("the mirror's state has changed")
             for name, group in groups.items():

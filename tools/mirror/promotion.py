@@ -100,7 +100,7 @@ class Promotion:
         state = decode_state(await tx.get(self._table, STATE_KEY, b""))
         if state.promoted_at is None:
             # The read fails the commit if the mirror copies anything from this offset on.
-            state = replace(state, promoted_at=self._log._tables.offset)
+            state = replace(state, promoted_at=self._log.internals.tables.offset)
             tx.put(self._table, STATE_KEY, msgpack.encode(state))
             for name in state.spec.streams:
                 tx.delete(internal_table(self._log, MIRROR_REGISTRY), state.spec.prefix + name)
@@ -112,7 +112,7 @@ class Promotion:
         """Rule `translate-exactly`."""
         log, cursors, problem = self._log, group.cursors, ""
         streams = tuple(state.spec.prefix + each for each in group.streams)
-        await log.directory.stream_ids(streams, log._deadline(None), create=False)
+        await log.directory.stream_ids(streams, log.internals.deadline(None), create=False)
         # A slot is done below the position after its last processed record.
         ends = {slot: Position(last.offset, last.index + 1) for slot, last in done.items()}
         lowest = min(cursor for *_, cursor in cursors)
@@ -146,7 +146,7 @@ class Promotion:
     async def _has_key_mapping(self, name: str) -> bool:
         log = self._log
         message = GetGroupMapping(log.endpoint.new_request(), name)
-        reply = await log.directory.ask(message, log._deadline(None), f"find group {name}")
+        reply = await log.directory.ask(message, log.internals.deadline(None), f"find group {name}")
         return isinstance(reply, GroupMappingIs) and reply.mapping == GroupMapping(SlotMapping.KEY)
 
     async def _switch_to_key_mapping(
@@ -170,10 +170,12 @@ class Promotion:
         self, start: Offset, end: Offset
     ) -> AsyncGenerator[tuple[Position, CommitPositions], None]:
         name, log = positions_stream(self._name), self._log
-        stream = await log._backend.find_guarded(name, self._log._deadline(None))
+        stream = await log.internals.backend.find_guarded(name, self._log.internals.deadline(None))
         assert stream is not None
         wanted = {stream.id: name}
-        batches = log._select_streams(wanted, start, end, EARLIEST, on_lost="skip", rules=KEPT)
+        batches = log.internals.scanner.select_streams(
+            wanted, start, end, EARLIEST, on_lost="skip", rules=KEPT
+        )
         async with aclosing(batches):
             async for batch in batches:
                 for record in batch.records:
@@ -185,7 +187,10 @@ class Promotion:
         """Map source positions to the first copy at or after each; None if that is unknown."""
         left, end = sorted(set(wanted), reverse=True), state.promoted_at
         assert end is not None
-        low, high = (await self._log._backend.edges(self._log._deadline(None))).trim_mark, end
+        low, high = (
+            (await self._log.internals.backend.edges(self._log.internals.deadline(None))).trim_mark,
+            end,
+        )
         while high - low > 1:
             middle = Offset((low + high) // 2)
             async with aclosing(self._commits(middle, high)) as commits:
@@ -230,7 +235,7 @@ class Promotion:
     async def _ask(self, message: Message, name: str) -> Message:
         """Return the leader's reply. Any refusal but OLD_FENCE raises UsageError."""
         reply = await self._log.directory.ask(
-            message, self._log._deadline(None), f"create group {name}"
+            message, self._log.internals.deadline(None), f"create group {name}"
         )
         if isinstance(reply, GroupRefused):
             if reply.reason is GroupRefusal.OLD_FENCE:

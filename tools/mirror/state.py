@@ -120,14 +120,14 @@ def checked_mirror_name(name: str) -> str:
 
 def internal_table(log: Log, name: str) -> Table:
     """Return a table whose name has a colon. It loads despite trimmed or lost offsets."""
-    return Table(log, name, "skip")
+    return Table(log.internals, name, "skip")
 
 
 async def may_lack_rows(log: Log, table: Table) -> bool:
     """Return True if offsets at which a table may have had rows were trimmed or lost."""
     await table.get(STATE_KEY)
     try:
-        await Table(log, table.name, "raise").get(STATE_KEY)
+        await Table(log.internals, table.name, "raise").get(STATE_KEY)
     except (TrimmedError, LostError):
         return True
     return False

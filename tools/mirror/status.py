@@ -118,7 +118,7 @@ class _StateSearch:
 
     async def _any_state(self, start: Offset, end: Offset) -> StreamRecord | None:
         wanted = {self._table.id: self._table.name}
-        batches = self._log._select_streams(
+        batches = self._log.internals.scanner.select_streams(
             wanted, start, end, EARLIEST, on_lost="skip", rules=KEPT
         )
         async with aclosing(batches):
@@ -144,7 +144,7 @@ class MirrorMonitor:
             UnavailableError: The cluster did not answer.
         """
         log, searches = self.log, self._searches
-        for each in await log.guarded.list_all(log._deadline(None)):
+        for each in await log.guarded.list_all(log.internals.deadline(None)):
             name = each.name.removeprefix(MIRROR_PREFIX)
             if name != each.name and "." not in name and name not in searches:
                 searches[name] = _StateSearch(log, each)

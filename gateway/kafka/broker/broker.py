@@ -229,7 +229,7 @@ class Broker:
     @property
     def has_evicted(self) -> bool:
         """Whether the archive may have records below `trim_mark`. Otherwise they are deleted."""
-        return self._replayer.trim_mark > self.log._backend.known.trim_mark
+        return self._replayer.trim_mark > self.log.internals.backend.known.trim_mark
 
     @property
     def is_disconnected(self) -> bool:

@@ -75,7 +75,7 @@ class StateReplayer:
     @property
     def trim_mark(self) -> Offset:
         """The lowest log offset that the units are known to have."""
-        return self.log._backend.archived_until
+        return self.log.internals.backend.archived_until
 
     async def run(self) -> None:
         """Replay the log until cancelled.

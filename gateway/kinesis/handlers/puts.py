@@ -75,7 +75,7 @@ async def _put(
         return [], error
     # A resharding just below these offsets decides their shards, whichever gateway has written it.
     # A failed append may have used up the request's time.
-    await service.catalog.reach(positions[-1].offset, service.log._deadline(None))
+    await service.catalog.reach(positions[-1].offset, service.log.internals.deadline(None))
     row = service.current(stream)
     placed, mapped = [], positions[0].offset
     shards = service.shard_map(name, row, mapped)
@@ -146,7 +146,7 @@ async def _append(
     positions: list[Position] = []
     for part in chunks(tuple(records), ENTRY_BYTES_MAX):
         try:
-            positions += await service.log._backend.append(part, deadline)
+            positions += await service.log.internals.backend.append(part, deadline)
         except CorfuError as error:
             return positions, error
         service.catalog.on_appended(positions[-1].offset)

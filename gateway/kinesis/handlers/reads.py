@@ -142,11 +142,13 @@ async def read_page(
     log, row = service.log, service.current(stream)
     shard = find_shard(row.shards, shard_id(page.iterator.shard))
     end = tail if shard.end is None else shard.end
-    start = max(page.iterator.position, (shard.start, 0), (log._backend.known.trim_mark, 0))
+    start = max(
+        page.iterator.position, (shard.start, 0), (log.internals.backend.known.trim_mark, 0)
+    )
     offset, index = Offset(start[0]), start[1]
     examined_ms, full_at = service.wall_ms(), None
-    until = log._now() + _PAGE_S
-    while offset < end and full_at is None and log._now() < until:
+    until = log.internals.now() + _PAGE_S
+    while offset < end and full_at is None and log.internals.now() < until:
         chunk = await service.cache.chunk_at(stream.in_log, offset, end)
         for entry in chunk.entries_from(offset):
             if entry.offset >= end:

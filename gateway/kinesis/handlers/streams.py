@@ -52,7 +52,7 @@ async def create_stream(
         if name not in directory.guarded:
             # Creating the stream again lists it again, if the archive has hidden it.
             directory.deleted.add(name)
-            await service.log._backend.stream_ids((name,), deadline, create=True)
+            await service.log.internals.backend.stream_ids((name,), deadline, create=True)
     except LimitError as error:
 
         async def delete(old: StreamRow | None) -> StreamRow:

@@ -50,12 +50,12 @@ async def _events(
     tail: Offset,
 ) -> ShardEvents:
     log = service.log
-    heartbeat_at = log._now()
+    heartbeat_at = log.internals.now()
     ends_at = heartbeat_at + SUBSCRIPTION_S
     with service.followers.subscribed(stream.in_log, tail) as follower:
-        while (now := log._now()) < ends_at:
+        while (now := log.internals.now()) < ends_at:
             tail, is_due = max(tail, follower.end), now >= heartbeat_at
-            await service.catalog.reach(tail, log._deadline(None))
+            await service.catalog.reach(tail, log.internals.deadline(None))
             call.caller.require(Operation.READ, stream.name)
             consumer.find(service.current(stream))
             delay_s = call.caller.delay_s(QuotaKind.FETCH)
@@ -69,12 +69,12 @@ async def _events(
             if page.records or is_due:
                 continuation = gap_number(iterator.shard, *iterator.position)
                 yield page.reply() | {"ContinuationSequenceNumber": continuation}
-                heartbeat_at = log._now() + _HEARTBEAT_S
-            wait_s = max(0.0, min(heartbeat_at, ends_at) - log._now())
+                heartbeat_at = log.internals.now() + _HEARTBEAT_S
+            wait_s = max(0.0, min(heartbeat_at, ends_at) - log.internals.now())
             if delay_s:
                 await log.endpoint.sleep(min(delay_s, wait_s))
             elif iterator.offset >= tail:
                 await follower.wait_beyond(tail, wait_s)
                 if follower.end <= tail:
                     # A gateway that is cut off from the cluster must not report that it is current.
-                    tail = await service.catalog.catch_up(log._deadline(None))
+                    tail = await service.catalog.catch_up(log.internals.deadline(None))

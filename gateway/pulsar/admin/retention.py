@@ -64,7 +64,7 @@ async def _state(call: AdminCall) -> StreamState | None:
     if not await log.archive.is_on():
         return None
     stream = await call.service.catalog.open_stream(call.topic.stream)
-    return await log.archive.state_of(stream.id, log._deadline(None))
+    return await log.archive.state_of(stream.id, log.internals.deadline(None))
 
 
 async def _changeable_state(call: AdminCall) -> StreamState:
@@ -85,4 +85,4 @@ async def _changeable_state(call: AdminCall) -> StreamState:
 
 async def _store(call: AdminCall, old: StreamState, policy: StreamPolicy) -> None:
     log = call.service.log
-    await set_gateway_policy(log.archive, old, policy, log._deadline(None))
+    await set_gateway_policy(log.archive, old, policy, log.internals.deadline(None))

@@ -209,7 +209,7 @@ class PulsarSubscription:
 
     def _known_tail(self) -> Offset:
         """Return an offset above all that a client can have received, or got a receipt for."""
-        known = self._topic.log._backend.known.tail, self._topic.fence.offset
+        known = self._topic.log.internals.backend.known.tail, self._topic.fence.offset
         return Offset(max(*known, self.queue.read_position.offset + 1))
 
     def _apply_early_acks(self) -> None:

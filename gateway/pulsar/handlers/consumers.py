@@ -60,7 +60,7 @@ class Consumer:
         self.epoch = request.consumer_epoch if request.HasField("consumer_epoch") else None
         self._service = service
         self._metadata = {each.key: each.value for each in request.metadata}
-        self._connected_at, self._connected_ms = service.log._now(), service.wall_ms()
+        self._connected_at, self._connected_ms = service.log.internals.now(), service.wall_ms()
         self._sent = ThroughputCounter()
 
     @property
@@ -110,7 +110,7 @@ class Consumer:
         """See `Receiver`. `ack_set` also hides removed records: not all clients skip them."""
         body, count, (offset, index) = batch.body(), batch.permits(mask), batch.position
         self.permits -= count
-        self._sent.add(self._service.log._now(), 1, count, len(body))
+        self._sent.add(self._service.log.internals.now(), 1, count, len(body))
         self._service.counts["messages_out"] += count
         self._service.counts["bytes_out"] += len(body)
         self.session.send_message(
@@ -124,7 +124,9 @@ class Consumer:
 
     def stats(self) -> dict[str, Any]:
         """Return its part of the admin API's topic statistics."""
-        messages_per_s, bytes_per_s = self._sent.rates(self._service.log._now(), self._connected_at)
+        messages_per_s, bytes_per_s = self._sent.rates(
+            self._service.log.internals.now(), self._connected_at
+        )
         since = datetime.fromtimestamp(self._connected_ms / 1000, UTC)
         return {
             "consumerName": self.name,

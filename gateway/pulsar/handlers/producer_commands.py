@@ -74,7 +74,9 @@ async def _make_appendable(service: PulsarService, topic: LoadedTopic) -> None:
         raise not_allowed(
             f"{topic.name} is a guarded stream or a table, which Pulsar can only read"
         )
-    (id_,) = await log._backend.stream_ids((stream.name,), log._deadline(None), create=True)
+    (id_,) = await log.internals.backend.stream_ids(
+        (stream.name,), log.internals.deadline(None), create=True
+    )
     if id_ != stream.id:
         topic.close("its stream was removed")
         raise not_ready(f"the stream of {topic.name} was removed")
@@ -83,7 +85,7 @@ async def _make_appendable(service: PulsarService, topic: LoadedTopic) -> None:
 async def _large_refusal(service: PulsarService) -> str | None:
     """Ask in advance: a refused append would close the topic, and its client would repeat it."""
     try:
-        await check_large_allowed(service.log.directory, service.log._deadline(None))
+        await check_large_allowed(service.log.directory, service.log.internals.deadline(None))
     except UsageError as error:
         return str(error)
     return None

@@ -85,7 +85,7 @@ class BatchCache(ChunkStore[BatchChunk]):
     """Loads the chunks of all topics of a gateway, and keeps the newest ones."""
 
     def __init__(self, log: LogClient, bytes_max: int = CACHE_BYTES) -> None:
-        super().__init__(log._now, bytes_max)
+        super().__init__(log.internals.now, bytes_max)
         self._log = log
         self._loads: dict[_Range, _Load] = {}
         self._idle: dict[_Range, tuple[float, _Scan]] = {}
@@ -146,7 +146,7 @@ class BatchCache(ChunkStore[BatchChunk]):
     async def _scan(self, range_: _Range) -> _Scan:
         """Yield adjacent chunks that cover a range. Deleted and lost entries are skipped."""
         source, start, end = range_
-        decoder = BatchDecoder(source.stream, self._log._backend.codec)
+        decoder = BatchDecoder(source.stream, self._log.internals.backend.codec)
         async with aclosing(scan_kept(self._log, (source.stream.id,), start, end)) as scan:
             async for values in scan:
                 left = deque(values)

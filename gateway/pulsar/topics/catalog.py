@@ -132,26 +132,28 @@ class PulsarCatalog:
     def __init__(self, log: LogClient, source: TableSource) -> None:
         self.source = source
         self._log = log
-        self._table = Table(log, PULSAR_CATALOG, source.on_lost)
+        self._table = Table(log.internals, PULSAR_CATALOG, source.on_lost)
 
     @property
     def offset(self) -> Offset:
         """The rows in memory reflect exactly the entries below this offset."""
-        return self._log._tables.offset
+        return self._log.internals.tables.offset
 
     @property
     def _rows(self) -> Rows:
-        if not self._log._tables.has((self.source,)):
+        if not self._log.internals.tables.has((self.source,)):
             raise not_ready("the catalog of topics is being loaded")
-        return self._log._tables.rows[PULSAR_CATALOG]
+        return self._log.internals.tables.rows[PULSAR_CATALOG]
 
     async def catch_up(self) -> None:
         """Apply all changes that were made before this call."""
-        await self._log._tables.catch_up((self.source,), self._log._deadline(None))
+        await self._log.internals.tables.catch_up(
+            (self.source,), self._log.internals.deadline(None)
+        )
 
     async def reach(self, until: Offset, deadline: float) -> None:
         """Apply the changes below a granted offset."""
-        await self._log._tables.reach(until, (self.source,), deadline)
+        await self._log.internals.tables.reach(until, (self.source,), deadline)
 
     def row(self, stream: str) -> TopicRow | None:
         """Return the row of a stream's topic, which may be deleted; None if it has none."""
@@ -311,22 +313,24 @@ class PulsarCatalog:
             return found
         if await log.archive.is_on(fresh=False):
             # The gateways' keys may set the policy only of a stream that is created in this way.
-            await log.archive.create_gateway_stream(stream, log._deadline(None))
+            await log.archive.create_gateway_stream(stream, log.internals.deadline(None))
             # Creating the stream again lists it again, if its deletion has hidden it.
             log.directory.deleted.add(stream)
-        (id_,) = await log._backend.stream_ids((stream,), log._deadline(None), create=True)
+        (id_,) = await log.internals.backend.stream_ids(
+            (stream,), log.internals.deadline(None), create=True
+        )
         return NamedStream(stream, id_)
 
     async def delete_records(self, stream: str, end: Offset) -> None:
         """Delete a managed topic's records below `end`, if the archive is on and allows that."""
-        archive, deadline = self._log.archive, self._log._deadline(None)
+        archive, deadline = self._log.archive, self._log.internals.deadline(None)
         if not await archive.is_on(fresh=False) or not (found := await self._find_stream(stream)):
             return
         if (await archive.state_of(found.id, deadline)).owner is PolicyOwner.GATEWAY:
             await store_deletion(archive, found.id, end, deadline, hides=True, as_admin=False)
 
     async def _find_stream(self, name: str) -> NamedStream | None:
-        id_ = await self._log.directory.find_stream(name, self._log._deadline(None))
+        id_ = await self._log.directory.find_stream(name, self._log.internals.deadline(None))
         return None if id_ is None else NamedStream(name, id_)
 
     async def _change_topic(

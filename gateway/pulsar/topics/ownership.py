@@ -81,7 +81,7 @@ class TopicOwnership:
     async def members(self) -> tuple[MemberStatus, ...]:
         """Return the live gateways. Concurrent calls share a request. Raises UnavailableError."""
         if self._listing is None or self._listing.done():
-            listing = live_gateways(self._log, self._log._deadline(_WAIT_S), PULSAR_GROUP)
+            listing = live_gateways(self._log, self._log.internals.deadline(_WAIT_S), PULSAR_GROUP)
             self._listing = background_task(asyncio.get_running_loop(), listing)
             self._listing.add_done_callback(retrieve_error)
         return await shielded(self._listing)
@@ -95,14 +95,14 @@ class TopicOwnership:
             PulsarError: The topic has no owner yet.
             UnavailableError: The cluster's leader is unreachable.
         """
-        slot, deadline = slot_of_topic(stream), self._log._deadline(_WAIT_S)
+        slot, deadline = slot_of_topic(stream), self._log.internals.deadline(_WAIT_S)
         while not self.holds(stream):
             for each in await self.members():
                 label = each.label.removesuffix(CUT_OFF_SUFFIX)
                 is_live = label not in ("", self.urls.label) and each.silent_ms < _SILENT_MS_MAX
                 if is_live and each.target.first <= slot < each.target.end:
                     return GatewayUrls.of_label(label)
-            if self._log._now() > deadline:
+            if self._log.internals.now() > deadline:
                 raise not_ready(f"no gateway owns the topic of stream {stream} yet")
             await self._log.endpoint.sleep(_POLL_S)
         return self.urls

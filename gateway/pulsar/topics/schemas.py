@@ -208,7 +208,7 @@ class SchemaRegistry:
         self.strategy_of = strategy_of
         self._log = log
         self._now_ms = now_ms
-        self._table = Table(log, TABLE, on_lost)
+        self._table = Table(log.internals, TABLE, on_lost)
 
     async def load(self) -> None:
         """Create and read the table. Doing that later would delay the reads of all other tables."""

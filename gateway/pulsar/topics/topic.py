@@ -317,12 +317,12 @@ class LoadedTopic:
                     waiter.set_result(None)
 
     async def _append_fenced(self, entry: EntryBuilder, range_: StateRange | None) -> Offset:
-        log, appender = self.log, self.log._backend.appender
+        log, appender = self.log, self.log.internals.backend.appender
         tables: dict[StreamId, RowChanges] = {self._table.id: entry.rows} if entry.rows else {}
         if range_ != self._state.range:
             change = {state_key(self.stream.name): msgspec.json.encode(range_)}
             tables[self._catalog.source.stream.id] = change
-        shape, now_us = log.directory.shapes.get(self.stream.name), appender._wall_us()
+        shape, now_us = log.directory.shapes.get(self.stream.name), log.internals.wall_us()
         records, headers = entry.encode(self.stream.id, shape, self._keyless_slot, tables, now_us)
         if self._condition is not None and not tables:
             condition = self._condition.as_of(self._snapshot)
@@ -332,7 +332,9 @@ class LoadedTopic:
             condition = Condition(self._snapshot, self._reads, written, self._check_fence)
             if not tables:
                 self._condition = condition
-        stored = appender.begin_columns_if(records, headers, now_us, condition, log._deadline(None))
+        stored = appender.begin_columns_if(
+            records, headers, now_us, condition, log.internals.deadline(None)
+        )
         return (await stored).offset
 
     def _keyless_slot(self, partition: int) -> int:

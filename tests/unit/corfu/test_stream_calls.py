@@ -331,7 +331,9 @@ def test_reader_of_some_slots_gets_their_records_and_its_progress():
         await a.append_many([a.record(b"", key=key) for key in keys])
         await log.append_many([b"bare", b"too"])
         for end, reached in [(None, (2, 0)), (Position(1, 1), (1, 1))]:
-            got = await all_of(log._read_streams(["a"], 0, end, follow=False, slots=range(5, 300)))
+            got = await all_of(
+                log.internals.scanner.read_streams(["a"], 0, end, follow=False, slots=range(5, 300))
+            )
             found = [record.key for batch in got for record in batch.records]
             assert found == [key for key in keys if 5 <= slot_of(key) < 300]
             assert got[-1].reached == reached

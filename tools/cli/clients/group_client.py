@@ -97,7 +97,7 @@ class GroupClient:
             return SlotMapping.STORED
         # An old leader would not reply. No group maps by key while any replica is old.
         versions = VersionSurvey(REMOVAL_VERSION)
-        await versions.survey(self.log.endpoint, self.log._backend.cluster.layout.replicas)
+        await versions.survey(self.log.endpoint, self.log.internals.backend.cluster.layout.replicas)
         if versions.old:
             return SlotMapping.STORED
         reply = await self.ask(GetGroupMapping(self._request(), name), f"find group {name!r}")

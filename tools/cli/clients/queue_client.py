@@ -80,7 +80,9 @@ async def queue_of_group(log: LogClient, group: str) -> str | None:
     """Return the name of the queue whose workers form a group; None for an ordinary group."""
     if (name := group.removesuffix(QUEUE_GROUP_SUFFIX)) in (group, ""):
         return None
-    table = await log._backend.find_guarded(QUEUE_PREFIX + name, log._deadline(None))
+    table = await log.internals.backend.find_guarded(
+        QUEUE_PREFIX + name, log.internals.deadline(None)
+    )
     return None if table is None else name
 
 
@@ -92,8 +94,10 @@ async def queue_names(log: LogClient) -> list[str]:
 
 async def queue_status(log: LogClient, group: GroupSummary, jobs_max: int = 0) -> QueueStatus:
     """Return the status of the queue of a group. The log keeps the queue's rows in memory."""
-    rows = await QueueTable(log, group.name.removesuffix(QUEUE_GROUP_SUFFIX), "skip").rows()
-    return QueueStatus.of(group, rows, log._wall_time(), jobs_max)
+    rows = await QueueTable(
+        log.internals, group.name.removesuffix(QUEUE_GROUP_SUFFIX), "skip"
+    ).rows()
+    return QueueStatus.of(group, rows, log.internals.wall_time(), jobs_max)
 
 
 async def list_queues(log: LogClient, groups: Iterable[GroupSummary]) -> list[QueueStatus]:
@@ -116,14 +120,16 @@ async def is_half_removed(groups: GroupClient, name: str) -> bool:
     """Return True if an interrupted removal has left a queue's rows without its group."""
     if await groups.find(queue_group(name)) is not None:
         return False
-    rows = await QueueTable(groups.log, name, "skip").rows()
+    rows = await QueueTable(groups.log.internals, name, "skip").rows()
     ranges = stored_ranges(rows)
     return any(each.cursor != UNSET for each in ranges) or any(parked_records(rows, ranges))
 
 
 async def reset_queue(groups: GroupClient, info: GroupIs, to: Position, progress: Progress) -> None:
     """Forget a queue's outcomes, and have it deliver all records from `to` on."""
-    table = QueueTable(groups.log, info.summary.name.removesuffix(QUEUE_GROUP_SUFFIX), "skip")
+    table = QueueTable(
+        groups.log.internals, info.summary.name.removesuffix(QUEUE_GROUP_SUFFIX), "skip"
+    )
     await table.reset(to)
     # The group's new fence makes idle workers claim their slots again, and so find the reset.
     await groups.reset(info, to)
@@ -136,6 +142,6 @@ async def remove_queue(
     """Remove a queue that has no workers. Its table remains, with one row."""
     if group is not None:
         await groups.remove(group)
-    table = QueueTable(groups.log, name, "skip")
+    table = QueueTable(groups.log.internals, name, "skip")
     await table.reset(UNSET)
     await table.delete_obsolete_rows(progress)

@@ -132,7 +132,7 @@ class StreamMeter:
             UnavailableError: No leader responds. If only units fail, the report has `problems`.
         """
         log, sample, clock = self.log, self._sample, self.log.endpoint.now
-        trim_mark, tail = await log._backend.edges(clock() + log.settings.timeout_s)
+        trim_mark, tail = await log.internals.backend.edges(clock() + log.settings.timeout_s)
         ids = await log.stream_ids(clock() + log.settings.timeout_s)
         self._discard_trimmed(trim_mark)
         if await log.archive.is_on(fresh=False):
@@ -202,9 +202,11 @@ class StreamMeter:
     async def _next_entry(self, start: Offset, end: Offset) -> Value | None:
         """Return the first entry or trimmed offset in a range. The latter has the timestamp 0."""
         log, skipped = self.log, (State.JUNK, State.LOST)
-        value = await log._read_value(start, log.endpoint.now() + log.settings.timeout_s)
+        value = await log.internals.scanner.read_value(
+            start, log.endpoint.now() + log.settings.timeout_s
+        )
         # A policy deletes single entries, so older ones may precede such an offset.
-        is_deleted = value.state is State.TRIMMED and start >= log._backend.known.trim_mark
+        is_deleted = value.state is State.TRIMMED and start >= log.internals.backend.known.trim_mark
         if value.state not in skipped and not is_deleted:
             return value
         async with aclosing(self._scan(start, end)) as scan:
@@ -215,7 +217,7 @@ class StreamMeter:
 
     async def _scan(self, start: int, end: int) -> AsyncGenerator[list[Value], None]:
         """Yield the values of a range, without what the streams' policies have deleted."""
-        backend, timeout_s = self.log._backend, self.log.settings.timeout_s
+        backend, timeout_s = self.log.internals.backend, self.log.settings.timeout_s
         while start < end:
             scan = backend.scan(Offset(start), Offset(end), timeout_s, rules=KEPT)
             # The error means that a start has risen during the scan. A new scan accepts that.
@@ -283,7 +285,7 @@ class StreamMeter:
 
     async def _read(self, found: CountedRange, end: int, cost_max: float) -> None:
         """Extend an empty range up to `end`, or until its cost reaches `cost_max`."""
-        backend, cost_before = self.log._backend, self.cost
+        backend, cost_before = self.log.internals.backend, self.cost
         async with aclosing(self._scan(found.start, end)) as scan:
             async for values in scan:
                 for value in values:
@@ -322,7 +324,7 @@ class StreamMeter:
             if is_large:
                 found.payload_bytes += parts_of(value).length
             size = 0
-            for count in count_entry(joined, self.log._backend.codec):
+            for count in count_entry(joined, self.log.internals.backend.codec):
                 found.add(count, is_large=is_large)
                 if is_large and joined.missing:
                     found.approximate.add(count.stream)

@@ -66,7 +66,7 @@ class RecordLabeller:
             None,
             EARLIEST if is_whole else Position(part.offset, part.first),
             None if is_whole else Position(part.offset, end),
-            self._log._backend.codec,
+            self._log.internals.backend.codec,
         )
         try:
             selector.take(value)

@@ -18,6 +18,7 @@ import corfu
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError
 from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
+from corfu.scans.scanner import ScanOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.output import Output
@@ -66,13 +67,23 @@ class ReadOptions:
     group: str | None = None
     parquet: ParquetTarget | None = None
 
+    def scan_options(self, start: Place | Edge, end: Place | None) -> ScanOptions:
+        """Return the options of the scan or follow of a range."""
+        # A time or a count asks for the records that are kept. Only a position can miss some.
+        return ScanOptions(
+            start,
+            None if self.follow else end,
+            self.on_lost,
+            raw=self.raw,
+            follow=self.follow,
+            accepts_starts=self.start is None,
+        )
+
 
 async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
     """Connect to the cluster and print the records that `options` selects."""
     async with corfu.connect(cluster, timeout=timeout_s, dictionary=options.dictionaries) as log:
         began = time.monotonic()
-        # A time or a count asks for the records that are kept. Only a position can miss some.
-        log._accepts_starts = options.start is None
         try:
             if options.until is not None:
                 options = replace(options, end=await end_at_time(log, options.until))
@@ -97,17 +108,9 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
                 )
 
 
-def _scan(
-    log: corfu.Log,
-    start: Place | Edge,
-    end: Place | None,
-    on_lost: OnLost,
-    streams: Sequence[str],
-    raw: bool,
-) -> Batches:
-    if streams:
-        return log.scan_batches(start, end, streams=streams, on_lost=on_lost)
-    return log.scan_batches(start, end, on_lost=on_lost, raw=raw)
+def _scan(log: corfu.Log, streams: Sequence[str], options: ScanOptions) -> Batches:
+    scanner = log.internals.scanner
+    return scanner.stream_batches(streams, options) if streams else scanner.log_batches(options)
 
 
 async def _start_place(log: corfu.Log, options: ReadOptions) -> Place | Edge:
@@ -126,15 +129,12 @@ async def end_at_time(log: corfu.Log, until: float) -> Offset:
     end = max(start, await log.tail(linearizable=False))
     # Near a long run of filled offsets, `seek` may return too early an offset. That is safe for
     # the start of a range, but at its end it would omit records.
-    accepted, log._accepts_starts = log._accepts_starts, True
-    try:
-        async with aclosing(log.scan_batches(start, end, on_lost="skip", raw=True)) as batches:
-            async for batch in batches:
-                for record in batch:
-                    if time_us(record.time) >= time_us(until):
-                        return record.position.offset
-    finally:
-        log._accepts_starts = accepted
+    options = ScanOptions(start, end, "skip", raw=True, accepts_starts=True)
+    async with aclosing(_scan(log, (), options)) as batches:
+        async for batch in batches:
+            for record in batch:
+                if time_us(record.time) >= time_us(until):
+                    return record.position.offset
     return end
 
 
@@ -168,8 +168,9 @@ async def place_before(
     while count and until > earliest:
         start = Offset(max(earliest, until - max(reach, count)))
         places: deque[Position] = deque(maxlen=count)
+        options = ScanOptions(start, end, on_lost, raw=raw, accepts_starts=True)
         try:
-            async with aclosing(_scan(log, start, end, on_lost, streams, raw)) as batches:
+            async with aclosing(_scan(log, streams, options)) as batches:
                 async for batch in batches:
                     places.extend(record.position for record in batch)
         except TrimmedError as error:
@@ -188,18 +189,10 @@ def _selected(
     log: LogClient, options: ReadOptions, start: Place | Edge, end: Place | None = None
 ) -> Batches:
     """Scan or follow the records that `options` selects."""
-    streams, on_lost, raw = options.streams, options.on_lost, options.raw
-    if streams and options.follow:
-        return log.follow_batches(start, streams=streams, on_lost=on_lost)
-    if streams:
-        return log.scan_batches(start, end, streams=streams, on_lost=on_lost)
-    batches = (
-        log.follow_batches(start, on_lost=on_lost, raw=raw)
-        if options.follow
-        else log.scan_batches(start, end, on_lost=on_lost, raw=raw)
-    )
-    if not options.labelled:
-        return batches
+    scan = options.scan_options(start, end)
+    if options.streams or not options.labelled:
+        return _scan(log, options.streams, scan)
+    batches = log.internals.scanner.log_batches(scan)
     return RecordLabeller(log, warn, waits=options.follow).labelled(batches)
 
 
@@ -222,10 +215,8 @@ async def _read_as_member(log: LogClient, group: str, options: ReadOptions) -> N
 async def _record_batches(
     log: LogClient, options: ReadOptions
 ) -> AsyncGenerator[RecordBatch, None]:
-    place, streams = await _start_place(log, options), options.streams or None
-    if options.follow:
-        return log.follow_arrow(place, streams=streams, on_lost=options.on_lost)
-    return log.scan_arrow(place, options.end, streams=streams, on_lost=options.on_lost)
+    scan = options.scan_options(await _start_place(log, options), options.end)
+    return log.internals.scanner.arrow_batches(options.streams or None, scan)
 
 
 async def _follow(log: LogClient, options: ReadOptions) -> None:

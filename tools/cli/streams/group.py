@@ -300,7 +300,9 @@ async def _skipped(
 
     async def slots_from(start: Position) -> AsyncGenerator[int, None]:
         slots = range(GROUP_SLOTS)
-        batches = log._read_streams(streams, start, end, follow=False, slots=slots, mapping=mapping)
+        batches = log.internals.scanner.read_streams(
+            streams, start, end, follow=False, slots=slots, mapping=mapping
+        )
         async with aclosing(batches):
             async for batch in batches:
                 for record in batch.records:

@@ -75,7 +75,7 @@ class Site:
         self.address = f"{HOST}:{free_ports(1)[0]}"
         self.passwords: dict[str, str] = {}
         self._log = log
-        self._admin = KeyAdmin(log._backend.cluster)
+        self._admin = KeyAdmin(log.internals.backend.cluster)
 
     def _deadline(self) -> float:
         return self._log.endpoint.now() + _TIMEOUT_S

@@ -53,7 +53,7 @@ class ArchiveAdmin:
         """Allow the deletion in progress up to the tail that its client has learned."""
         assert self._deleting is not None
         stream, log = self._deleting
-        self._requested[stream] = max(self._requested[stream], log._backend.known.tail)
+        self._requested[stream] = max(self._requested[stream], log.internals.backend.known.tail)
 
     async def turn_on(self, log: LogClient) -> None:
         """Turn the archive on, and retry until it is."""
@@ -177,7 +177,7 @@ class ArchiveAdmin:
         for name in STREAMS if self._world.options.archive_steps else ():
             policy = self._auditor.state_of(self._model.ids[name]).policy
             policy = replace(policy, inherits=False, time_s=0, size_bytes=0)
-            await _repeat_if_overtaken(log._backend.set_policy, name, policy, deadline)
+            await _repeat_if_overtaken(log.internals.backend.set_policy, name, policy, deadline)
 
 
 async def end_log_retention(log: LogClient, deadline: float) -> None:

@@ -294,9 +294,9 @@ class MirrorWorkload:
     async def _rows_in_order(self, west: LogClient) -> list[StreamRecord]:
         """Return every write of the copied tables and of the mirror's own table."""
         names = [state_table(west, self._route.name).name, *(self._prefix + t for t in TABLES)]
-        await west.guarded.find(names, west._deadline(None))
+        await west.guarded.find(names, west.internals.deadline(None))
         wanted = {west.directory.guarded[name].id: name for name in names}
-        batches = west._select_streams(wanted, Offset(0), await west.tail())
+        batches = west.internals.scanner.select_streams(wanted, Offset(0), await west.tail())
         return [record async for batch in batches for record in batch.records]
 
 

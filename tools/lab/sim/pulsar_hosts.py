@@ -53,7 +53,7 @@ class PulsarHost(GatewayMachine):
     @property
     def is_appending(self) -> bool:
         """See `GatewayMachine`."""
-        return self.service is None or not self.service.log._backend.appender.is_idle
+        return self.service is None or not self.service.log.internals.backend.appender.is_idle
 
     async def connect(self) -> PulsarTransport:
         """Open a connection and log in. Raises ConnectionError."""

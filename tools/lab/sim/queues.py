@@ -61,8 +61,8 @@ class QueueWorkload:
     async def prepare(self) -> None:
         """Create the streams and the table."""
         async with await connect(self._world) as log:
-            for handle in (log.stream(JOBS), log.stream(DEAD), QueueTable(log, QUEUE)):
-                await until_available(log, QUEUE, handle.create)
+            for handle in (log.stream(JOBS), log.stream(DEAD), QueueTable(log.internals, QUEUE)):
+                await until_available(log.internals, QUEUE, handle.create)
 
     def begin(self) -> None:
         """Start the clients."""
@@ -108,7 +108,9 @@ class QueueWorkload:
             is_acked = self._acked.get(each.position, -1) >= self._reset_fence
             if each.stream == JOBS and not (is_acked or each.position in letters):
                 return f"{each.data!r} at {each.position} is neither acknowledged nor dead"
-        rows = await until_available(log, QUEUE, QueueTable(log, QUEUE, "skip").rows)
+        rows = await until_available(
+            log.internals, QUEUE, QueueTable(log.internals, QUEUE, "skip").rows
+        )
         parked, obsolete = parked_records(rows, stored_ranges(rows))
         return f"job {min([*parked, *obsolete])} still has a row" if parked or obsolete else ""
 
@@ -123,7 +125,7 @@ class QueueWorkload:
                 crashes -= is_crash
                 data = b"%b %d" % (CRASH if is_crash else rng.choice(_KINDS), next(self._numbers))
                 delay = rng.expovariate(2) if rng.random() < 0.2 else None
-                self._due[data] = log._wall_time() + (delay or 0)
+                self._due[data] = log.internals.wall_time() + (delay or 0)
                 records.append(stream.record(data, key=rng.choice((None, "hot")), delay=delay))
             with suppress(AppendError):
                 await stream.append_many(records, timeout=TIMEOUT_S)
@@ -132,8 +134,8 @@ class QueueWorkload:
     async def _reset(self) -> None:
         log = await connect(self._world)
         await asyncio.sleep(self._rng.uniform(0, self._world.options.seconds))
-        self._reset_fence, table = math.inf, QueueTable(log, QUEUE, "skip")
-        self._reset_fence = await until_available(log, QUEUE, lambda: table.reset(ORIGIN))
+        self._reset_fence, table = math.inf, QueueTable(log.internals, QUEUE, "skip")
+        self._reset_fence = await until_available(log.internals, QUEUE, lambda: table.reset(ORIGIN))
         self._world.count("queue resets")
 
     async def _work(self) -> None:
@@ -151,7 +153,7 @@ class QueueWorkload:
         flushing = start_task(self._world, self._flush(queue, outcomes), "flusher")
         slow: list[asyncio.Task[None]] = []
         async for job in queue:
-            self._check_delivery(job, log._wall_time())
+            self._check_delivery(job, log.internals.wall_time())
             kind = (job.data or b"").split()[0]
             if kind == CRASH:
                 self._workers.restart_caller()
@@ -163,7 +165,7 @@ class QueueWorkload:
                 outcomes.append((job, math.inf, False))
             elif kind == FAIL or (kind == RETRY and job.deliveries == 1):
                 job.retry(after=(delay := self._rng.choice((0, 0.05, 0.5))))
-                outcomes.append((job, log._wall_time() + delay, False))
+                outcomes.append((job, log.internals.wall_time() + delay, False))
             else:
                 self._ack(job, outcomes)
         for task in (flushing, *slow):

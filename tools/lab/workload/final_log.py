@@ -83,7 +83,9 @@ async def _scan(
     except LostError as error:
         # A new scan after each lost offset would take too long in S3.
         first = error.offset
-        async with aclosing(log._backend.scan(first, tail, log._timeout_s, None, KEPT)) as lists:
+        async with aclosing(
+            log.internals.backend.scan(first, tail, log.internals.timeout_s, None, KEPT)
+        ) as lists:
             found = {v.offset async for values in lists for v in values if v.state is State.LOST}
         lost += [(offset, offset + 1) for offset in sorted({first, *found})]
         await _read_records(log, Offset(first + 1), tail, entries, "skip")

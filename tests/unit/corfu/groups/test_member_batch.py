@@ -15,11 +15,13 @@ from tests.unit.corfu.test_local_log import fake_log
 async def test_batch_behaves_like_the_list_of_its_records_with_their_fences(module):
     log, _ = fake_log(FakeDisk())
     async with log:
-        log._backend.codec.native = module
+        log.internals.backend.codec.native = module
         stream = log.stream("s")
         await stream.append(b"")
         await stream.append_many([stream.record(b"%d" % n, key=str(n)) for n in range(40)])
-        [read] = [batch async for batch in log._read_streams(["s"], 1, follow=False)]
+        [read] = [
+            batch async for batch in log.internals.scanner.read_streams(["s"], 1, follow=False)
+        ]
     [records], fences = read.parts, list(range(1, 1025))
     assert isinstance(records, list) == (module is None)
     batch = MemberBatch([RecordRange(records, 30, 40), RecordRange(records, 2, 9)], fences)

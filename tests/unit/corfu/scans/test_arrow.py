@@ -55,7 +55,7 @@ def blocking(tmp_path):
 @pytest.mark.parametrize("compression", [None, "zstd"])
 async def test_columns_have_the_fields_of_stream_records(tmp_path, either, compression):
     async with corfu.local(tmp_path / "log", compression=compression) as log:
-        log._backend.codec.native = either
+        log.internals.backend.codec.native = either
         for _ in range(3):
             await log.append_many(varied(log))
         bare = await log.read(await log.append(b"alone"))

@@ -439,7 +439,7 @@ def test_append_token_of_old_epoch_is_filled_and_never_used() -> None:
                 reply = cluster.answer_replica(to, message)
                 cluster.layout = make_layout(2, 100)
                 cluster.tail = 100
-                await log._backend.cluster.refresh()
+                await log.internals.backend.cluster.refresh()
                 return reply
             return None
 

@@ -236,7 +236,7 @@ def test_entry_appended_before_its_chain_was_lost_is_reported_as_appended() -> N
                     Segment(Offset(1), None, ()),
                 )
                 cluster.layout = make_layout(epoch=2, first_offset=1, segments=segments)
-                await log._backend.cluster.refresh()
+                await log.internals.backend.cluster.refresh()
                 return written
             return None
 

@@ -123,7 +123,9 @@ def test_scan_large_entries_stay_within_window_budget() -> None:
 
 async def read_window(cluster: FakeCluster, log: LogClient, end: int) -> list[bytes]:
     deadline = cluster.now() + 2.0
-    values, reached = await log._backend.reader.read_window(Offset(0), Offset(end), deadline)
+    values, reached = await log.internals.backend.reader.read_window(
+        Offset(0), Offset(end), deadline
+    )
     assert reached == end
     return [value.records[0] for value in values]
 
@@ -185,7 +187,7 @@ def test_scan_uses_the_chains_of_each_segment() -> None:
 def test_scan_with_the_next_segment_cached_reads_no_further_than_its_segment() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await log.read(Offset(2))
-        chains, asked = log._backend.reader.chains, []
+        chains, asked = log.internals.backend.reader.chains, []
         read = chains.read
 
         def recording_read(span, start, end, **more):
@@ -193,7 +195,7 @@ def test_scan_with_the_next_segment_cached_reads_no_further_than_its_segment() -
             return read(span, start, end, **more)
 
         chains.read = recording_read
-        await log._backend.reader.read_window(Offset(0), Offset(4), log.endpoint.now() + 5)
+        await log.internals.backend.reader.read_window(Offset(0), Offset(4), log.endpoint.now() + 5)
         assert asked == [(0, 1)]
 
     cluster = filled_cluster(4)
@@ -355,7 +357,7 @@ def test_scan_yields_the_records_before_a_gap_then_reports_its_offset() -> None:
 def test_scan_over_very_many_holes_asks_for_a_bounded_number_at_a_time() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.tail = 10_000
-        reader = log._backend.reader
+        reader = log.internals.backend.reader
         windows = [reader.read_window(at, at + 64, None) for at in range(0, 64 * 40, 64)]
         reading, peak_tasks = asyncio.gather(*windows), 0
         while not cluster.requests(Fill):

@@ -1,24 +1,23 @@
-"""`CopyTransaction`: the internal interface through which a mirror commits copied records."""
+"""`ManualTransaction`: the internal interface through which queues and mirrors commit."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Self
+from collections.abc import Iterable
+from typing import Self
 
 from corfu.formats.labels import NewRecord
+from corfu.log_internals import LogInternals
 from corfu.transactions import Transaction
 
-if TYPE_CHECKING:
-    from corfu.log import Log
 
-
-class CopyTransaction(Transaction):
-    """One attempt of a transaction whose records may keep their hash slots.
+class ManualTransaction(Transaction):
+    """One attempt of a transaction that its caller commits.
 
     Use it as a context manager, call `commit`, and retry after a ChangedError yourself. Each read
-    and the commit have the log's default timeout. It does not support `append`.
+    and the commit have the log's default timeout.
     """
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: LogInternals) -> None:
         super().__init__(log, None)
 
     def __enter__(self) -> Self:
@@ -27,8 +26,15 @@ class CopyTransaction(Transaction):
     def __exit__(self, *_error: object) -> None:
         self._end()
 
+    def append_records(self, records: Iterable[NewRecord]) -> None:
+        """Like `append`, for records that are already built."""
+        self._appends += records
+
     def append_copy(self, record: NewRecord, slot: int | None) -> None:
-        """Append a record to a stream or table that this log has opened. None is the usual slot."""
+        """Append a record to a stream or table that this log has opened. None is the usual slot.
+
+        A transaction that uses this method must not append in any other way.
+        """
         self._appends.append(record)
         self._slots.append(slot)
 

@@ -1,0 +1,567 @@
+"""`Scanner`: the pipeline from a backend's values to the records and errors that readers get."""
+
+# ruff: noqa: ASYNC109 - a timeout says what became of the call; asyncio.timeout cannot.
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, assert_never
+
+from corfu.backend import Edges, ScanRules
+from corfu.client.directory import checked_streams
+from corfu.errors import (
+    CorfuError,
+    DeletedRecordError,
+    JunkError,
+    LostError,
+    MissingCodecError,
+    TrimmedError,
+    UnavailableError,
+    UnwrittenError,
+)
+from corfu.formats.filters import ALL_SLOTS, Filter, slot_bits
+from corfu.formats.large import is_main
+from corfu.formats.value import Value
+from corfu.log_context import LogContext
+from corfu.messages import SlotMapping
+from corfu.places import (
+    EARLIEST,
+    LATEST,
+    Edge,
+    OnLost,
+    Place,
+    begin_of,
+    check_on_lost,
+    checked_place,
+    checked_timeout,
+    end_of,
+    offset_of,
+)
+from corfu.read_batch import Batch
+from corfu.scans import arrow
+from corfu.scans.columns import ColumnSelector
+from corfu.scans.iterators import ResumableIterator, resumable
+from corfu.scans.large_reader import join, with_joined
+from corfu.scans.seek import ReadRange, seek_time
+from corfu.scans.whole_log import BatchBuilder, check_not_raw
+from corfu.stream_records import RecordSelector, StreamBatch, StreamRecord
+from corfu.types import OFFSET_MAX, Offset, Position, Record, State, StreamId
+
+if TYPE_CHECKING:
+    from pyarrow import RecordBatch
+
+T = TypeVar("T")
+
+_TRIM_MARK_WAIT_S = 1.0
+"""Time to wait for the latest trim mark when nothing else is needed from the sequencer."""
+
+_CHUNK_BATCHES_MAX = 8
+"""Limit on the batches that a scan prepares at once. Kafka batches are expanded for them."""
+
+
+class ScanOptions(NamedTuple):
+    """The arguments of `Log.scan` or `Log.follow`, except for the streams."""
+
+    start: Place | Edge
+    end: Place | Edge | None = None
+    on_lost: OnLost = "raise"
+    timeout: float | None = None
+    raw: bool = False
+    follow: bool = False
+    idle_timeout: float | None = None
+    accepts_starts: bool = False
+    """Whether the scan skips what its streams have deleted, as one from EARLIEST always does."""
+
+    @property
+    def rules(self) -> ScanRules:
+        """The scan's treatment of records that policies have deleted."""
+        accepts_starts = self.accepts_starts or self.start is EARLIEST
+        return ScanRules(accepts_starts=accepts_starts, extends_end=self.end in (None, LATEST))
+
+
+class Scanner:
+    """Reads, scans and follows one log."""
+
+    def __init__(
+        self, log: LogContext, mapping_for: Callable[[Sequence[str]], SlotMapping]
+    ) -> None:
+        """`mapping_for` returns the slot mapping for a scan of some streams that specifies none."""
+        self._log = log
+        self._backend = log.backend
+        self._mapping_for = mapping_for
+
+    # The iterators of the public API. Each call validates its arguments at once.
+
+    def log_records(self, options: ScanOptions) -> AsyncGenerator[Record, None]:
+        """Iterate over the records of the whole log."""
+        options = self._checked(options)
+        return ResumableIterator(_flattened(self._read_all(options)), options.idle_timeout)
+
+    def log_batches(self, options: ScanOptions) -> AsyncGenerator[Batch, None]:
+        """Iterate over the batches of the whole log."""
+        options = self._checked(options)
+        return ResumableIterator(self._read_all(options), options.idle_timeout)
+
+    def stream_records(
+        self, streams: Iterable[str], options: ScanOptions
+    ) -> AsyncGenerator[StreamRecord, None]:
+        """Iterate over the records of some streams."""
+        options = self._checked(options)
+        chunks = self._stream_chunks(streams, options)
+        return ResumableIterator(_flattened(chunks), options.idle_timeout)
+
+    def stream_batches(
+        self, streams: Iterable[str], options: ScanOptions
+    ) -> AsyncGenerator[list[StreamRecord], None]:
+        """Iterate over the records of some streams, in the lists in which they arrive."""
+        options = self._checked(options)
+        return ResumableIterator(self._stream_chunks(streams, options), options.idle_timeout)
+
+    def arrow_batches(
+        self, streams: Iterable[str] | None, options: ScanOptions
+    ) -> AsyncGenerator[RecordBatch, None]:
+        """Iterate over the Arrow record batches of some streams, or of the whole log."""
+        options = self._checked(options)
+        arrow.load_pyarrow()
+        names = None if streams is None else checked_streams(streams)
+        return resumable(self._read_arrow(names, options), options.idle_timeout)
+
+    def _checked(self, options: ScanOptions) -> ScanOptions:
+        self._log.check()
+        check_on_lost(options.on_lost)
+        return options._replace(
+            start=checked_place(options.start),
+            end=None if options.end is None else checked_place(options.end),
+            timeout=checked_timeout(options.timeout),
+            idle_timeout=checked_timeout(options.idle_timeout, name="idle_timeout"),
+        )
+
+    def _stream_chunks(
+        self, streams: Iterable[str], options: ScanOptions
+    ) -> AsyncGenerator[tuple[list[StreamRecord]], None]:
+        check_not_raw(options.raw)
+        batches = self.read_streams(
+            checked_streams(streams),
+            options.start,
+            options.end,
+            follow=options.follow,
+            on_lost=options.on_lost,
+            timeout=options.timeout,
+            rules=options.rules,
+        )
+        return _with_records(batches)
+
+    # Scans of streams that report their progress.
+
+    async def read_streams(
+        self,
+        names: Sequence[str],
+        start: Place | Edge,
+        end: Place | Edge | None = None,
+        *,
+        follow: bool,
+        slots: Collection[int] | None = None,
+        mapping: SlotMapping | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+        rules: ScanRules | None = None,
+    ) -> AsyncGenerator[StreamBatch, None]:
+        """Scan or follow streams, or some of their slots. Each batch reports its progress."""
+        timeout_s = self._log.timeout_seconds(timeout)
+        begin, stop = await self._offsets_to_read(start, end, timeout_s, follow=follow)
+        wanted = dict(zip(await self.ids_of(names, timeout_s, waits=follow), names, strict=True))
+        batches = self.select_streams(
+            wanted, begin, stop, start, end, slots=slots, mapping=mapping, on_lost=on_lost,
+            timeout_s=timeout_s, rules=rules,
+        )  # fmt: skip
+        async with aclosing(batches):
+            async for batch in batches:
+                yield batch
+
+    async def select_streams(
+        self,
+        wanted: dict[StreamId, str],
+        begin: Offset,
+        stop: Offset | None,
+        start: Place | Edge = 0,
+        end: Place | Edge | None = OFFSET_MAX,
+        *,
+        slots: Collection[int] | None = None,
+        mapping: SlotMapping | None = None,
+        on_lost: OnLost = "raise",
+        timeout_s: float | None = None,
+        rules: ScanRules | None = None,
+    ) -> AsyncGenerator[StreamBatch, None]:
+        """Read streams at the granted offsets `[begin, stop)`, or follow them if `stop` is None.
+
+        `start` and `end` are the places from which the caller has computed those offsets.
+        """
+        if stop is not None and begin >= stop:
+            return
+        names, timeout_s = list(wanted.values()), timeout_s or self._log.timeout_s
+        mapping = self._mapping_for(names) if mapping is None else mapping
+        # Units see only the stored slots.
+        by_stored_slot = slots is not None and mapping is SlotMapping.STORED
+        only = Filter(frozenset(wanted), slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
+        rules = rules or ScanOptions(start, end).rules
+        values = self.joined_scan(begin, stop, timeout_s, only, rules)
+        # A stream can get a shape at any time, and a member must not depend on hearing of it.
+        may_be_shaped = slots is not None or self._backend.has_shape(names)
+        selector = RecordSelector(
+            wanted, slots, start, end, self._backend.codec, mapping, may_be_shaped=may_be_shaped
+        )
+        may_skip_trimmed = start is EARLIEST
+        async with aclosing(values):
+            while (found := await self._next(values)) is not None:
+                for value in found:
+                    try:
+                        if value.state is State.DATA:
+                            may_skip_trimmed = False
+                        elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
+                            self.require_data(value)
+                        while not selector.take(value):
+                            yield selector.batch(self._log.reads, self._log.now())
+                    except CorfuError:
+                        # Yield the valid records before the failing offset first.
+                        if value is not found[0] or selector.has_found:
+                            yield selector.batch(self._log.reads, self._log.now())
+                        raise
+                if found:
+                    yield selector.batch(self._log.reads, self._log.now())
+
+    async def ids_of(
+        self, names: Sequence[str], timeout_s: float, *, waits: bool
+    ) -> tuple[StreamId, ...]:
+        """Return the ids of existing streams. With `waits`, retry while the cluster is down."""
+        find = partial(self._backend.stream_ids, names, create=False)
+        return await self._log.ask_until_available(find, timeout_s, waits=waits)
+
+    # Ranges.
+
+    async def seek(self, wanted_us: int, deadline: float) -> Offset:
+        """See `Log.seek`. The time is in Unix microseconds."""
+        try:
+            edges = await self._backend.edges(min(deadline, self._log.now() + _TRIM_MARK_WAIT_S))
+        except UnavailableError:
+            left = max(deadline - self._log.now(), 0.001)
+            known_tail = (
+                await self._backend.edges(self._log.deadline(left), linearizable=False)
+            ).tail
+            start = self._backend.known.trim_mark
+            found = await self._seek(start, known_tail, wanted_us, deadline)
+            if found < known_tail:
+                # The search found an entry, so the answer does not depend on the confirmed tail.
+                return found
+            edges = await self._backend.edges(deadline)
+        return await self._seek(*edges, wanted_us, deadline)
+
+    async def _seek(self, start: Offset, end: Offset, wanted_us: int, deadline: float) -> Offset:
+        """Search the archive by its index, and the units by bisection."""
+        backend, read_range = self._backend, self.range_reader(deadline)
+        read_one = partial(self.read_value, deadline=deadline)
+        while True:
+            if start < (until := min(end, backend.archived_until)) > backend.known.trim_mark:
+                if (found := await backend.seek_archived(until, wanted_us, deadline)) < until:
+                    return found
+                start = until
+            found = await seek_time(start, end, wanted_us, read_one=read_one, read_range=read_range)
+            # The bisection may have run into the archive, whose gaps make it inexact.
+            until = min(end, backend.archived_until)
+            if found > until or until <= max(start, backend.known.trim_mark):
+                return found
+
+    async def scan_range(
+        self, start: Place | Edge, end: Place | Edge | None, timeout_s: float
+    ) -> tuple[Offset, Offset]:
+        """Return the start offset and the exclusive end offset of a scan."""
+        wanted = None if end is None or isinstance(end, Edge) else end_of(end)
+        trim_mark, tail = await self._edges_for(wanted, timeout_s)
+        begin = begin_of(start, trim_mark, tail)
+        if begin > tail and not isinstance(start, Edge) and end in (None, LATEST):
+            # An empty result would wrongly suggest that nothing has been appended since.
+            raise UnwrittenError(begin, f"the tail is {tail}")
+        if end is EARLIEST:
+            return begin, trim_mark
+        return begin, tail if wanted is None else min(tail, wanted)
+
+    async def check_granted(self, begin: Offset) -> None:
+        """Raise UnwrittenError if `begin` is above the tail, as when the log was recreated."""
+        while begin > self._backend.known.tail:
+            try:
+                tail = (await self._edges_for(begin, self._log.timeout_s)).tail
+            except UnavailableError:
+                # The attempt used up a whole timeout. A following reader keeps waiting.
+                continue
+            if begin > tail:
+                raise UnwrittenError(begin, f"the tail is {tail}")
+            return
+
+    async def _edges_for(self, end: Offset | None, timeout_s: float) -> Edges:
+        """Return the trim mark and tail for a scan up to `end`, or up to the tail if None."""
+        backend = self._backend
+        deadline = self._log.now() + timeout_s
+        if end is None:
+            return await backend.edges(deadline)
+        try:
+            return await backend.edges(min(deadline, self._log.now() + _TRIM_MARK_WAIT_S))
+        except UnavailableError:
+            if end > backend.known.tail:
+                with suppress(UnavailableError):
+                    await backend.edges(deadline, linearizable=False)
+            if end > backend.known.tail:
+                return await backend.edges(deadline)
+            # The whole range is known to be granted, so no majority has to confirm the tail.
+            return Edges(backend.known.trim_mark, backend.known.tail)
+
+    async def _offsets_to_read(
+        self, start: Place | Edge, end: Place | Edge | None, timeout_s: float, *, follow: bool
+    ) -> tuple[Offset, Offset | None]:
+        """Return the offsets of a scan, or the start offset of a follow and None."""
+        self._log.enter()
+        if not follow:
+            return await self.scan_range(start, end, timeout_s)
+        if isinstance(start, Edge):
+            # EARLIEST needs only the trim mark, not a confirmed tail.
+            needed = Offset(0) if start is EARLIEST else None
+            return begin_of(start, *await self._edges_for(needed, self._log.timeout_s)), None
+        await self.check_granted(offset_of(start))
+        return offset_of(start), None
+
+    # Values.
+
+    async def read_value(
+        self,
+        offset: Offset,
+        deadline: float,
+        read: Callable[[Offset, float], Awaitable[Value]] | None = None,
+    ) -> Value:
+        """Return the value at an offset from the cache, or else from `read` or the backend."""
+        backend = self._backend
+        # Archived values are not cached, because policies can still remove their records.
+        value = backend.cache.get(offset, backend.archived_until)
+        if value is None:
+            value = await (read or backend.read)(offset, deadline)
+            backend.cache.put(value, backend.archived_until)
+        return value
+
+    async def joined_stored(self, value: Value, deadline: float) -> Value:
+        """Join a main entry with the parts on the units. Return any other value unchanged."""
+        if not is_main(value.headers):
+            return value
+        return await join(value, lambda offset: self._backend.read_stored(offset, deadline))
+
+    async def joined(self, value: Value, deadline: float) -> Value:
+        """Like `joined_stored`, but turn to the archive if the units lack a part."""
+        joined = await self.joined_stored(value, deadline)
+        if joined.state is value.state:
+            return joined
+        return await self._backend.read_archived(value.offset, deadline) or joined
+
+    def joined_scan(
+        self,
+        begin: Offset,
+        stop: Offset | None,
+        timeout_s: float,
+        only: Filter | None,
+        rules: ScanRules,
+    ) -> AsyncGenerator[list[Value], None]:
+        """Scan without internal entries, and join main entries. A follow waits for the cluster."""
+        backend, archived_until = self._backend, Offset(0)
+
+        def scan(start: Offset, has_data: bool) -> AsyncGenerator[list[Value], None]:
+            nonlocal archived_until
+            archived_until = backend.archived_until
+            own = rules.continued() if has_data else rules
+            # A restart can be beyond `stop` if compaction has extended the end. It then needs one
+            # page of the archive, which extends the end again.
+            end = Offset(start + 1) if stop is not None and begin < stop <= start else stop
+            values = backend.scan(start, end, timeout_s, only, own)
+            return backend.without_internal(values) if only is None else values
+
+        async def retried(read: Callable[[Offset, float], Awaitable[T]], offset: Offset) -> T:
+            call = partial(read, offset)
+            return await self._log.ask_until_available(call, timeout_s, waits=stop is None)
+
+        async def joined(main: Value) -> Value | None:
+            value = await join(main, partial(retried, backend.read_stored))
+            # The archive keeps a main entry as it is if nobody can join it.
+            if value.state is State.DATA or main.offset < archived_until:
+                return value
+            return value if await retried(backend.read_archived, main.offset) is None else None
+
+        return with_joined(scan, begin, joined)
+
+    def range_reader(self, deadline: float) -> ReadRange:
+        """Return a function that reads all values of a range before `deadline`."""
+
+        async def read_range(start: Offset, end: Offset) -> list[Value]:
+            found: list[Value] = []
+            left = max(deadline - self._log.now(), 0.001)
+            scan = self._backend.scan(start, end, left, rules=ScanRules(accepts_starts=True))
+            async with aclosing(scan) as values:
+                while (some := await self._next(values)) is not None:
+                    found += some
+            return found
+
+        return read_range
+
+    def require_data(self, value: Value) -> None:
+        """Raise the error for a value whose records cannot be read."""
+        match value.state:
+            case State.DATA:
+                if (missing := value.missing) is not None:
+                    raise MissingCodecError(value.offset, missing.library, missing.dictionary)
+            case State.JUNK:
+                raise JunkError(value.offset)
+            case State.TRIMMED:
+                mark = self._backend.known.trim_mark
+                if mark <= value.offset < self._backend.archived_until:
+                    raise DeletedRecordError(value.offset, f"offset {value.offset}")
+                raise TrimmedError(value.offset, max(mark, Offset(value.offset + 1)))
+            case State.LOST:
+                raise LostError(value.offset)
+            case State.EMPTY | State.DAMAGED:
+                raise AssertionError(f"{value.state.name} is no value")
+            case _:
+                assert_never(value.state)
+
+    async def _next(self, values: AsyncGenerator[list[Value], None]) -> list[Value] | None:
+        """Return the next list, or None at the end. Raises UsageError if the log is closed."""
+        self._log.enter()
+        return await anext(values, None)
+
+    # Conversion of values to batches.
+
+    def count_read(self, batches: list[Batch]) -> None:
+        """Add batches to the log's statistics."""
+        for batch in batches:
+            self._log.reads.add(self._log.now(), batch.entries, len(batch), batch.bytes)
+
+    async def _read_all(self, options: ScanOptions) -> AsyncGenerator[list[Batch], None]:
+        """Scan or follow the whole log."""
+        start, end, follow = options.start, options.end, options.follow
+        timeout_s = self._log.timeout_seconds(options.timeout)
+        begin, stop = await self._offsets_to_read(start, end, timeout_s, follow=follow)
+        if stop is not None and begin >= stop:
+            return
+        scan = self._backend.scan if options.raw else self.joined_scan
+        values = scan(begin, stop, timeout_s, None, options.rules)
+        batches = self._batches(values, start, options.on_lost, raw=options.raw)
+        async with aclosing(batches):
+            async for chunk in batches:
+                cut = [each.before(end) for each in chunk] if isinstance(end, Position) else chunk
+                if kept := list(filter(None, cut)):
+                    self.count_read(kept)
+                    yield kept
+
+    async def _batches(
+        self,
+        values: AsyncGenerator[list[Value], None],
+        start: Place | Edge,
+        on_lost: OnLost,
+        *,
+        raw: bool,
+    ) -> AsyncGenerator[list[Batch], None]:
+        """Convert a scan of the whole log from `start` to batches. Never yields an empty list."""
+        first = start if isinstance(start, Position) else None
+        builder = BatchBuilder(first, self._backend.codec, raw=raw)
+        # EARLIEST tracks the trim mark, even if that advances before the first record is read.
+        may_skip_trimmed = start is EARLIEST
+        async with aclosing(values):
+            while (found := await self._next(values)) is not None:
+                chunk: list[Batch] = []
+                try:
+                    for value in found:
+                        if value.state is State.DATA and value.missing is None:
+                            may_skip_trimmed = False
+                            for full in builder.add(value):
+                                chunk.append(full)
+                                if len(chunk) == _CHUNK_BATCHES_MAX:
+                                    yield chunk
+                                    chunk = []
+                        elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
+                            self.require_data(value)
+                except CorfuError:
+                    # Yield the valid records before the failing offset first.
+                    if rest := list(filter(None, (*chunk, builder.take()))):
+                        yield rest
+                    raise
+                if rest := list(filter(None, (*chunk, builder.take()))):
+                    yield rest
+
+    async def _read_arrow(
+        self, names: Sequence[str] | None, options: ScanOptions
+    ) -> AsyncGenerator[RecordBatch, None]:
+        start, end, follow = options.start, options.end, options.follow
+        timeout_s = self._log.timeout_seconds(options.timeout)
+        begin, stop = await self._offsets_to_read(start, end, timeout_s, follow=follow)
+        wanted: dict[StreamId, str] = {}
+        if names is not None:
+            ids = await self.ids_of(names, timeout_s, waits=follow)
+            wanted = dict(zip(ids, names, strict=True))
+        if stop is not None and begin >= stop:
+            return
+        only = None if names is None else Filter(frozenset(wanted))
+        values = self.joined_scan(begin, stop, timeout_s, only, options.rules)
+        batches = arrow.record_batches(
+            self._data_values(values, start, options.on_lost),
+            ColumnSelector(wanted or None, start, end, self._backend.codec),
+            wanted,
+            lambda: self._log.ask_until_available(
+                self._backend.list_streams, timeout_s, waits=follow
+            ),
+            lambda *counts: self._log.reads.add(self._log.now(), *counts),
+            follow=follow,
+        )
+        async with aclosing(batches):
+            async for batch in batches:
+                yield batch
+
+    async def _data_values(
+        self, values: AsyncGenerator[list[Value], None], start: Place | Edge, on_lost: OnLost
+    ) -> AsyncGenerator[list[Value], None]:
+        """Yield the DATA values of a scan, up to an offset that is an error for its reader."""
+        may_skip_trimmed = start is EARLIEST
+        async with aclosing(values):
+            while (found := await self._next(values)) is not None:
+                kept = []
+                for value in found:
+                    if value.state is State.DATA:
+                        may_skip_trimmed = False
+                        kept.append(value)
+                    elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
+                        yield kept
+                        self.require_data(value)
+                yield kept
+
+
+def _is_skipped(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool:
+    match state:
+        case State.JUNK:
+            return True
+        case State.TRIMMED:
+            return may_skip_trimmed
+        case State.LOST:
+            return on_lost == "skip"
+        case _:
+            return False
+
+
+async def _with_records(
+    batches: AsyncGenerator[StreamBatch, None],
+) -> AsyncGenerator[tuple[list[StreamRecord]], None]:
+    async with aclosing(batches):
+        async for batch in batches:
+            if batch.parts:
+                yield (batch.records,)
+
+
+async def _flattened(
+    chunks: AsyncGenerator[Sequence[Iterable[T]], None],
+) -> AsyncGenerator[Iterable[T], None]:
+    async with aclosing(chunks):
+        async for chunk in chunks:
+            yield chain(*[iter(batch) for batch in chunk])
