@@ -8,15 +8,13 @@ from typing import TypeVar
 
 from corfu.backend import Backend
 from corfu.errors import (
-    ArchiveFileError,
     CorfuError,
-    OldReplicaError,
-    UnavailableError,
     UsageError,
 )
 from corfu.places import (
     checked_timeout,
 )
+from corfu.retries import LASTING_ERRORS, retry
 from corfu.stats import ThroughputCounter
 
 T = TypeVar("T")
@@ -109,10 +107,10 @@ class LogContext:
         self, ask: Callable[[float], Awaitable[T]], timeout_s: float, *, waits: bool
     ) -> T:
         """Call `ask` with a deadline. With `waits`, retry while the cluster is down."""
-        while True:
-            try:
-                return await ask(self.deadline(timeout_s))
-            except UnavailableError as error:
-                is_lasting = isinstance(error, OldReplicaError | ArchiveFileError)
-                if not waits or is_lasting or self.fatal_error:
-                    raise
+
+        async def pause(error: CorfuError) -> None:
+            # The attempt has used up its timeout, so the next one may begin at once.
+            if not waits or self.fatal_error:
+                raise error
+
+        return await retry(lambda: ask(self.deadline(timeout_s)), pause, ends_on=LASTING_ERRORS)

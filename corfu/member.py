@@ -22,14 +22,7 @@ from corfu.formats.labels import NewRecord
 from corfu.groups.assignment import AssignmentChange, WorkerState
 from corfu.groups.batch_assignment import BatchAssignment
 from corfu.groups.batch_iterator import BatchIterator
-from corfu.groups.batch_options import (
-    BATCH_SIZE,
-    BATCH_WAIT_S,
-    RETRY_S_MAX,
-    RETRY_S_MIN,
-    BatchOptions,
-    BatchRetries,
-)
+from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions, BatchRetries
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
@@ -38,6 +31,7 @@ from corfu.log_internals import JoinedMember, LogInternals
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
 from corfu.processing import PROCESS_BATCH_SIZE, Handler, ProcessOptions, Processor
+from corfu.retries import RETRY_S_MAX, RETRY_S_MIN
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork

@@ -12,18 +12,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import NamedTuple, TypeVar
 
 from corfu.errors import (
-    AppendError,
-    ChangedError,
+    CorfuError,
     NotAwaitedError,
     OldReplicaError,
     TooLargeError,
-    UnavailableError,
 )
 from corfu.formats.labels import NewRecord
-from corfu.groups.batch_options import RETRY_S_MAX, RETRY_S_MIN
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.log_internals import LogInternals
 from corfu.manual_transaction import ManualTransaction
+from corfu.retries import RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.tables import Table
@@ -70,6 +68,10 @@ class _Progress(NamedTuple):
 
     records: int
     error: Exception | None = None
+
+
+class _BatchReturnedError(Exception):
+    """The member has stopped, or lost the batch's slots, while it waited for a retry."""
 
 
 class Processor:
@@ -142,19 +144,16 @@ class Processor:
         self, attempt: Callable[[], Coroutine[object, object, T]]
     ) -> T | None:
         """Repeat an attempt until it succeeds. The done table decides after an unknown outcome."""
-        pause_s, next_conflict_s = RETRY_S_MIN, self._log.backend.new_backoff()
-        while True:
-            try:
-                return await attempt()
-            except OldReplicaError:
-                raise
-            except ChangedError:
-                wait_s = next_conflict_s()
-            except (AppendError, UnavailableError) as error:
-                LOG.warning("group %s: %s", self._options.group, error)
-                wait_s, pause_s = pause_s, min(2 * pause_s, RETRY_S_MAX)
-            if not await self._pause(wait_s):
-                return None
+        backoff = ConsumerBackoff(f"group {self._options.group}", self._log.backend.new_backoff())
+
+        async def pause(error: CorfuError) -> None:
+            if not await self._pause(backoff.on_error(error)):
+                raise _BatchReturnedError
+
+        try:
+            return await retry(attempt, pause, ends_on=(OldReplicaError,))
+        except _BatchReturnedError:
+            return None
 
     async def _attempt(self, records: list[StreamRecord]) -> _Progress:
         """Handle leading records until one fails or the time is up, and commit them."""

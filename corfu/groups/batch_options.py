@@ -6,12 +6,10 @@ from typing import NamedTuple
 
 from corfu.errors import UsageError
 from corfu.places import checked_integer, checked_timeout
+from corfu.retries import RETRY_S_MAX, RETRY_S_MIN
 
 BATCH_SIZE, BATCH_WAIT_S = 500, 0.1
 """The defaults of `Member.batches`."""
-
-RETRY_S_MIN, RETRY_S_MAX = 0.1, 5.0
-"""Bounds of the delay between two calls of a failing handler. It doubles with each call."""
 
 
 class BatchOptions(NamedTuple):

@@ -8,15 +8,9 @@ from copy import copy
 from typing import TypeVar
 
 from corfu.errors import (
-    AppendError,
-    ArchiveFileError,
-    ChangedError,
     LostError,
-    OldReplicaError,
-    UnavailableError,
 )
 from corfu.formats.labels import NewRecord
-from corfu.groups.batch_options import RETRY_S_MAX, RETRY_S_MIN
 from corfu.log_internals import LogInternals
 from corfu.manual_transaction import ManualTransaction
 from corfu.messages import QUEUE_PREFIX, RangeCursor
@@ -34,7 +28,7 @@ from corfu.queues.ranges import (
 )
 from corfu.queues.rows import encode_parked, rows_per_write
 from corfu.queues.state import QueueWrite
-from corfu.runtime.loggers import LOG
+from corfu.retries import LASTING_ERRORS, ConsumerBackoff, retry
 from corfu.table_follower import Rows
 from corfu.tables import Table, read_rows
 from corfu.transactions import Caller, Transaction, run_transaction
@@ -49,18 +43,10 @@ class SlotsLostError(Exception):
 
 async def until_available(log: LogInternals, name: str, attempt: Callable[[], Awaitable[T]]) -> T:
     """Repeat an attempt for the queue `name` through conflicts and outages."""
-    pause_s, next_conflict_s = RETRY_S_MIN, log.backend.new_backoff()
-    while True:
-        try:
-            return await attempt()
-        except (OldReplicaError, ArchiveFileError):
-            raise
-        except ChangedError:
-            await asyncio.sleep(next_conflict_s())
-        except (AppendError, UnavailableError) as error:
-            LOG.warning("queue %s: %s", name, error)
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, RETRY_S_MAX)
+    backoff = ConsumerBackoff(f"queue {name}", log.backend.new_backoff())
+    return await retry(
+        attempt, lambda error: asyncio.sleep(backoff.on_error(error)), ends_on=LASTING_ERRORS
+    )
 
 
 class QueueTable:

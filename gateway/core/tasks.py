@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import TypeVar
 
 from corfu.client.log_client import LogClient
-from corfu.errors import AppendError, PortableError, UnavailableError
+from corfu.errors import CorfuError, PortableError
+from corfu.retries import retry
 from corfu.runtime.loggers import GATEWAY_LOG
 
 T = TypeVar("T")
@@ -34,12 +35,13 @@ async def run_until_first(*coroutines: Coroutine[object, object, object]) -> Non
 
 async def retry_until_available(log: LogClient, work: Callable[[], Awaitable[T]]) -> T:
     """Retry `work` for as long as the cluster is unavailable."""
-    while True:
-        try:
-            return await work()
-        except (UnavailableError, AppendError) as error:
-            LOG.warning("waiting for the cluster: %s", error)
-            await log.endpoint.sleep(POLL_INTERVAL_S)
+
+    async def pause(error: CorfuError) -> None:
+        LOG.warning("waiting for the cluster: %s", error)
+        await log.endpoint.sleep(POLL_INTERVAL_S)
+
+    # A server also waits for an operator to upgrade a replica or to restore a file.
+    return await retry(work, pause, ends_on=())
 
 
 async def run_periodically(

@@ -119,8 +119,15 @@ BUGS = (
     _bug(
         "unknown-taken-for-done",
         "A member treats a batch as done when its commit has failed.",
-        *(Processor, "_until_available", "wait_s = next_conflict_s()"),
-        "return planted(_Progress(1))",
+        *(
+            Processor,
+            "_until_available",
+            "return await retry(attempt, pause, ends_on=(OldReplicaError,))",
+        ),
+        "from corfu.errors import ChangedError\n"
+        "        return await retry(attempt, pause, ends_on=(OldReplicaError, ChangedError))\n"
+        "    except ChangedError:\n"
+        "        return planted(_Progress(1))",
     ),
     Bug(
         name="hole-passed",
