@@ -79,7 +79,7 @@ class LogInternals(LogContext):
             here=here,
         )
         self.scanner = Scanner(self, self._mapping_for)
-        self.tables = TableFollower(self, self.scanner)
+        self.tables = TableFollower(self.scanner)
         self.members: list[JoinedMember] = []
         self.workers: list[JoinedWorker] = []
 

@@ -18,6 +18,7 @@ from corfu.runtime.loggers import LOG
 T = TypeVar("T")
 
 RETRY_S_MIN, RETRY_S_MAX = 0.1, 5.0
+"""Bounds of a consumer's pause between two failing attempts. It doubles with each attempt."""
 
 LASTING_ERRORS = (OldReplicaError, ArchiveFileError)
 """The kinds of UnavailableError that last until an operator acts."""

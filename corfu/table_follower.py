@@ -10,34 +10,31 @@ import math
 from collections.abc import Collection, Coroutine, Iterable
 from contextlib import aclosing
 from copy import copy
-from typing import NamedTuple
+from functools import partial
 
-from corfu.backend import ScanRules, TombstoneCheck
+from corfu.backend import TombstoneCheck
 from corfu.errors import (
     LostError,
     MissedTombstoneError,
     TrimmedError,
     UnavailableError,
 )
-from corfu.log_context import LogContext
 from corfu.messages import GuardedInfo
-from corfu.places import EARLIEST, OnLost
+from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
+from corfu.table_reader import (
+    GAP_ERRORS,
+    Rows,
+    TableReader,
+    TableSource,
+    apply_record,
+    apply_records,
+    explain_loss,
+    snapshot_end,
+)
 from corfu.types import Offset
-
-Rows = dict[bytes, bytes]
-
-GAP_ERRORS = (MissedTombstoneError, TrimmedError, LostError)
-"""After one of these, rows cannot be brought up to date, and must be loaded again."""
-
-
-class TableSource(NamedTuple):
-    """A table's stream, and whether to load it despite trimmed or lost offsets."""
-
-    stream: GuardedInfo
-    on_lost: OnLost
 
 
 class ReadSet:
@@ -66,13 +63,13 @@ class TableFollower:
         written_until: This client's commits are below this offset. Stale reads include them.
     """
 
-    def __init__(self, log: LogContext, scanner: Scanner) -> None:
+    def __init__(self, scanner: Scanner) -> None:
         self.rows: dict[str, Rows] = {}
         self.offset = Offset(0)
         self.read_sets: dict[ReadSet, None] = {}
         self.confirmed_at = -math.inf
         self.written_until = Offset(0)
-        self._log = log
+        self._log = scanner.log
         self._scanner = scanner
         self._is_snapshot = True
         """False from a read of the archive until a later tail (rule `history-is-no-snapshot`)."""
@@ -136,10 +133,8 @@ class TableFollower:
         try:
             await self._read_rows(stream, "raise")
         except (TrimmedError, LostError) as error:
-            error.args = (
-                f"{error}. The table {stream.name} may have had rows there: restore a backup, or "
-                'accept their loss with on_lost="skip" (in a command: --skip-lost)',
-            )
+            remedy = 'accept their loss with on_lost="skip" (in a command: --skip-lost)'
+            explain_loss(error, stream.name, remedy)
             if table.on_lost != "skip":
                 raise
             await self._read_rows(stream, "skip")
@@ -147,47 +142,32 @@ class TableFollower:
                 self.losses[stream.name] = error.with_traceback(None)
 
     async def _read_rows(self, stream: GuardedInfo, on_lost: OnLost) -> None:
-        log = self._log
-        wanted, skips = {stream.id: stream.name}, on_lost == "skip"
-        rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
-        start = max(stream.start, log.backend.known.trim_mark) if skips else stream.start
+        tombstones = TombstoneCheck.SINCE_FIRST_PAGE
+        reader = TableReader(self._scanner, (stream,), stream.start, tombstones, on_lost)
         rows: Rows = {}
-        batches = self._scanner.select_streams(
-            wanted, start, self.offset, EARLIEST if skips else start, on_lost=on_lost, rules=rules
-        )
         try:
-            async with aclosing(batches):
-                async for batch in batches:
-                    for part in batch.parts:
-                        for record in part:
-                            apply_record(rows, record)
+            await reader.read(self.offset, partial(apply_records, rows))
         except MissedTombstoneError:
             return
         self.rows[stream.name] = rows
-        self._is_snapshot = start >= log.backend.archived_until
+        self._is_snapshot = reader.is_snapshot
 
     async def _advance(self) -> None:
-        log, backend = self._log, self._log.backend
         if not self._is_snapshot:
-            # Compaction has not passed a tail that is confirmed after the archive was read.
-            self._wanted = max(self._wanted, (await backend.edges(log.deadline(None))).tail)
-        start, until = self.offset, self._wanted
-        is_archived = False
-        if self.rows and start < until:
-            wanted = {backend.guarded[name].id: name for name in self.rows}
-            rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.ALL)
-            batches = self._scanner.select_streams(wanted, start, until, rules=rules)
+            self._wanted = max(self._wanted, await snapshot_end(self._log))
+        until, tables = self._wanted, [self._log.backend.guarded[name] for name in self.rows]
+        reader = TableReader(self._scanner, tables, self.offset, TombstoneCheck.ALL)
+        if tables and self.offset < until:
             try:
-                async with aclosing(batches):
-                    async for batch in batches:
-                        is_archived |= self.offset < backend.archived_until
-                        self._is_snapshot &= not is_archived
-                        self._apply(batch.records)
-                        self.offset = max(self.offset, batch.reached.offset)
+                async with aclosing(reader.batches(until)) as batches:
+                    async for records in batches:
+                        self._is_snapshot &= reader.is_snapshot
+                        self._apply(records)
+                        self.offset = reader.offset
             except GAP_ERRORS:
                 self._unload()
         self.offset = max(self.offset, until)
-        self._is_snapshot = not (is_archived and self.rows)
+        self._is_snapshot = reader.is_snapshot or not self.rows
 
     def _apply(self, records: list[StreamRecord]) -> None:
         changed: dict[str, set[bytes | None]] = {}
@@ -204,12 +184,3 @@ class TableFollower:
         self.rows, self.losses = {}, {}
         for reads in list(self.read_sets):
             reads.has_changed |= bool(reads.keys)
-
-
-def apply_record(rows: Rows, record: StreamRecord) -> None:
-    """Apply one record of a table to its rows."""
-    key = record.key or b""
-    if record.data is None:
-        rows.pop(key, None)
-    else:
-        rows[key] = record.data

@@ -9,7 +9,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple, TypeVar, overload
 
-from corfu.backend import ScanRules, TombstoneCheck
+from corfu.backend import TombstoneCheck
 from corfu.errors import NotAppendedError, UnavailableError, UsageError
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import NewRecord, new_record
@@ -19,7 +19,13 @@ from corfu.messages import GuardedKind
 from corfu.places import OnLost, checked_timeout
 from corfu.scans.iterators import ResumableIterator
 from corfu.streams import checked_bytes
-from corfu.table_follower import GAP_ERRORS, Rows, TableSource, apply_record
+from corfu.table_reader import (
+    GAP_ERRORS,
+    Rows,
+    TableReader,
+    TableSource,
+    apply_records,
+)
 from corfu.types import Position
 
 T = TypeVar("T")
@@ -143,7 +149,6 @@ class Table:
     async def _changes(self) -> AsyncGenerator[list[Change], None]:
         log, follower = self._log, self._log.tables
         table = await self._open(log.deadline(None))
-        rules = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.ALL)
         seen: Rows = {}
         while True:
             catch_up = partial(follower.catch_up, (table,))
@@ -154,16 +159,13 @@ class Table:
             seen = rows
             if changes:
                 yield changes
-            wanted = {table.stream.id: self._name}
+            reader = TableReader(log.scanner, (table.stream,), start, TombstoneCheck.ALL)
             # Rule `dropped-tombstone-is-loud`: after a gap, the difference is yielded.
             with suppress(*GAP_ERRORS):
-                async with aclosing(
-                    log.scanner.select_streams(wanted, start, None, rules=rules)
-                ) as found:
-                    async for batch in found:
-                        if records := batch.records:
-                            for record in records:
-                                apply_record(seen, record)
+                async with aclosing(reader.batches(None)) as batches:
+                    async for records in batches:
+                        if records:
+                            apply_records(seen, records)
                             yield [Change(each.key or b"", each.data) for each in records]
 
 

@@ -24,7 +24,8 @@ from corfu.log_internals import LogInternals
 from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream
-from corfu.table_follower import ReadSet, Rows, TableSource
+from corfu.table_follower import ReadSet
+from corfu.table_reader import Rows, TableSource
 from corfu.tables import Table, checked_key, checked_value
 from corfu.types import Offset
 

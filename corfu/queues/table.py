@@ -29,7 +29,7 @@ from corfu.queues.ranges import (
 from corfu.queues.rows import encode_parked, rows_per_write
 from corfu.queues.state import QueueWrite
 from corfu.retries import LASTING_ERRORS, ConsumerBackoff, retry
-from corfu.table_follower import Rows
+from corfu.table_reader import Rows
 from corfu.tables import Table, read_rows
 from corfu.transactions import Caller, Transaction, run_transaction
 from corfu.types import Position

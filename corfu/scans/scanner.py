@@ -89,7 +89,7 @@ class Scanner:
         self, log: LogContext, mapping_for: Callable[[Sequence[str]], SlotMapping]
     ) -> None:
         """`mapping_for` returns the slot mapping for a scan of some streams that specifies none."""
-        self._log = log
+        self.log = log
         self._backend = log.backend
         self._mapping_for = mapping_for
 
@@ -130,7 +130,7 @@ class Scanner:
         return resumable(self._read_arrow(names, options), options.idle_timeout)
 
     def _checked(self, options: ScanOptions) -> ScanOptions:
-        self._log.check()
+        self.log.check()
         check_on_lost(options.on_lost)
         return options._replace(
             start=checked_place(options.start),
@@ -170,7 +170,7 @@ class Scanner:
         rules: ScanRules | None = None,
     ) -> AsyncGenerator[StreamBatch, None]:
         """Scan or follow streams, or some of their slots. Each batch reports its progress."""
-        timeout_s = self._log.timeout_seconds(timeout)
+        timeout_s = self.log.timeout_seconds(timeout)
         begin, stop = await self._offsets_to_read(start, end, timeout_s, follow=follow)
         wanted = dict(zip(await self.ids_of(names, timeout_s, waits=follow), names, strict=True))
         batches = self.select_streams(
@@ -201,7 +201,7 @@ class Scanner:
         """
         if stop is not None and begin >= stop:
             return
-        names, timeout_s = list(wanted.values()), timeout_s or self._log.timeout_s
+        names, timeout_s = list(wanted.values()), timeout_s or self.log.timeout_s
         mapping = self._mapping_for(names) if mapping is None else mapping
         # Units see only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
@@ -223,32 +223,32 @@ class Scanner:
                         elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
                             self.require_data(value)
                         while not selector.take(value):
-                            yield selector.batch(self._log.reads, self._log.now())
+                            yield selector.batch(self.log.reads, self.log.now())
                     except CorfuError:
                         # Yield the valid records before the failing offset first.
                         if value is not found[0] or selector.has_found:
-                            yield selector.batch(self._log.reads, self._log.now())
+                            yield selector.batch(self.log.reads, self.log.now())
                         raise
                 if found:
-                    yield selector.batch(self._log.reads, self._log.now())
+                    yield selector.batch(self.log.reads, self.log.now())
 
     async def ids_of(
         self, names: Sequence[str], timeout_s: float, *, waits: bool
     ) -> tuple[StreamId, ...]:
         """Return the ids of existing streams. With `waits`, retry while the cluster is down."""
         find = partial(self._backend.stream_ids, names, create=False)
-        return await self._log.ask_until_available(find, timeout_s, waits=waits)
+        return await self.log.ask_until_available(find, timeout_s, waits=waits)
 
     # Ranges.
 
     async def seek(self, wanted_us: int, deadline: float) -> Offset:
         """See `Log.seek`. The time is in Unix microseconds."""
         try:
-            edges = await self._backend.edges(min(deadline, self._log.now() + _TRIM_MARK_WAIT_S))
+            edges = await self._backend.edges(min(deadline, self.log.now() + _TRIM_MARK_WAIT_S))
         except UnavailableError:
-            left = max(deadline - self._log.now(), 0.001)
+            left = max(deadline - self.log.now(), 0.001)
             known_tail = (
-                await self._backend.edges(self._log.deadline(left), linearizable=False)
+                await self._backend.edges(self.log.deadline(left), linearizable=False)
             ).tail
             start = self._backend.known.trim_mark
             found = await self._seek(start, known_tail, wanted_us, deadline)
@@ -291,7 +291,7 @@ class Scanner:
         """Raise UnwrittenError if `begin` is above the tail, as when the log was recreated."""
         while begin > self._backend.known.tail:
             try:
-                tail = (await self._edges_for(begin, self._log.timeout_s)).tail
+                tail = (await self._edges_for(begin, self.log.timeout_s)).tail
             except UnavailableError:
                 # The attempt used up a whole timeout. A following reader keeps waiting.
                 continue
@@ -302,11 +302,11 @@ class Scanner:
     async def _edges_for(self, end: Offset | None, timeout_s: float) -> Edges:
         """Return the trim mark and tail for a scan up to `end`, or up to the tail if None."""
         backend = self._backend
-        deadline = self._log.now() + timeout_s
+        deadline = self.log.now() + timeout_s
         if end is None:
             return await backend.edges(deadline)
         try:
-            return await backend.edges(min(deadline, self._log.now() + _TRIM_MARK_WAIT_S))
+            return await backend.edges(min(deadline, self.log.now() + _TRIM_MARK_WAIT_S))
         except UnavailableError:
             if end > backend.known.tail:
                 with suppress(UnavailableError):
@@ -320,13 +320,13 @@ class Scanner:
         self, start: Place | Edge, end: Place | Edge | None, timeout_s: float, *, follow: bool
     ) -> tuple[Offset, Offset | None]:
         """Return the offsets of a scan, or the start offset of a follow and None."""
-        self._log.enter()
+        self.log.enter()
         if not follow:
             return await self.scan_range(start, end, timeout_s)
         if isinstance(start, Edge):
             # EARLIEST needs only the trim mark, not a confirmed tail.
             needed = Offset(0) if start is EARLIEST else None
-            return begin_of(start, *await self._edges_for(needed, self._log.timeout_s)), None
+            return begin_of(start, *await self._edges_for(needed, self.log.timeout_s)), None
         await self.check_granted(offset_of(start))
         return offset_of(start), None
 
@@ -383,7 +383,7 @@ class Scanner:
 
         async def retried(read: Callable[[Offset, float], Awaitable[T]], offset: Offset) -> T:
             call = partial(read, offset)
-            return await self._log.ask_until_available(call, timeout_s, waits=stop is None)
+            return await self.log.ask_until_available(call, timeout_s, waits=stop is None)
 
         async def joined(main: Value) -> Value | None:
             value = await join(main, partial(retried, backend.read_stored))
@@ -399,7 +399,7 @@ class Scanner:
 
         async def read_range(start: Offset, end: Offset) -> list[Value]:
             found: list[Value] = []
-            left = max(deadline - self._log.now(), 0.001)
+            left = max(deadline - self.log.now(), 0.001)
             scan = self._backend.scan(start, end, left, rules=ScanRules(accepts_starts=True))
             async with aclosing(scan) as values:
                 while (some := await self._next(values)) is not None:
@@ -430,7 +430,7 @@ class Scanner:
 
     async def _next(self, values: AsyncGenerator[list[Value], None]) -> list[Value] | None:
         """Return the next list, or None at the end. Raises UsageError if the log is closed."""
-        self._log.enter()
+        self.log.enter()
         return await anext(values, None)
 
     # Conversion of values to batches.
@@ -438,12 +438,12 @@ class Scanner:
     def count_read(self, batches: list[Batch]) -> None:
         """Add batches to the log's statistics."""
         for batch in batches:
-            self._log.reads.add(self._log.now(), batch.entries, len(batch), batch.bytes)
+            self.log.reads.add(self.log.now(), batch.entries, len(batch), batch.bytes)
 
     async def _read_all(self, options: ScanOptions) -> AsyncGenerator[list[Batch], None]:
         """Scan or follow the whole log."""
         start, end, follow = options.start, options.end, options.follow
-        timeout_s = self._log.timeout_seconds(options.timeout)
+        timeout_s = self.log.timeout_seconds(options.timeout)
         begin, stop = await self._offsets_to_read(start, end, timeout_s, follow=follow)
         if stop is not None and begin >= stop:
             return
@@ -496,7 +496,7 @@ class Scanner:
         self, names: Sequence[str] | None, options: ScanOptions
     ) -> AsyncGenerator[RecordBatch, None]:
         start, end, follow = options.start, options.end, options.follow
-        timeout_s = self._log.timeout_seconds(options.timeout)
+        timeout_s = self.log.timeout_seconds(options.timeout)
         begin, stop = await self._offsets_to_read(start, end, timeout_s, follow=follow)
         wanted: dict[StreamId, str] = {}
         if names is not None:
@@ -510,10 +510,10 @@ class Scanner:
             self._data_values(values, start, options.on_lost),
             ColumnSelector(wanted or None, start, end, self._backend.codec),
             wanted,
-            lambda: self._log.ask_until_available(
+            lambda: self.log.ask_until_available(
                 self._backend.list_streams, timeout_s, waits=follow
             ),
-            lambda *counts: self._log.reads.add(self._log.now(), *counts),
+            lambda *counts: self.log.reads.add(self.log.now(), *counts),
             follow=follow,
         )
         async with aclosing(batches):

@@ -9,17 +9,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from corfu.backend import KEPT
+from corfu.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UnavailableError
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import new_record
-from corfu.gateway.core.tables import scan_table
 from corfu.messages import GuardedInfo
 from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error
 from corfu.stream_records import StreamRecord
-from corfu.table_follower import TableSource
+from corfu.table_reader import (
+    TableReader,
+)
 from corfu.types import Offset
 
 from .errors import ErrorType, KinesisError
@@ -41,7 +42,7 @@ class StreamCatalog:
         self.table = table
         self.offset = self._wanted = table.start
         self._log = log
-        self._source = TableSource(table, on_lost)
+        self._on_lost: OnLost = on_lost
         self._rows: dict[str, tuple[Offset, StreamRow | None]] = {}
         self._own_offsets: set[Offset] = set()
         self._reading: asyncio.Task[None] | None = None
@@ -151,15 +152,13 @@ class StreamCatalog:
             self.offset = Offset(self.offset + 1)
         return self.offset
 
+    def _apply_all(self, records: list[StreamRecord]) -> None:
+        for record in records:
+            self.apply(record)
+
     async def _read(self) -> None:
-        log, backend = self._log, self._log.internals.backend
-        start, end = self.offset, self._wanted
-        while start < end:
-            await scan_table(log, self._source, (start, end), KEPT, self.apply)
-            is_archived, start = start < backend.archived_until, end
-            if is_archived:
-                # Compaction may have removed a row in favour of a version beyond `end`. It has not
-                # passed a tail that is confirmed now.
-                end = (await backend.edges(log.internals.deadline(None))).tail
-        self.offset = max(self.offset, end)
+        scanner, tombstones = self._log.internals.scanner, TombstoneCheck.NONE
+        reader = TableReader(scanner, (self.table,), self.offset, tombstones, self._on_lost)
+        await reader.read_snapshot(self._wanted, self._apply_all)
+        self.offset = max(self.offset, reader.offset)
         self._own_offsets = {each for each in self._own_offsets if each >= self.offset}

@@ -21,7 +21,7 @@ from corfu.guarded import open_guarded
 from corfu.messages import PULSAR_CATALOG, GuardedKind, PulsarCounters
 from corfu.messages.transactions import PULSAR_PREFIX
 from corfu.places import OnLost
-from corfu.table_follower import TableSource
+from corfu.table_reader import TableSource
 from corfu.types import Offset
 
 from .delivery.subscriptions import TopicSubscriptions

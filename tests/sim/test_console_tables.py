@@ -34,3 +34,25 @@ async def test_table_is_shown_whole_or_not_at_all(scenario):
     await asyncio.sleep(121)
     with pytest.raises(corfu.TrimmedError, match="--skip-lost"):
         await rows(browser, log)
+
+
+@pytest.mark.rule("history-is-no-snapshot")
+@pytest.mark.parametrize("is_loaded", [False, True])
+@archive_test()
+async def test_table_compacted_during_a_read_is_shown_as_it_existed(scenario, is_loaded):
+    writer, log, browser = await scenario.archive_on(), await scenario.log(), TableBrowser()
+    table, confirmed_tail = writer.table("t"), log.tail
+    await table.put("a", "0")
+    if is_loaded:
+        assert await rows(browser, log) == {b"a": b"0"}
+    await table.put("a", "1")
+    await table.put("b", "1")
+
+    async def tail_then_compaction():
+        tail = await confirmed_tail()
+        await table.put("a", "2")
+        await scenario.run_archive(writer)
+        return tail
+
+    log.tail = tail_then_compaction
+    assert await rows(browser, log) == {b"a": b"2", b"b": b"1"}

@@ -239,7 +239,7 @@ async def test_each_record_has_one_output_although_a_member_outlives_its_lease(s
     async def sell(tx, record, log):
         calls[record.data] += 1
         if log is slow and record.data == b"0":
-            slow._members[0]._heartbeat_task.cancel()
+            member._heartbeat_task.cancel()
             await taken_over.wait()
         await increment(tx, log.table("totals"), record.key)
         tx.append("sold", record.data)

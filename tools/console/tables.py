@@ -1,6 +1,6 @@
 """The console's route that serves pages of a table's rows.
 
-The console has its own loader, because a `Table` keeps its rows until the log is closed. This one
+The console has its own rows, because a `Table` keeps them until the log is closed. The console
 limits their size, drops them when no page asks for them, and knows the position of each.
 """
 
@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Mapping
-from contextlib import aclosing, suppress
+from contextlib import suppress
 
-from corfu.backend import ScanRules, TombstoneCheck
+from corfu.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
-from corfu.errors import LostError, TrimmedError
+from corfu.errors import LostError, MissedTombstoneError, TrimmedError
 from corfu.messages import GuardedInfo
 from corfu.runtime.event_loop import background_task, retrieve_error
 from corfu.stream_records import StreamRecord
-from corfu.table_follower import GAP_ERRORS
+from corfu.table_reader import (
+    GAP_ERRORS,
+    TableReader,
+    explain_loss,
+)
 from corfu.tools.cli.streams.table import find_table
-from corfu.types import Offset
 
 from .records import RECORDS_MAX, match_json
 from .search import Match, RecordFilter
@@ -46,7 +49,8 @@ class _TableCopy:
         self._bytes_max = bytes_max
         self._rows: dict[bytes, StreamRecord] = {}
         self._bytes = 0
-        self._offset = self._tail = table.start
+        self._tail = table.start
+        self._reader = self._new_reader()
         self._update: asyncio.Task[None] | None = None
 
     def close(self) -> None:
@@ -64,56 +68,56 @@ class _TableCopy:
         await asyncio.wait((update,), timeout=_WAIT_S)
         if not update.done() or update.cancelled():
             start = self._table.start
-            return (self._offset - start) / max(1, self._tail - start)
+            return min(1.0, (self._reader.offset - start) / max(1, self._tail - start))
         # A table that is too large keeps its error, so that it is not loaded again and again.
         if not isinstance(update.exception(), ValueError):
             self._update = None
         update.result()
         return None
 
+    def _new_reader(self) -> TableReader:
+        scanner, table = self.log.internals.scanner, self._table
+        return TableReader(scanner, (table,), table.start, TombstoneCheck.SINCE_FIRST_PAGE)
+
     async def _read_to_tail(self) -> None:
         self._tail = await self.log.tail()
         if self._rows:
             with suppress(*GAP_ERRORS):
-                await self._read(TombstoneCheck.ALL)
+                await self._reader.read_snapshot(self._tail, self._apply)
                 return
-        self._rows, self._bytes, self._offset = {}, 0, self._table.start
+        while True:
+            with suppress(MissedTombstoneError):
+                await self._load()
+                return
+            self._tail = await self.log.tail()
+
+    async def _load(self) -> None:
+        self._rows, self._bytes, self._reader = {}, 0, self._new_reader()
         try:
-            await self._read(TombstoneCheck.SINCE_FIRST_PAGE)
+            await self._reader.read_snapshot(self._tail, self._apply)
         except BaseException as error:
             self._rows = {}
             if isinstance(error, TrimmedError | LostError):
-                error.args = (
-                    f"{error}. The table may lack rows: restore a backup, or see the remaining "
-                    f"ones with corfu table get {self._table.name} --skip-lost",
+                name = self._table.name
+                explain_loss(
+                    error, name, f"see the remaining ones with corfu table get {name} --skip-lost"
                 )
             raise
 
-    async def _read(self, tombstones: TombstoneCheck) -> None:
-        wanted, rules = {self._table.id: self._table.name}, ScanRules(True, tombstones=tombstones)
-        batches = self.log.internals.scanner.select_streams(
-            wanted, self._offset, self._tail, rules=rules
-        )
-        async with aclosing(batches):
-            async for batch in batches:
-                for record in batch.records:
-                    self._apply(record)
-                self._offset = max(self._offset, batch.reached.offset)
-                if self._bytes + _ROW_BYTES * len(self._rows) > self._bytes_max:
-                    self._rows = {}
-                    raise ValueError(
-                        f"the table needs more than the {self._bytes_max >> 20} MiB that the "
-                        f"console allows: use corfu table get {self._table.name}"
-                    )
-        self._offset = Offset(max(self._offset, self._tail))
-
-    def _apply(self, record: StreamRecord) -> None:
-        key = record.key or b""
-        if (old := self._rows.pop(key, None)) is not None:
-            self._bytes -= len(key) + len(old.data or b"")
-        if record.data is not None:
-            self._rows[key] = record
-            self._bytes += len(key) + len(record.data)
+    def _apply(self, records: list[StreamRecord]) -> None:
+        for record in records:
+            key = record.key or b""
+            if (old := self._rows.pop(key, None)) is not None:
+                self._bytes -= len(key) + len(old.data or b"")
+            if record.data is not None:
+                self._rows[key] = record
+                self._bytes += len(key) + len(record.data)
+        if self._bytes + _ROW_BYTES * len(self._rows) > self._bytes_max:
+            self._rows = {}
+            raise ValueError(
+                f"the table needs more than the {self._bytes_max >> 20} MiB that the "
+                f"console allows: use corfu table get {self._table.name}"
+            )
 
     def page(self, text: str, skip: int, count: int) -> dict[str, object]:
         """Return rows in the order of their keys. `text` may also be a whole key in hex."""
@@ -131,7 +135,7 @@ class _TableCopy:
             "matching": len(keys),
             "row_count": len(rows),
             "bytes": self._bytes,
-            "offset": self._offset,
+            "offset": self._reader.offset,
         }
 
 

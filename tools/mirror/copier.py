@@ -39,7 +39,7 @@ from corfu.messages import (
 )
 from corfu.places import EARLIEST
 from corfu.stream_records import StreamRecord
-from corfu.table_follower import GAP_ERRORS
+from corfu.table_reader import GAP_ERRORS
 from corfu.transactions import Transaction
 from corfu.types import Offset, Position, StreamId
 

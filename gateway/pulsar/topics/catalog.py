@@ -26,7 +26,7 @@ from corfu.gateway.pulsar.protocol.names import (
     topic_of_stream,
 )
 from corfu.messages import PARTITIONS_MAX, PULSAR_CATALOG, NamedStream, PolicyOwner
-from corfu.table_follower import Rows, TableSource
+from corfu.table_reader import Rows, TableSource
 from corfu.tables import Table
 from corfu.transactions import Transaction
 from corfu.types import Offset

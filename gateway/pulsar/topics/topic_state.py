@@ -9,16 +9,18 @@ from __future__ import annotations
 
 from functools import partial
 
-from corfu.backend import ScanRules, TombstoneCheck
+from corfu.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
-from corfu.gateway.core.tables import scan_table
-from corfu.table_follower import Rows, TableSource, apply_record
+from corfu.table_reader import (
+    Rows,
+    TableReader,
+    TableSource,
+    apply_records,
+)
 from corfu.types import Offset
 
 from .catalog import StateRange
 from .entries import ROW_OVERHEAD_BYTES, RowChanges
-
-_RULES = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
 
 
 async def load_rows(
@@ -27,8 +29,9 @@ async def load_rows(
     """Read a topic's state rows as of `tail`. Raises the errors of a scan."""
     rows: Rows = {}
     if range_ is not None:
-        offsets = range_.start, tail if range_.end is None else range_.end
-        await scan_table(log, source, offsets, _RULES, partial(apply_record, rows))
+        scanner, tombstones = log.internals.scanner, TombstoneCheck.SINCE_FIRST_PAGE
+        reader = TableReader(scanner, (source.stream,), range_.start, tombstones, source.on_lost)
+        await reader.read(tail if range_.end is None else range_.end, partial(apply_records, rows))
     return rows
 
 
