@@ -90,26 +90,20 @@ from .events import (
     TrimRequested,
     UnitsChanged,
 )
-from .handlers import tokens
+from .handlers import grants as fallback
 from .handlers.archive import ArchiveHandler
 from .handlers.backup import BackupHandler
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
 from .handlers.gateway_reports import GatewayReportHandler
+from .handlers.grants import GrantTimes, MedianWriteLatency, WriteReports
 from .handlers.groups import ConsumerGroupHandler
 from .handlers.guarded import GuardedHandler
+from .handlers.relay import RelayHandler
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tenants import MARKED_REQUESTS, TenantHandler
-from .handlers.tokens import (
-    GrantTimes,
-    LeaderWaiters,
-    MedianWriteLatency,
-    RelayHandler,
-    TokenHandler,
-    TokenReply,
-    WaitingTails,
-    WriteReports,
-)
+from .handlers.tokens import TokenHandler, TokenReply
+from .handlers.waiters import LeaderWaiters, WaitingTails
 from .paxos.node import PaxosNode
 from .paxos.proposer import ProposalCallback
 from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operations
@@ -185,7 +179,7 @@ class ReplicaCore:
         self._checked_for: tuple[TokenHandler | None, ReplicaState | None] = None, None
         self._grants = False
         """Whether tokens may be granted, cached for the handler and state in `_checked_for`."""
-        self._implementation = native or tokens
+        self._implementation = native or fallback
         self._reports: WriteReports = self._implementation.WriteReports()
         self._median_latency = MedianWriteLatency()
         self._times: GrantTimes = self._implementation.GrantTimes()

@@ -72,7 +72,7 @@ LAYERS = {
         "handlers",
         "replica",
         "leader",
-        "process server __main__",
+        "address_updater process server __main__",
     ),
     "corfu.gateway": ("core", "hosting http_server", "kafka kinesis pulsar"),
     "corfu.gateway.kafka": (

@@ -568,7 +568,7 @@ class OffsetIndex:
 
 @final
 class WriteReports:
-    """Write statistics reported by clients; see `sequencer/handlers/tokens.py`."""
+    """Write statistics reported by clients; see `sequencer/handlers/grants.py`."""
 
     def __init__(self) -> None: ...
     def add(self, write_p99_us: int, tokens_lost: int, tokens_used: int, now: float) -> None: ...
@@ -577,7 +577,7 @@ class WriteReports:
 
 @final
 class GrantTimes:
-    """Samples of the tail over time; see `sequencer/handlers/tokens.py`."""
+    """Samples of the tail over time; see `sequencer/handlers/grants.py`."""
 
     def __init__(self) -> None: ...
     def record(self, tail: int, now: float) -> None: ...
@@ -604,7 +604,7 @@ _Granted = tuple[int, int, int, int, int]
 
 @final
 class RelayState:
-    """Each client's latest relay, and the rate limit; see `sequencer/handlers/tokens.py`."""
+    """Each client's latest relay, and the rate limit; see `sequencer/handlers/grants.py`."""
 
     def __init__(self, now: float) -> None: ...
     def last(self, client: bytes) -> tuple[int, tuple[int, int, int, int] | None] | None: ...
@@ -614,7 +614,7 @@ class RelayState:
 
 @final
 class Grants:
-    """The tokens granted in one epoch; see `sequencer/handlers/tokens.py`."""
+    """The tokens granted in one epoch; see `sequencer/handlers/grants.py`."""
 
     window_end: int
     reserving: bool

@@ -15,7 +15,7 @@ from corfu.link.cipher import DatagramCipher
 from corfu.link.control import FRAGMENT_ACK, FRAGMENT_PROBE
 from corfu.link.reassembly import Reassembly
 from corfu.messages import KINDS, Grant
-from corfu.sequencer.handlers.tokens import Grants
+from corfu.sequencer.handlers.grants import Grants
 from corfu.sequencer.paxos import node
 from corfu.storage_units.handlers.writes import WriteHandler
 from corfu.storage_units.repair.resolve import ResolveHandler

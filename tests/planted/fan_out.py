@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corfu.client.appends import write
 from corfu.client.settings import ClientSettings
-from corfu.sequencer.handlers.tokens import RelayHandler
+from corfu.sequencer.handlers.relay import RelayHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.handlers import writes
 from corfu.storage_units.handlers.selection import Selector

@@ -21,7 +21,8 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.sequencer.handlers import tokens
+from corfu.sequencer.handlers import grants as fallback
+from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Position, RequestId
@@ -36,7 +37,7 @@ FIRST = 10
 def new_handler(implementation):
     reports, times = implementation.WriteReports(), implementation.GrantTimes()
     grants = implementation.Grants(EPOCH, FIRST, FIRST + 16, SETTINGS, reports, times)
-    return tokens.TokenHandler(grants, SETTINGS)
+    return TokenHandler(grants, SETTINGS)
 
 
 def random_request(rng, sequence, tail, *, is_large):
@@ -59,7 +60,7 @@ def random_request(rng, sequence, tail, *, is_large):
 def compare_leaders(fast_path, seed, *, is_large=False):
     """Send the same requests to both implementations, and return the number of each outcome."""
     rng, front = random.Random(seed), FastPathFront(fast_path)
-    one, other = new_handler(tokens), new_handler(fast_path)
+    one, other = new_handler(fallback), new_handler(fast_path)
     now, until, sent, outcomes = 0.0, None, [], Counter()
     for sequence in range(80 if is_large else 200):
         now += rng.choice((0.0, 0.001) if is_large else (0.0, 0.001, 0.3))

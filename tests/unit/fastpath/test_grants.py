@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from corfu.messages import GetTail, GetToken
 from corfu.schema import INTEGER_MAX
-from corfu.sequencer.handlers import tokens
+from corfu.sequencer.handlers import grants as fallback
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
@@ -83,7 +83,7 @@ class Leader:
 def test_answers_and_state_are_the_same_in_both(
     fast_path: ModuleType, steps: list[tuple[GetToken | str | Outage, float]], window_end: int
 ) -> None:
-    one, other = Leader(tokens, window_end), Leader(fast_path, window_end)
+    one, other = Leader(fallback, window_end), Leader(fast_path, window_end)
     front, now = FastPathFront(fast_path), 0.0
     until: Offset | None = None
     for step, passed in steps:
@@ -140,7 +140,7 @@ def test_messages_other_than_token_requests_are_declined(
 @given(seed=st.integers(0, 99), spread=st.sampled_from([0.001, 0.02, 3.0]))
 def test_grant_times_are_the_same_in_both(fast_path: ModuleType, seed: int, spread: float) -> None:
     rng = random.Random(seed)
-    one, other = tokens.GrantTimes(), fast_path.GrantTimes()
+    one, other = fallback.GrantTimes(), fast_path.GrantTimes()
     now, tail = 0.0, 0
     for _ in range(2000):
         now += rng.expovariate(1 / spread)

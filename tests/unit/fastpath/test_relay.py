@@ -6,8 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu.messages import GetToken, RelayAppend
-from corfu.sequencer.handlers import tokens
-from corfu.sequencer.handlers.tokens import RelayHandler, TokenHandler
+from corfu.sequencer.handlers import grants as fallback
+from corfu.sequencer.handlers.relay import RelayHandler
+from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, RequestId
 from tests.unit.corfu.client_world import make_layout
@@ -76,7 +77,7 @@ class Leader:
     )
 )
 def test_leader_sends_the_same_messages_with_the_fast_path(fast_path, steps):
-    one, other = Leader(tokens), Leader(fast_path)
+    one, other = Leader(fallback), Leader(fast_path)
     front, now = FastPathFront(fast_path), 0.0
     for message, passed in steps:
         now += passed

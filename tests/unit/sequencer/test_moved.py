@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.layout import Replica, Unit
-from corfu.sequencer.process import AddressUpdater, ReplicaProcess
+from corfu.sequencer.address_updater import AddressUpdater
+from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.machine import is_listed
 from corfu.sequencer.state.model import MoveReplica, changes_membership, encode
 from corfu.sequencer.units.tracker import UnitLocator

@@ -82,7 +82,7 @@ fn granted(grant: &Grant) -> GrantFields {
     (grant.offset, grant.count, grant.window_end, grant.write_p99_us, grant.lost_permille)
 }
 
-/// Native version of `WriteReports` in `sequencer/handlers/tokens.py`.
+/// Native version of `WriteReports` in `sequencer/handlers/grants.py`.
 #[pyclass(frozen)]
 #[derive(Default)]
 pub struct WriteReports(Shared<write_reports::WriteReports>);
@@ -107,7 +107,7 @@ impl WriteReports {
     }
 }
 
-/// Native version of `GrantTimes` in `sequencer/handlers/tokens.py`.
+/// Native version of `GrantTimes` in `sequencer/handlers/grants.py`.
 #[pyclass(frozen)]
 #[derive(Default)]
 pub struct GrantTimes(Shared<grant_times::GrantTimes>);
@@ -135,7 +135,7 @@ impl GrantTimes {
 /// A relay's offset, window end, p99 write latency and lost tokens per thousand.
 type RelayedFields = (u64, u64, u64, u64);
 
-/// Native version of `RelayState` in `sequencer/handlers/tokens.py`.
+/// Native version of `RelayState` in `sequencer/handlers/grants.py`.
 #[pyclass(frozen)]
 pub struct RelayState(Shared<relay::RelayState>);
 
@@ -173,7 +173,7 @@ impl RelayState {
     }
 }
 
-/// Native version of `Grants` in `sequencer/handlers/tokens.py`.
+/// Native version of `Grants` in `sequencer/handlers/grants.py`.
 #[pyclass(frozen)]
 pub struct Grants(Shared<grants::Grants>);
 

@@ -1,5 +1,5 @@
 //! Samples of the tail over time, from which readers estimate the age of a hole. The Python
-//! fallback is in `sequencer/handlers/tokens.py`.
+//! fallback is in `sequencer/handlers/grants.py`.
 
 /// Maximum number of samples kept, and returned in one reply.
 pub const SAMPLES_MAX: usize = 256;

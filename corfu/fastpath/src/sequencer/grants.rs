@@ -1,4 +1,4 @@
-//! The tokens granted in one epoch. The Python fallback is in `sequencer/handlers/tokens.py`.
+//! The tokens granted in one epoch. The Python fallback is in `sequencer/handlers/grants.py`.
 //!
 //! As a fast-path handler, `Grants` answers the requests that `TokenHandler` would grant at once
 //! and that do not make a new reservation necessary.
@@ -310,7 +310,7 @@ impl Grants {
         true
     }
 
-    /// Handles a relayed append; see `RelayHandler` in `sequencer/handlers/tokens.py`.
+    /// Handles a relayed append; see `RelayHandler` in `sequencer/handlers/relay.py`.
     fn handle_relay(
         &mut self,
         append: &RelayAppend<'_>,

@@ -1,5 +1,5 @@
 //! The leader's side of a relayed append: it grants an offset and sends the entry to the units
-//! itself. Mirrors `RelayState` and `RelayHandler` in `sequencer/handlers/tokens.py`, which explain
+//! itself. Mirrors `RelayState` and `RelayHandler` in `sequencer/handlers/`, which explain
 //! the limits.
 
 use std::collections::HashMap;

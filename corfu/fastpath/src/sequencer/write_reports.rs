@@ -1,5 +1,5 @@
 //! Aggregation of the write statistics that clients report. The Python fallback is in
-//! `sequencer/handlers/tokens.py`.
+//! `sequencer/handlers/grants.py`.
 
 use std::collections::VecDeque;
 

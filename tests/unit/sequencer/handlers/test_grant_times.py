@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from types import ModuleType
 
-from corfu.sequencer.handlers.tokens import SAMPLES_MAX
+from corfu.sequencer.handlers.grants import SAMPLES_MAX
 from corfu.types import Offset
 
 

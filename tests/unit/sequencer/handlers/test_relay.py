@@ -16,8 +16,10 @@ from corfu.messages import (
     Relayed,
     Stored,
 )
-from corfu.sequencer.handlers import tokens
-from corfu.sequencer.handlers.tokens import _BURST_BYTES, RelayHandler, RelayState, TokenHandler
+from corfu.sequencer.handlers import grants as fallback
+from corfu.sequencer.handlers.grants import _BURST_BYTES, RelayState
+from corfu.sequencer.handlers.relay import RelayHandler
+from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Address, EntryId, Epoch, Offset, RequestId, UnitId
 from tests.unit.corfu.client_world import make_layout
@@ -33,9 +35,9 @@ class RelayBench:
     """A leader's token and relay handlers."""
 
     def __init__(self, window_end: int = 100_000) -> None:
-        grants = tokens.Grants(
-            Epoch(3), Offset(10), Offset(window_end), SETTINGS, tokens.WriteReports(),
-            tokens.GrantTimes(),
+        grants = fallback.Grants(
+            Epoch(3), Offset(10), Offset(window_end), SETTINGS, fallback.WriteReports(),
+            fallback.GrantTimes(),
         )  # fmt: skip
         self.tokens = TokenHandler(grants, SETTINGS)
         self.carries = RelayHandler(self.tokens, LAYOUT, RelayState(0.0))
@@ -93,7 +95,7 @@ def test_entry_that_had_to_wait_for_its_offset_is_sent_by_its_client() -> None:
 def test_what_was_answered_is_kept_for_as_many_clients_as_anything_is_sent_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("corfu.sequencer.handlers.tokens._CLIENTS_MAX", 2)
+    monkeypatch.setattr("corfu.sequencer.handlers.grants._CLIENTS_MAX", 2)
     bench = RelayBench()
     assert [kinds(bench.handle(7, client=client))[-1] for client in (1, 2, 3)] == [
         Relayed,

@@ -10,8 +10,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from msgspec.structs import replace
 
 from corfu.messages import GetToken, Grant, Rejected, Rejection
-from corfu.sequencer.handlers import tokens
-from corfu.sequencer.handlers.tokens import Grants, TokenHandler, TokenReply, _Client
+from corfu.sequencer.handlers import grants as fallback
+from corfu.sequencer.handlers.grants import Grants, _Client
+from corfu.sequencer.handlers.tokens import TokenHandler, TokenReply
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Address, Epoch, Offset, RequestId
 from tests.unit.machines import Plant, explore
@@ -28,11 +29,11 @@ CLIENTS = st.integers(1, 3)
 class TokenModel(RuleBasedStateMachine):
     """One token handler at a time; each epoch starts where the previous reservation ends."""
 
-    implementation: ModuleType = tokens
+    implementation: ModuleType = fallback
 
     def __init__(self) -> None:
         super().__init__()
-        self.front = FastPathFront(None if self.implementation is tokens else self.implementation)
+        self.front = FastPathFront(None if self.implementation is fallback else self.implementation)
         self.now = 0.0
         self.closed = False
         self.epoch = 0

@@ -9,7 +9,8 @@ import pytest
 
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.messages import GetToken, Grant, Rejected, Rejection
-from corfu.sequencer.handlers.tokens import MedianWriteLatency, TokenHandler, TokenReply
+from corfu.sequencer.handlers.grants import MedianWriteLatency
+from corfu.sequencer.handlers.tokens import TokenHandler, TokenReply
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Address, Epoch, Offset, RequestId, UnitId

@@ -21,7 +21,7 @@ from corfu.messages import (
     Rejected,
     TailIs,
 )
-from corfu.sequencer.handlers.tokens import LEADER_WAIT_S
+from corfu.sequencer.handlers.waiters import LEADER_WAIT_S
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.state.model import RegisterUnit, encode
 from corfu.types import Epoch, Incarnation, Slot
