@@ -21,9 +21,9 @@ from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM, GroupIs
 from corfu.tools.cli.clients.group_listing import find_group, kafka_group_json, list_groups
-from corfu.tools.cli.cluster.polling import GatewayPoller
 from corfu.tools.cli.cluster.top import View, screen
 from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.reports.polling import GatewayPoller
 from corfu.tools.console.metrics import exposition
 from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import scenario_test

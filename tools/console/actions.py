@@ -22,15 +22,20 @@ from corfu.errors import CorfuError
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.messages import StatusIs
 from corfu.tools.cli.clients.admin_client import connect_admin
-from corfu.tools.cli.clients.goal_client import set_goal, watch
+from corfu.tools.cli.clients.goal_client import (
+    WATCH_TIMEOUT_S,
+    new_goal,
+    open_leader_client,
+    set_goal,
+    watch,
+)
 from corfu.tools.cli.clients.goal_text import outcome_text, progress
-from corfu.tools.cli.cluster.goals import WATCH_TIMEOUT_S, new_goal, open_leader_client
-from corfu.tools.cli.cluster.scrub import scrub_text, start_scrub
-from corfu.tools.cli.cluster.sequencer import transfer_leadership, transfer_plan
+from corfu.tools.cli.clients.scrub_client import scrub_text, start_scrub
+from corfu.tools.cli.clients.sequencer_client import transfer_leadership, transfer_plan
 from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S
-from corfu.tools.cli.lifecycle.trim import (
+from corfu.tools.cli.reports.trim_text import (
     plan_sentence,
     prefix_sentence,
     reached_sentence,

@@ -24,8 +24,8 @@ from starlette.routing import Route
 
 from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
 from corfu.tools.cli.clients.group_listing import NATIVE
+from corfu.tools.cli.clients.table_client import table_names
 from corfu.tools.cli.common.failure import CommandError
-from corfu.tools.cli.streams.table import table_names
 
 from .access import AccessMiddleware
 from .actions import ActionRequest, ActionRunner

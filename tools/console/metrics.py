@@ -16,9 +16,9 @@ from corfu.health import is_retired, is_up
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.clients.group_starts import PassedStart
 from corfu.tools.cli.clients.queue_client import QueueStatus
-from corfu.tools.cli.cluster.chain import chain_units
-from corfu.tools.cli.cluster.polling import DROPPED, ClusterSnapshot
+from corfu.tools.cli.reports.polling import DROPPED, ClusterSnapshot
 from corfu.tools.cli.reports.status_archive import ArchiveSizes
+from corfu.tools.cli.reports.unit_status import chain_units
 from corfu.tools.mirror.status import MirrorStatus
 
 from .archive_metrics import archive_gauges

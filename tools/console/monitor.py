@@ -38,17 +38,17 @@ from corfu.tools.cli.clients.group_listing import (
 )
 from corfu.tools.cli.clients.group_starts import passed_starts
 from corfu.tools.cli.clients.stream_stats import ReadBudget, StreamMeter, StreamReport
-from corfu.tools.cli.cluster.layout import epoch_details, history_json
-from corfu.tools.cli.cluster.polling import (
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
+from corfu.tools.cli.reports.key_status import has_keys, key_lines, listed_json
+from corfu.tools.cli.reports.layout_history import epoch_details, history_json
+from corfu.tools.cli.reports.polling import (
     KAFKA_TIMEOUT_S,
     ClusterPoller,
     ClusterSnapshot,
     GatewayPoller,
 )
-from corfu.tools.cli.cluster.snapshot_json import snapshot_json
-from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
-from corfu.tools.cli.reports.key_status import has_keys, key_lines, listed_json
+from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.status_archive import ArchiveSizes, archive_json, read_sizes
 from corfu.tools.cli.reports.status_reports import report_json
 from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus

@@ -10,8 +10,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError, UnwrittenError
 from corfu.formats.batches import BadBatchError, decode_records, expand_batch
 from corfu.tools.cli.common.arguments import parse_place, parse_time, position_of
-from corfu.tools.cli.common.position_json import position_fields
-from corfu.tools.cli.data.record_json import time_text
+from corfu.tools.cli.common.position_json import position_fields, time_text
 from corfu.types import Position
 
 from .search import Match, RecordFilter, RecordPage, RecordSearch, log_edges

@@ -22,7 +22,7 @@ from corfu.table_reader import (
     TableReader,
     explain_loss,
 )
-from corfu.tools.cli.streams.table import find_table
+from corfu.tools.cli.clients.table_client import find_table
 
 from .records import RECORDS_MAX, match_json
 from .search import Match, RecordFilter

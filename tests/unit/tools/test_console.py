@@ -15,7 +15,7 @@ from msgspec import structs
 from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
 from corfu.messages import RebuildStatus
 from corfu.tools.cli.clients.hole_search import Age, Diagnosis, HoleRun, HoleState
-from corfu.tools.cli.cluster.snapshot_json import snapshot_json
+from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.types import Offset, UnitId
 from tests.rules import ROOT

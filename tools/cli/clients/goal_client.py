@@ -6,13 +6,20 @@ cluster, so the submitter may disconnect. Submitting the same goal again finds t
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import os
+import random
+from collections.abc import AsyncIterator, Callable
 
+from corfu.addresses import parse_addresses
 from corfu.client.cluster import Cluster
+from corfu.client.settings import ClientSettings
 from corfu.errors import UnavailableError
-from corfu.goals import Goal, GoalRecord, GoalStatus
+from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import GoalIs, SetGoal, StatusIs
-from corfu.types import GoalId
+from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.common.common_options import CommonOptions
+from corfu.types import ClusterId, GoalId, UnitId
 
 from .admin_client import statuses
 
@@ -72,3 +79,30 @@ async def watch(
         elif cluster.endpoint.now() - heard_at >= timeout_s:
             raise UnavailableError("no replica that knows the goal is responding", "unknown")
         await cluster.endpoint.sleep(_POLL_S)
+
+
+WATCH_TIMEOUT_S = 30.0
+"""How long to keep waiting for a goal while no replica responds. Elections take less."""
+
+
+def new_goal(kind: GoalKind, *units: int) -> Goal:
+    """Return a goal with a new random id."""
+    return Goal(GoalId(os.urandom(16)), kind, tuple(UnitId(id_) for id_ in units))
+
+
+@contextlib.asynccontextmanager
+async def open_leader_client(opts: CommonOptions) -> AsyncIterator[Cluster]:
+    """Yield a `Cluster` that is connected to the replicas and has fetched a layout."""
+    replicas = parse_addresses(opts.cluster)
+    async with connect_admin(replicas) as client:
+
+        def learn(cluster: ClusterId) -> None:
+            client.driver.link.cluster = cluster
+
+        rng = random.Random()  # noqa: S311 - jitter
+        cluster = Cluster(client.driver, ClientSettings(), rng, replicas, learn)
+        try:
+            await cluster.open(opts.timeout)
+            yield cluster
+        finally:
+            cluster.close()

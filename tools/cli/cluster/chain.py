@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from dataclasses import dataclass
 from functools import partial
 
 import click
@@ -14,9 +13,10 @@ from rich.table import Table
 from corfu.display import duration_text
 from corfu.goals import GoalKind
 from corfu.health import Health, percent
-from corfu.messages import RebuildStatus, StatusIs, UnitStatus
+from corfu.messages import RebuildStatus, StatusIs
 from corfu.tools.cli.clients.admin_client import AdminClient, cluster_health, run_admin
 from corfu.tools.cli.clients.chain_compare import Difference, compare
+from corfu.tools.cli.clients.goal_client import new_goal
 from corfu.tools.cli.common.arguments import OFFSET, range_options
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
@@ -32,10 +32,15 @@ from corfu.tools.cli.common.tables import (
     table_console,
 )
 from corfu.tools.cli.reports.status_archive import find_archive
+from corfu.tools.cli.reports.unit_status import (
+    ChainUnit,
+    Rebuilds,
+    chain_units,
+    rebuilds_of,
+)
 from corfu.types import Offset, Range, UnitId
 
-from .goals import GOAL_HELP, goal_options, new_goal, run_goal, wanted_replicas
-from .unit import state_of
+from .goals import GOAL_HELP, goal_options, run_goal, wanted_replicas
 
 _ID = click.IntRange(0)
 
@@ -53,41 +58,6 @@ Examples:
 )
 def chain() -> None:
     """Inspect chains, add a chain, or abandon one whose disks are lost."""
-
-
-@dataclass(frozen=True, slots=True)
-class ChainUnit:
-    """A unit of a chain, and the number of the chain's newest offsets that it lacks."""
-
-    status: UnitStatus
-    state: str
-    behind: int
-
-
-def chain_units(status: StatusIs, number: int) -> tuple[ChainUnit, ...]:
-    """Return the units of a chain of the open segment, head first."""
-    chains = status.layout.open_segment.chains
-    known = {each.unit: each for each in status.units}
-    units = [known[id_] for id_ in chains[number]]
-    tail = max((each.local_tail for each in units), default=Offset(0))
-    return tuple(
-        ChainUnit(each, state_of(status, each), -(-(tail - each.local_tail) // len(chains)))
-        for each in units
-    )
-
-
-Rebuilds = list[tuple[RebuildStatus, float | None]]
-"""Rebuilds with their estimated seconds remaining; None if a rebuild made no progress."""
-
-
-def rebuilds_of(before: StatusIs, after: StatusIs, elapsed_s: float) -> Rebuilds:
-    """Return the rebuilds in progress, with time estimates from two status replies."""
-    older = {(each.unit, each.start, each.end): each.reached for each in before.rebuilds}
-    found: Rebuilds = []
-    for each in after.rebuilds:
-        done = each.reached - older.get((each.unit, each.start, each.end), each.reached)
-        found.append((each, None if done <= 0 else (each.end - each.reached) * elapsed_s / done))
-    return found
 
 
 @chain.command(

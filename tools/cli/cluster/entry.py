@@ -57,10 +57,9 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
+from corfu.tools.cli.reports.hole_text import age_text
 from corfu.tools.cli.reports.status_archive import ArchiveReport, find_archive, query_archivers
 from corfu.types import JUNK_ID, Offset, Position, Range, RequestId, State, StreamId, UnitId
-
-from .holes import age_text
 
 _CODECS = {
     CODEC_NONE: "none",

@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
-import random
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 
 import click
 
-from corfu.addresses import parse_addresses
 from corfu.client.cluster import Cluster
-from corfu.client.settings import ClientSettings
-from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.goals import Goal, GoalRecord, GoalStatus
 from corfu.messages import GoalIs, StatusIs
-from corfu.tools.cli.clients.admin_client import connect_admin
-from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
+from corfu.tools.cli.clients.goal_client import (
+    WATCH_TIMEOUT_S,
+    newest_status,
+    open_leader_client,
+    set_goal,
+    watch,
+)
 from corfu.tools.cli.clients.goal_text import goal_as_json, outcome_text, progress
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, dry_run_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.progress import spinner
 from corfu.tools.cli.common.runner import Result, run
 from corfu.tools.cli.common.tables import numbered_steps
-from corfu.types import ClusterId, GoalId, UnitId
-
-WATCH_TIMEOUT_S = 30.0
-"""How long to keep waiting for a goal while no replica responds. Elections take less."""
 
 GOAL_HELP = """\
 Exit status: 0 done (for a dry run: possible), 1 refused or cancelled, 2 invalid usage, 3 no leader
@@ -38,11 +34,6 @@ def goal_options(command: Callable[..., None]) -> Callable[..., None]:
     text = "Return as soon as the cluster accepts the request."
     no_wait_option = click.option("--no-wait", is_flag=True, help=text)
     return dry_run_option(no_wait_option(common_options(command)))
-
-
-def new_goal(kind: GoalKind, *units: int) -> Goal:
-    """Return a goal with a new random id."""
-    return Goal(GoalId(os.urandom(16)), kind, tuple(UnitId(id_) for id_ in units))
 
 
 def run_goal(
@@ -86,24 +77,6 @@ def run_goal(
     _report(plan, opts, record)
     if record.status is GoalStatus.CANCELLED and not undo:
         raise CommandError(f"{record.goal}: cancelled: {record.detail}", Status.NO)
-
-
-@contextlib.asynccontextmanager
-async def open_leader_client(opts: CommonOptions) -> AsyncIterator[Cluster]:
-    """Yield a `Cluster` that is connected to the replicas and has fetched a layout."""
-    replicas = parse_addresses(opts.cluster)
-    async with connect_admin(replicas) as client:
-
-        def learn(cluster: ClusterId) -> None:
-            client.driver.link.cluster = cluster
-
-        rng = random.Random()  # noqa: S311 - jitter
-        cluster = Cluster(client.driver, ClientSettings(), rng, replicas, learn)
-        try:
-            await cluster.open(opts.timeout)
-            yield cluster
-        finally:
-            cluster.close()
 
 
 def run_at_leader(opts: CommonOptions, work: Callable[[Cluster], Awaitable[Result]]) -> Result:

@@ -13,7 +13,7 @@ from corfu.addresses import parse_addresses
 from corfu.layout import Layout
 from corfu.messages import GetHoles, HolesAre
 from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
-from corfu.tools.cli.clients.hole_search import Age, HoleRun, HoleSearch, HoleState
+from corfu.tools.cli.clients.hole_search import HoleRun, HoleSearch, HoleState
 from corfu.tools.cli.common.arguments import OFFSET, range_options
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -22,11 +22,11 @@ from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import (
     chain_text,
     counted,
-    offset_range_text,
     offsets_text,
     plain_table,
     table_console,
 )
+from corfu.tools.cli.reports.hole_text import age_text
 from corfu.types import Offset, Range, UnitId
 
 SEARCH_OFFSETS_MAX = 1 << 18
@@ -203,20 +203,3 @@ def advice(runs: Sequence[HoleRun]) -> list[str]:
     if any(run.diagnosis.state is HoleState.DAMAGED for run in runs):
         lines.append("damaged: units repair it from their chain; corfu scrub starts that now")
     return lines
-
-
-def age_text(age: Age) -> str:
-    """Format an age for display."""
-    seconds = age.ms / 1000
-    text = f"{seconds:.1f} s" if seconds < 600 else f"{seconds / 60:,.0f} min"
-    return f"at least {text}" if age.at_least else text
-
-
-def hole_text(run: HoleRun) -> str:
-    """Describe in one line which offsets are incomplete and what they wait for."""
-    which = offset_range_text(run.start, run.end)
-    if run.count > 1:
-        which += f" of chain {run.chain}"
-    waits = run.diagnosis.waits_for
-    what = "its writer, or a fill" if waits is None else f"unit {waits}"
-    return f"{which}: {run.diagnosis.state.value} for {age_text(run.age)}, waits for {what}"

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import NamedTuple
 
 import click
 from msgspec.structs import replace
@@ -25,10 +23,15 @@ from corfu.tools.cli.common.tables import (
     short,
     table_console,
 )
+from corfu.tools.cli.reports.layout_history import (
+    EpochDetails,
+    epoch_details,
+    history_json,
+    layout_json,
+    with_changes,
+)
 from corfu.tools.cli.reports.status_archive import lost_ranges
 from corfu.types import Epoch
-
-from .layout_changes import changes
 
 
 @click.group(
@@ -127,75 +130,12 @@ def history(count: int | None, opts: CommonOptions) -> None:
         console.print(f"epoch {health.best.pending_epoch} is being activated", style="red")
 
 
-def with_changes(past: tuple[Layout, ...]) -> list[tuple[Layout, tuple[str, ...]]]:
-    """Return each layout, oldest first, with its changes."""
-    return [
-        (each, ("the oldest that is kept",) if before is None else changes(before, each))
-        for before, each in zip((None, *past), past, strict=False)
-    ]
-
-
-class EpochDetails(NamedTuple):
-    """Activation times and reasons of epochs, where the replicas still know them."""
-
-    times: Mapping[Epoch, float]
-    reasons: Mapping[Epoch, str]
-
-    def of(self, epoch: Epoch) -> tuple[float | None, str | None]:
-        """Return the Unix time of an epoch's activation, and its reason."""
-        return self.times.get(epoch), self.reasons.get(epoch)
-
-
-async def epoch_details(client: AdminClient, health: Health) -> EpochDetails:
-    """Fetch the activation times and reasons of epochs from the replicas."""
-    return EpochDetails(await client.epoch_times(health), await client.epoch_reasons(health))
-
-
-def history_json(past: tuple[Layout, ...], known: EpochDetails) -> list[dict[str, object]]:
-    """Return the layout history as JSON values."""
-    found = []
-    for each, what in with_changes(past):
-        at, why = known.of(each.epoch)
-        status = {"activated_at": at, "reason": why, "changes": list(what)}
-        found.append(layout_json(each) | status)
-    return found
-
-
 def _find(past: tuple[Layout, ...], active: Layout, epoch: Epoch) -> Layout:
     for each in (active, *past):
         if each.epoch == epoch:
             return each
     kept = ", ".join(str(each.epoch) for each in past) or "none"
     raise CommandError(f"no layout of epoch {epoch} is kept (epochs: {kept})", Status.NO)
-
-
-def layout_json(shown: Layout) -> dict[str, object]:
-    """Return a layout as JSON values."""
-    return {
-        "epoch": shown.epoch,
-        "first_offset": shown.first_offset,
-        "leader": shown.leader.replica,
-        "ballot": [shown.leader.ballot.round, shown.leader.ballot.replica],
-        "sync": str(shown.sync),
-        "min_replicas": shown.min_replicas,
-        "segments": [
-            {
-                "start": segment.start,
-                "end": segment.end,
-                "chains": [list(chain) for chain in segment.chains],
-                "abandoned": [n for n, chain in enumerate(segment.chains) if not chain],
-            }
-            for segment in shown.segments
-        ],
-        "units": [
-            {"id": each.id, "incarnation": each.incarnation.hex(), "address": str(each.address)}
-            for each in shown.units
-        ],
-        "replicas": [
-            {"id": each.id, "incarnation": each.incarnation.hex(), "address": str(each.address)}
-            for each in shown.replicas
-        ],
-    }
 
 
 def status_json(status: StatusIs) -> dict[str, object]:

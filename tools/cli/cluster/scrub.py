@@ -7,7 +7,6 @@ import json
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import click
 from rich.live import Live
@@ -15,71 +14,25 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from corfu.addresses import parse_addresses
-from corfu.health import assess, leader_of
-from corfu.messages import Scrub, ScrubIs, StatusIs, UnitStatus
+from corfu.health import assess
+from corfu.messages import ScrubIs
 from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
+from corfu.tools.cli.clients.scrub_client import (
+    ScrubProgress,
+    best_status,
+    scrub_text,
+    start_scrub,
+)
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
-from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.failure import Status
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import new_console, offset_range_text, plain_table
 from corfu.tools.cli.reports.status_archive import lost_ranges
 from corfu.types import Address, Range
 
 _POLL_S = 0.25
-_REQUEST_TIMEOUT_S = 2.0
 _TEXT_LINE_S = 5.0
 """Interval between progress lines when stderr is not a terminal."""
-
-_REPAIR_TIMEOUT_S = 20.0
-"""How long to wait for a unit's damage to decrease before giving up on its repair."""
-
-
-@dataclass(slots=True)
-class ScrubProgress:
-    """Tracks the scrub of one unit by polling it."""
-
-    unit: UnitStatus
-    timeout_s: float
-    reply: ScrubIs | None = None
-    passes_before: int = -1
-    heard_at: float = 0.0
-    progress_at: float = 0.0
-    silent: bool = False
-
-    @property
-    def checked(self) -> bool:
-        """Whether the requested scrub pass has finished."""
-        reply = self.reply
-        return reply is not None and not reply.running and reply.passes > self.passes_before
-
-    @property
-    def intact(self) -> bool:
-        """Whether the unit currently reports no damage."""
-        return self.reply is not None and not self.reply.left and not self.reply.doubt
-
-    def is_finished(self, now: float) -> bool:
-        """Return True if the unit is unresponsive, or its pass and repair have ended."""
-        repaired = self.intact or now - self.progress_at >= _REPAIR_TIMEOUT_S
-        return self.silent or (self.checked and repaired)
-
-    async def poll(self, client: AdminClient) -> None:
-        """Poll the unit. Start a pass if none was started, or if the unit has restarted since."""
-        reply = self.reply
-        start = reply is None or (not reply.running and reply.passes <= self.passes_before)
-        request = Scrub(client.new_request(), self.unit.unit, self.unit.incarnation, start)
-        answer = await client.ask(
-            self.unit.address, request, min(_REQUEST_TIMEOUT_S, self.timeout_s)
-        )
-        now = time.monotonic()
-        if not isinstance(answer, ScrubIs):
-            # The unit is down, or has a new incarnation.
-            self.silent = now - self.heard_at >= self.timeout_s
-            return
-        if start:
-            self.passes_before = answer.passes if answer.running else answer.passes - 1
-        if reply is None or (answer.left, answer.repaired) != (reply.left, reply.repaired):
-            self.progress_at = now
-        self.reply, self.heard_at, self.silent = answer, now, False
 
 
 @click.command(
@@ -127,36 +80,8 @@ async def _scrub(
         else:
             for tracker in trackers:
                 tracker.silent = tracker.reply is None
-        health = assess(replicas, [await _best_status(client, replicas)])
+        health = assess(replicas, [await best_status(client, replicas)])
         return trackers, await lost_ranges(client, health)
-
-
-async def start_scrub(
-    client: AdminClient, replicas: tuple[Address, ...], wanted: Sequence[int], timeout_s: float
-) -> list[ScrubProgress]:
-    """Start a scrub on the `wanted` units, or on all if it is empty. Return a tracker for each.
-
-    Raises:
-        CommandError: A unit is not in the cluster, or no replica responds.
-    """
-    known = {unit.unit: unit for unit in (await _best_status(client, replicas)).units}
-    for number in wanted:
-        if number not in known:
-            raise CommandError(f"the cluster has no unit {number}", Status.USAGE)
-    chosen = [unit for id_, unit in sorted(known.items()) if not wanted or id_ in wanted]
-    begun = time.monotonic()
-    trackers = [ScrubProgress(unit, timeout_s, heard_at=begun) for unit in chosen]
-    await asyncio.gather(*(tracker.poll(client) for tracker in trackers))
-    return trackers
-
-
-async def _best_status(client: AdminClient, replicas: tuple[Address, ...]) -> StatusIs:
-    answers = await client.statuses(replicas, _REQUEST_TIMEOUT_S)
-    if not answers:
-        raise CommandError(
-            f"no replica answers at {', '.join(map(str, replicas))}", Status.UNAVAILABLE
-        )
-    return leader_of(answers) or max(answers, key=lambda answer: answer.applied)
 
 
 async def _watch(client: AdminClient, trackers: list[ScrubProgress]) -> None:
@@ -174,15 +99,6 @@ async def _watch(client: AdminClient, trackers: list[ScrubProgress]) -> None:
                 line_at += _TEXT_LINE_S
                 click.echo(", ".join(map(scrub_text, trackers)), err=True)
             await asyncio.sleep(_POLL_S)
-
-
-def scrub_text(tracker: ScrubProgress) -> str:
-    """Describe the scrub progress of one unit."""
-    reply = tracker.reply
-    if reply is None:
-        return f"unit {tracker.unit.unit} does not answer"
-    percent = 100 if tracker.checked else 100 * reply.bytes_done // max(1, reply.bytes_total)
-    return f"unit {tracker.unit.unit} {percent} %, {reply.left} damaged"
 
 
 def _progress_table(trackers: Sequence[ScrubProgress]) -> Table:

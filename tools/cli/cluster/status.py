@@ -13,7 +13,7 @@ import click
 
 from corfu.addresses import parse_addresses
 from corfu.client.gateway_level import gateway_level
-from corfu.departures import Departure, departure_text, departures
+from corfu.departures import Departure, departure_text
 from corfu.goals import GoalStatus
 from corfu.health import (
     Health,
@@ -70,6 +70,7 @@ from corfu.tools.cli.reports.status_reports import (
     read_pulsar_gateways,
     report_json,
 )
+from corfu.tools.cli.reports.unit_status import DepartedUnit, missing_units
 from corfu.tools.cli.reports.version_status import Versions, find_versions, version_lines
 from corfu.types import Address, UnitId
 
@@ -81,8 +82,6 @@ if TYPE_CHECKING:
 Compiled = Mapping[Address, bool]
 """Whether each server that replied uses the Rust fast path."""
 
-DepartedUnit = tuple[Departure, float | None]
-"""A unit that left the layout and has not returned, with the Unix time it left, if known."""
 
 _UNAUTHENTICATED_NOTE = (
     "a replica does not know your key, so this was asked without one, and could be forged: "
@@ -174,18 +173,6 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
         await read_kinesis_gateways(client, health, counts),
         await read_pulsar_gateways(client, health, counts),
     )  # fmt: skip
-
-
-async def missing_units(
-    client: AdminClient, health: Health, budget_s: float
-) -> tuple[DepartedUnit, ...]:
-    """Return the units that left the layout, except those that an operator drained."""
-    gone = set(health.best.gone) - set(health.best.drained)
-    if not gone:
-        return ()
-    found = departures(await client.past(health, budget_s), gone)
-    times = await client.epoch_times(health)
-    return tuple((each, times.get(each.epoch)) for each in found)
 
 
 def as_json(report: StatusReport) -> dict[str, object]:

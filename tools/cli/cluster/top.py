@@ -40,11 +40,8 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
-from corfu.tools.cli.reports.status_archive import archive_summary, backup_text
-
-from .chain import chain_table, rebuild_text, rebuilds_of
-from .holes import hole_text
-from .polling import (
+from corfu.tools.cli.reports.hole_text import hole_text
+from corfu.tools.cli.reports.polling import (
     DROPPED,
     KAFKA_TIMEOUT_S,
     ClusterPoller,
@@ -54,8 +51,11 @@ from .polling import (
     rate,
     response_latency,
 )
-from .snapshot_json import snapshot_json
-from .unit import state_of
+from corfu.tools.cli.reports.snapshot_json import snapshot_json
+from corfu.tools.cli.reports.status_archive import archive_summary, backup_text
+from corfu.tools.cli.reports.unit_status import rebuilds_of, state_of
+
+from .chain import chain_table, rebuild_text
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewaySnapshot

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 
 import click
 
 from corfu.goals import GoalKind
-from corfu.health import is_up, percent
-from corfu.messages import RebuildStatus, StatusIs, UnitStatus
+from corfu.messages import StatusIs
 from corfu.tools.cli.clients.admin_client import cluster_health
+from corfu.tools.cli.clients.goal_client import new_goal
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.tables import gigabytes, place_text, plain_table, short, table_console
-from corfu.types import Offset, UnitId
+from corfu.tools.cli.reports.unit_status import ChainPlace, chain_places, state_of
 
-from .goals import GOAL_HELP, goal_options, new_goal, run_goal
+from .goals import GOAL_HELP, goal_options, run_goal
 
 _ID = click.IntRange(0)
 
@@ -31,53 +30,6 @@ Examples:
 )
 def unit() -> None:
     """List, drain or replace storage units."""
-
-
-@dataclass(frozen=True, slots=True)
-class ChainPlace:
-    """A unit's position: `index` in chain `number` of the segment from `start` to `end`."""
-
-    start: Offset
-    end: Offset | None
-    number: int
-    index: int
-    chain: tuple[UnitId, ...]
-
-
-def chain_places(status: StatusIs, id_: UnitId) -> tuple[ChainPlace, ...]:
-    """Return a unit's chain positions, in offset order."""
-    return tuple(
-        ChainPlace(segment.start, segment.end, number, chain.index(id_), chain)
-        for segment in status.layout.segments
-        for number, chain in enumerate(segment.chains)
-        if id_ in chain
-    )
-
-
-def state_of(status: StatusIs, each: UnitStatus) -> str:
-    """Return a unit's state as short text. If several apply, the most severe is returned."""
-    if not is_up(each):
-        return "down"
-    if each.frozen:
-        return "conflict"
-    if all(listed.id != each.unit for listed in status.layout.units):
-        # Check this before the states that matter only in a chain: a restarted spare is sealed when
-        # it is used.
-        return "drained" if each.unit in status.drained else "spare"
-    if each.restarted:
-        return "restarted"
-    if each.doubt:
-        return "in doubt"
-    rebuilds = [rebuild for rebuild in status.rebuilds if rebuild.unit == each.unit]
-    return f"rebuilding {rebuilt_percent(rebuilds)} %" if rebuilds else "up"
-
-
-def rebuilt_percent(rebuilds: list[RebuildStatus]) -> int:
-    """Return the percentage of offsets copied, over all of these rebuilds."""
-    return percent(
-        sum(each.reached - each.start for each in rebuilds),
-        sum(each.end - each.start for each in rebuilds),
-    )
 
 
 @unit.command(

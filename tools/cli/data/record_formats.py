@@ -12,9 +12,10 @@ from typing import cast
 from corfu.errors import UsageError
 from corfu.escaping import escape_bytes
 from corfu.streams import StreamRecord
+from corfu.tools.cli.common.position_json import time_text
 from corfu.types import Record
 
-from .record_json import json_objects, time_text
+from .record_json import json_objects
 
 FRAME_BYTES = 4
 """Size of the big-endian length prefix of each record in the `frames` format."""

@@ -11,12 +11,12 @@ import base64
 import math
 import re
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
 from json.encoder import encode_basestring
 
 from corfu.fastpath import native
 from corfu.formats.labels import Headers
 from corfu.streams import StreamRecord
+from corfu.tools.cli.common.position_json import time_text
 from corfu.types import Record
 
 _NUMBERS_COUNT = 2048
@@ -25,15 +25,6 @@ _NUMBERS = [str(number) for number in range(_NUMBERS_COUNT)]
 
 _CONTROLS = re.compile(r"[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 """The control characters that `json` does not escape: DEL, C1, separators and bidi controls."""
-
-
-def time_text(seconds: float) -> str:
-    """Format a Unix time as ISO 8601 in UTC."""
-    moment = datetime.fromtimestamp(seconds, UTC)
-    if seconds < 0:
-        # The two methods differ in how they pad years before 1000.
-        return f"{moment:%Y-%m-%dT%H:%M:%S.%f}Z"
-    return moment.isoformat("T", "microseconds")[:-6] + "Z"
 
 
 def json_objects(records: Sequence[Record | StreamRecord], separator: bytes) -> bytes:

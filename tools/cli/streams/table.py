@@ -11,13 +11,12 @@ from contextlib import aclosing
 
 import click
 
-from corfu.client.directory import nearest
 from corfu.client.log_client import LogClient
 from corfu.errors import TooLargeError
 from corfu.escaping import escape_bytes
-from corfu.messages import GuardedInfo, GuardedKind
 from corfu.tables import Change, Table
-from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
+from corfu.tools.cli.clients.table_client import find_table, table_names
+from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.position_json import position_fields
@@ -144,22 +143,6 @@ def watch(name: str, skip_lost: bool, opts: CommonOptions) -> None:
                 _print_lines([line(change)])
 
     opts.run(follow)
-
-
-async def table_names(log: LogClient) -> list[str]:
-    """Return the sorted names of the users' tables."""
-    streams = await log.guarded.list_all(request_deadline(log))
-    return sorted(s.name for s in streams if s.kind is GuardedKind.TABLE and ":" not in s.name)
-
-
-async def find_table(log: LogClient, name: str) -> GuardedInfo:
-    """Return a user's table. Raises CommandError, with a similar name, if there is none."""
-    known = log.directory.guarded.get(name)
-    is_cached = known is not None and known.kind is GuardedKind.TABLE and ":" not in name
-    if not is_cached and name not in (names := await table_names(log)):
-        hint = f"; did you mean {similar!r}?" if (similar := nearest(name, names)) else ""
-        raise CommandError(f"there is no table {name!r}{hint}", Status.NO)
-    return log.directory.guarded[name]
 
 
 async def _existing(log: LogClient, name: str, *, skip_lost: bool = False) -> Table:

@@ -20,7 +20,8 @@ from corfu.tools.cli.clients.hole_search import (
     age_of,
     diagnose,
 )
-from corfu.tools.cli.cluster.holes import advice, age_text, wanted_span
+from corfu.tools.cli.cluster.holes import advice, wanted_span
+from corfu.tools.cli.reports.hole_text import age_text
 from corfu.types import (
     JUNK_ID,
     NO_INCARNATION,

@@ -8,7 +8,7 @@ from corfu.health import Health, assess
 from corfu.layout import Layout, Leader, Segment, Unit
 from corfu.messages import RebuildStatus, ReplicaRole, ReplicaStatus, StatusIs, UnitStatus
 from corfu.tools.cli.cluster import sequencer, unit
-from corfu.tools.cli.cluster.layout_changes import changes
+from corfu.tools.cli.reports.layout_changes import changes
 from corfu.types import (
     Address,
     Ballot,

@@ -10,7 +10,8 @@ from msgspec import structs
 from corfu.layout import Segment
 from corfu.messages import InspectedOffset, RebuildStatus
 from corfu.tools.cli.clients.chain_compare import Difference, compare, differences
-from corfu.tools.cli.cluster.chain import rebuild_text, rebuilds_of
+from corfu.tools.cli.cluster.chain import rebuild_text
+from corfu.tools.cli.reports.unit_status import rebuilds_of
 from corfu.types import JUNK_ID, Digest, EntryId, Offset, Range, State, UnitId
 from tests.unit.tools.cli.clients.test_holes import Units, _layout
 from tests.unit.tools.test_health import HEALTHY

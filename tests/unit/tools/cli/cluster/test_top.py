@@ -11,7 +11,8 @@ from rich.console import Console
 
 from corfu.health import assess
 from corfu.messages import TailIs
-from corfu.tools.cli.cluster.polling import (
+from corfu.tools.cli.cluster.top import View, Viewport, keys_of, screen
+from corfu.tools.cli.reports.polling import (
     ClusterSnapshot,
     Latency,
     ServerSample,
@@ -19,7 +20,6 @@ from corfu.tools.cli.cluster.polling import (
     rate,
     response_latency,
 )
-from corfu.tools.cli.cluster.top import View, Viewport, keys_of, screen
 from corfu.types import NO_INCARNATION, Address, Epoch, Offset, RequestId
 from tests.unit.tools.test_health import ASKED, HEALTHY
 

@@ -12,14 +12,8 @@ from corfu.client.log_client import Prefix
 from corfu.errors import UsageError
 from corfu.messages import TrimReached
 from corfu.tools.cli.common.failure import CommandError
-from corfu.tools.cli.lifecycle.trim import (
-    as_json,
-    confirm,
-    plan_sentence,
-    planned,
-    prefix_sentence,
-    reached_sentence,
-)
+from corfu.tools.cli.lifecycle.trim import as_json, confirm, planned
+from corfu.tools.cli.reports.trim_text import plan_sentence, prefix_sentence, reached_sentence
 from corfu.types import NO_INCARNATION, Epoch, Offset, RequestId
 from tests.unit.tools.test_health import HEALTHY
 

@@ -19,8 +19,8 @@ from corfu.messages import (
     ArchiveStatus,
 )
 from corfu.messages.keys import Presence, ServerKeys
-from corfu.tools.cli.cluster.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.key_status import key_lines
+from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.status_archive import (
     LAG_S_MAX,
     ArchiveLoss,

@@ -52,9 +52,8 @@ from corfu.tools.cli.reports.status_archive import (
     with_archive,
 )
 from corfu.tools.cli.reports.status_reports import read_kinesis_gateways, read_pulsar_gateways
+from corfu.tools.cli.reports.unit_status import DepartedUnit, missing_units
 from corfu.types import Address, ClusterId, Offset, Range
-
-from .status import DepartedUnit, missing_units
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewayMonitor, GatewaySnapshot

@@ -11,14 +11,19 @@ from corfu.departures import departure_text
 from corfu.goals import GoalStatus
 from corfu.messages import UnitStatus
 from corfu.tools.cli.clients.goal_text import progress
+from corfu.tools.cli.clients.sequencer_client import replica_rows
+from corfu.tools.cli.reports.hole_text import hole_text
 from corfu.tools.cli.reports.status_archive import archive_json
+from corfu.tools.cli.reports.unit_status import (
+    Rebuilds,
+    chain_places,
+    chain_units,
+    rebuilds_of,
+    rebuilt_percent,
+)
+from corfu.tools.cli.reports.unit_status import state_of as unit_state
 
-from .chain import Rebuilds, chain_units, rebuilds_of
-from .holes import hole_text
 from .polling import DROPPED, ClusterSnapshot, entries_rate, rate, response_latency
-from .sequencer import replica_rows
-from .unit import chain_places, rebuilt_percent
-from .unit import state_of as unit_state
 
 State = dict[str, Any]
 

@@ -1,0 +1,103 @@
+"""The roles of the replicas and the transfer of leadership, for commands and the console."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from corfu.addresses import parse_addresses
+from corfu.health import Health, leader_of
+from corfu.messages import ReplicaRole, ReplicaStatus, StatusIs, Transfer
+from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
+from corfu.types import Epoch, ReplicaId, Slot
+
+_TRANSFER_ASK_S = 0.5
+
+_TRANSFER_POLL_S = 0.1
+
+_ROLES = {
+    ReplicaRole.LEADS: "leads",
+    ReplicaRole.FOLLOWS: "follows",
+    ReplicaRole.ELECTING: "electing",
+    ReplicaRole.IN_DOUBT: "in doubt",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaRow:
+    """One row of the replica table. `answer` is the replica's status, or None if it is down."""
+
+    member: ReplicaStatus
+    answer: StatusIs | None
+    role: str
+    behind: int | None
+    """Number of chosen Paxos slots that the replica has not applied yet."""
+
+
+def replica_rows(health: Health) -> tuple[ReplicaRow, ...]:
+    """Return a row for each replica, based on its own status reply.
+
+    Replies are matched by id and incarnation, because a process with the same id but another data
+    folder is not part of the cluster, and its status is meaningless.
+    """
+    answers = {
+        (replica.answer.replica, replica.answer.incarnation): replica.answer
+        for replica in health.replicas
+        if replica.answer is not None
+    }
+    chosen = max((answer.chosen_until for answer in answers.values()), default=Slot(0))
+    lines: list[ReplicaRow] = []
+    for member in health.best.replicas:
+        answer = answers.get((member.replica, member.incarnation))
+        behind = None if answer is None else chosen - answer.applied
+        role = "down" if answer is None else _ROLES[answer.role]
+        lines.append(ReplicaRow(member, answer, role, behind))
+    return tuple(lines)
+
+
+async def transfer_leadership(
+    cluster: str, to: ReplicaId, timeout_s: float, *, dry_run: bool
+) -> tuple[ReplicaId, Epoch]:
+    """Make replica `to` the leader. Return the previous leader and the current epoch.
+
+    Raises:
+        CommandError: The replica is unknown, does not respond, or did not become leader in time.
+    """
+    loop = asyncio.get_running_loop()
+    until = loop.time() + timeout_s
+    async with connect_admin(parse_addresses(cluster)) as client:
+        health = await client.health(cluster, min(timeout_s, STATUS_TIMEOUT_S))
+        leader = health.leader
+        if leader is None:
+            raise CommandError("no replica leads", Status.UNAVAILABLE)
+        before = leader.replica
+        if before == to:
+            return before, leader.layout.epoch
+        line = next((each for each in replica_rows(health) if each.member.replica == to), None)
+        if line is None:
+            raise CommandError(
+                f"replica {to} is not a member: see corfu sequencer status", Status.NO
+            )
+        if line.answer is None or not line.answer.votes:
+            raise CommandError(f"replica {to} does not answer, or does not vote", Status.NO)
+        if dry_run:
+            return before, leader.layout.epoch
+        # The cluster string may not list a replacement replica.
+        members = tuple({*parse_addresses(cluster), *(each.address for each in health.replicas)})
+        while loop.time() < until:
+            # Ask each leader in turn, because another replica may win an election first.
+            if leader is not None and leader.replica == to:
+                return before, leader.layout.epoch
+            if leader is not None:
+                at = leader.layout.replica(leader.replica).address
+                await client.ask(at, Transfer(client.new_request(), to), _TRANSFER_ASK_S)
+            await asyncio.sleep(_TRANSFER_POLL_S)
+            leader = leader_of(await client.statuses(members, _TRANSFER_ASK_S))
+    raise CommandError(f"replica {to} does not lead after {timeout_s:g} s", Status.UNKNOWN)
+
+
+def transfer_plan(before: int, to: int) -> str:
+    """Describe the steps of a leadership transfer."""
+    return f"replica {before} asks replica {to} to lead; a new epoch begins"

@@ -1,0 +1,106 @@
+"""A trim's plan, warnings and result as text, for `corfu trim` and the console."""
+
+from __future__ import annotations
+
+import corfu
+from corfu.client.log_client import LogClient, Prefix
+from corfu.client.trim_holds import read_trim_holds
+from corfu.display import timestamp_text
+from corfu.gateway.core.membership import live_gateways
+from corfu.messages import GuardedKind, TrimReached
+from corfu.tools.cli.clients.stream_policy import read_states
+from corfu.tools.cli.common.common_options import request_deadline
+from corfu.tools.cli.common.tables import counted, first_names, mebibytes
+from corfu.types import Offset
+
+
+async def trim_warnings(log: LogClient, offset: Offset, timeout_s: float) -> list[str]:
+    """Return warnings about a trim's effect on Kafka clients and on the archive."""
+    warnings = await _kafka_warnings(log, offset, timeout_s) + await _archive_warnings(log, offset)
+    return warnings + await _table_warnings(log, offset)
+
+
+async def _table_warnings(log: LogClient, offset: Offset) -> list[str]:
+    try:
+        streams = await log.guarded.list_all(request_deadline(log))
+    except corfu.OldReplicaError:
+        # A cluster too old for streams has no tables.
+        return []
+    names = sorted(s.name for s in streams if s.kind is GuardedKind.TABLE and s.start < offset)
+    return (
+        [f"a trim cuts tables ({first_names(names)}), which then refuse to load"] if names else []
+    )
+
+
+async def _archive_warnings(log: LogClient, offset: Offset) -> list[str]:
+    if not await log.archive.is_on():
+        return []
+    if offset <= (await log.archive.status(request_deadline(log))).log_start:
+        return []
+    states, warnings = await read_states(log), ["a trim also deletes the entries in the archive"]
+    ids = await log.stream_ids(request_deadline(log))
+    own = (each for each in states.values() if not each.policy.inherits and each.start < offset)
+    keeping = {each.stream for each in own}
+    if names := sorted(name for name, id_ in ids.items() if id_ in keeping):
+        warnings.append(
+            f"a trim ignores the policies of streams ({first_names(names)}): corfu stream trim "
+            "affects only one stream"
+        )
+    return warnings
+
+
+async def _kafka_warnings(log: LogClient, offset: Offset, timeout_s: float) -> list[str]:
+    """Return warnings about a trim's effect on Kafka clients; none if there are no gateways."""
+    directory, deadline = log.directory, log.endpoint.now() + timeout_s
+    try:
+        if not await directory.has_gateways(deadline):
+            return []
+    except corfu.OldReplicaError:
+        # A cluster too old for streams has no gateways.
+        return []
+    await directory.refresh_shapes(deadline)
+    await directory.streams(deadline)
+    holds, warnings = await read_trim_holds(log, deadline), []
+    if holds.allowed(offset) < offset and not await live_gateways(log, deadline):
+        warnings.append(f"the trim will be {holds.limit_text(offset)}")
+    if keeping := [str(each) for each in holds.topics.topics if not each.compacted]:
+        warnings.append(f"a trim ignores the retention of Kafka topics, such as {keeping[0]}")
+    if names := sorted(name for name, shape in directory.shapes.items() if shape.compacted):
+        warnings.append(
+            f"a trim also cuts compacted Kafka topics ({first_names(names)}), "
+            "in which programs keep their state"
+        )
+    return warnings
+
+
+def prefix_sentence(prefix: Prefix) -> str:
+    """Describe what a trim would delete, with times in the local zone."""
+    count, last = prefix.end - prefix.start, prefix.end - 1
+    entries = f"up to {count:,} entries ({prefix.start} to {last})"
+    if count == 1:
+        entries = f"the entry at {last}"
+    times = ""
+    if prefix.times is not None:
+        first, newest = (timestamp_text(time // 10**6) for time in prefix.times)
+        times = f"appended {first} to {newest}, "
+    return f"This permanently deletes: {entries}, {times}on {counted(prefix.units, 'unit')}."
+
+
+def plan_sentence(before: Offset, mark: Offset) -> str:
+    """Describe what a trim would do."""
+    if mark == before:
+        return f"would change nothing: trimmed below {before:,} already"
+    return (
+        f"would trim below {mark:,} (now below {before:,}): {counted(mark - before, 'offset')}, "
+        "holes and junk included"
+    )
+
+
+def reached_sentence(reached: TrimReached) -> str:
+    """Describe the result of a trim."""
+    least = "at least " if reached.at_least else ""
+    return (
+        f"trimmed below {reached.mark:,}: freed {least}"
+        f"{counted(reached.freed_files, 'journal file')} ({mebibytes(reached.freed_bytes)}) "
+        f"on {counted(reached.units, 'unit')}"
+    )
