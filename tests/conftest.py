@@ -16,9 +16,6 @@ from tests.size import some
 _COMPUTES = ("sim", "crash", "exhaustive", "fuzz", "planted")
 """Folders whose tests are CPU-bound: each takes seconds of CPU time and never waits."""
 
-_SIZED = {"SIZE", "explore", "some", "sized"}
-"""Names that indicate that a test module in those folders scales with `tests/size.py`."""
-
 
 def pytest_configure() -> None:
     """Make test processes behave the same, however they were started and whatever they import.
@@ -50,10 +47,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     Tests that share a file's cluster go to one worker. Otherwise each worker would start its own
     cluster, and start it again after running a test from another file.
     """
-    for item in items:
-        campaign = isinstance(item, pytest.Function) and item.path.parent.name in _COMPUTES
-        if campaign and _SIZED & vars(item.module).keys():
-            item.add_marker("sized")
     if not hasattr(config, "workerinput"):
         return
     for item in items:

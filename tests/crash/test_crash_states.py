@@ -8,6 +8,8 @@ from tests.crash.campaign import Campaign, Limits
 from tests.crash.plan import SHARES, SUBJECTS, first_seed
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 PORTION = 10_000
 PART = sized(0.01, 0.02, 1.0)
 """Of the shares in `plan.py`."""

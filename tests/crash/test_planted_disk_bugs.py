@@ -37,6 +37,8 @@ from tests.crash.cluster import recording
 from tests.crash.plan import SUBJECTS
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 Patch = pytest.MonkeyPatch
 
 

@@ -14,6 +14,8 @@ from .checks import assert_keeps_rules
 from .consumers import models
 from .explorer import STATES_MAX, Explorer
 
+pytestmark = pytest.mark.sized
+
 TWO, STUCK = "two members hold one partition", "the group never settles"
 
 BUGS = {
@@ -70,14 +72,12 @@ BUGS = {
 }
 
 
-@pytest.mark.sized
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", models())
 def test_model_keeps_every_rule(name):
     assert assert_keeps_rules(models()[name], sized(4000, 15_000, STATES_MAX)).at_rest > 50
 
 
-@pytest.mark.sized
 @pytest.mark.parametrize("name", list(BUGS)[: sized(4, None, None)])
 def test_planted_bug_is_found(name):
     model, finding, change = BUGS[name]

@@ -26,6 +26,8 @@ from .machine import Envelope, Event
 from .model import Model
 from .models import models
 
+pytestmark = pytest.mark.sized
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -11,6 +11,8 @@ from .explorer import Explorer
 from .fan_out.model import FanOutModel, large_models, models
 from .fan_out.planted import FAN_OUT_BUGS
 
+pytestmark = pytest.mark.sized
+
 STATES_MAX = sized(4_000, 8_000, 1_000_000)
 """Most models have fewer than a million states in all."""
 

@@ -12,6 +12,8 @@ from .fan_out import model as fan_out
 from .model import Report
 from .models import models
 
+pytestmark = pytest.mark.sized
+
 EXHAUSTED = {
     "paxos-third-ballot": 75_000,
     "chain-clients": 160_000,

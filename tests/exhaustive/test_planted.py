@@ -12,6 +12,8 @@ from .planted import PLANTED
 from .planted_chain import CHAIN_BUGS
 from .planted_paxos import PAXOS_BUGS
 
+pytestmark = pytest.mark.sized
+
 SOON = 20_000
 """All of them are found within so many states."""
 

@@ -10,6 +10,8 @@ from . import queues
 from .checks import assert_found, assert_keeps_rules
 from .explorer import STATES_MAX
 
+pytestmark = pytest.mark.sized
+
 MODELS = queues.models()
 
 

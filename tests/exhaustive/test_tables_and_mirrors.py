@@ -10,6 +10,8 @@ from . import mirrors, tables
 from .checks import assert_found, assert_keeps_rules
 from .explorer import STATES_MAX
 
+pytestmark = pytest.mark.sized
+
 MODELS = tables.models() | mirrors.models()
 BUGS = list(tables.TABLE_BUGS | mirrors.MIRROR_BUGS)
 

@@ -10,6 +10,8 @@ from .checks import assert_found, assert_keeps_rules, assert_walks_keep_rules
 from .explorer import STATES_MAX
 from .transactions import TRANSACTION_BUGS, large_models, models
 
+pytestmark = pytest.mark.sized
+
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", models())

@@ -11,6 +11,8 @@ from tests.size import sized
 
 from .run import SHARES, run, warm_up
 
+pytestmark = pytest.mark.sized
+
 TOTAL = sized(20_000, 50_000, 5_000_000)
 _PARTS = {
     "link": sized(1, 1, 12),

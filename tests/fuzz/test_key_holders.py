@@ -17,6 +17,8 @@ from tests.size import sized
 
 from .values import MessageGenerator, Names
 
+pytestmark = pytest.mark.sized
+
 SEEDS = range(sized(1, 2, 40))
 
 

@@ -12,7 +12,7 @@ from corfu.keys import ClusterKey, Role, parse_key
 from corfu.messages import GetToken
 from tests.integration.running import local_cluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 SOON_S = 10
 """Far below the timeout of a call, also on a busy machine."""

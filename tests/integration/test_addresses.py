@@ -22,7 +22,7 @@ from corfu.types import Address
 from tests.integration.deployments import NETWORK
 from tests.integration.running import DEADLINE_S, JOURNAL_MB, command, environment, eventually
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 CLUSTER = secrets.token_hex(8)
 PORT = 9700

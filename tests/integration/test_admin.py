@@ -20,7 +20,7 @@ from tests.integration.redundancy import status_of
 from tests.integration.running import attempt, command, complaint, environment, local_cluster, run
 from tests.integration.running import corfu as run_corfu
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 GOAL_S = 120.0
 """Longest wait for a goal: the layout changes at most every 10 s, and two or three times."""

@@ -21,7 +21,7 @@ from tests.integration.deployments import (
 )
 from tests.integration.running import DEADLINE_S, corfu, healthy_status, output_of
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 @pytest.fixture(scope="module")

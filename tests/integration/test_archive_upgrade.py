@@ -14,7 +14,7 @@ from tests.integration.archived_cluster import archived_cluster
 from tests.integration.releases import mixed_cluster, old_environment
 from tests.integration.running import DEADLINE_S, attempt, command, run
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
 OLD_CLIENT = """
 import asyncio, json, sys

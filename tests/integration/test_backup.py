@@ -30,7 +30,7 @@ from tests.integration.running import (
 from tests.integration.running import corfu as run_corfu
 from tests.integration.s3 import bucket, seaweed  # noqa: F401 - fixtures
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
 STORED = RELEASED / "8cd8fd4"
 """A backup in format 1. Never regenerate it: later versions must keep restoring it.

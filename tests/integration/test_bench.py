@@ -105,6 +105,7 @@ def folder(tmp_path: Path) -> Path:
     return own
 
 
+@pytest.mark.more
 def test_append_reports_rates_latencies_and_the_cpu_of_each_role(
     folder: Path, tmp_path: Path
 ) -> None:
@@ -125,6 +126,7 @@ def test_append_reports_rates_latencies_and_the_cpu_of_each_role(
     assert ET.parse(plot).getroot().tag == "{http://www.w3.org/2000/svg}svg"
 
 
+@pytest.mark.more
 def test_serial_append_is_one_at_a_time(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "append", "--cluster", running.cluster, *SHORT, "--serial", "--set", "ordered=true"
@@ -137,6 +139,7 @@ def test_serial_append_is_one_at_a_time(running: Dev, folder: Path) -> None:
     assert latency["mean"] * row["records"] <= row["seconds"] * 1e6 * 1.05 + 2 * latency["max"]
 
 
+@pytest.mark.more
 def test_append_in_batches_counts_records(running: Dev, folder: Path) -> None:
     row = _row(
         _measured(folder, "append", "--cluster", running.cluster, *SHORT, "--batch", "7"), "append"
@@ -145,12 +148,14 @@ def test_append_in_batches_counts_records(running: Dev, folder: Path) -> None:
     assert row["latency_us"]["count"] >= row["records"] // 7
 
 
+@pytest.mark.more
 def test_read_scans_what_it_has_appended(folder: Path) -> None:
     found = _measured(folder, "read", *SHAPE, *SHORT, "--megabytes", "2")
     assert _row(found, "scan")["bytes"] == 1024 * _row(found, "scan")["records"]
     assert _roles(found) == {"client": 1, "leader": 1, "units": 2}
 
 
+@pytest.mark.more
 def test_random_read_reads_whole_entries(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "read", "--cluster", running.cluster, *SHORT, "--megabytes", "2", "--random"
@@ -159,6 +164,7 @@ def test_random_read_reads_whole_entries(running: Dev, folder: Path) -> None:
     assert row["records"] >= row["latency_us"]["count"] // 2
 
 
+@pytest.mark.more
 def test_cold_read_reads_the_log_once(folder: Path) -> None:
     result = _bench(folder, "read", *SHAPE, "-o", "json", "--megabytes", "2", "--cold")
     assert result.returncode == 0, result.stderr
@@ -167,6 +173,7 @@ def test_cold_read_reads_the_log_once(folder: Path) -> None:
     assert list(folder.iterdir()) == []
 
 
+@pytest.mark.more
 def test_follow_reports_the_delay_of_each_record(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "follow", "--cluster", running.cluster, *SHORT, "--clients", "2", "--rate", "100"
@@ -188,6 +195,7 @@ def test_quiet_compares_the_followers_of_a_stream_and_of_all(running: Dev, folde
     assert 0 < ratios["follow, % of a processor"] < ratios["follow all, % of a processor"]
 
 
+@pytest.mark.more
 def test_tokens_are_granted_one_a_request(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "tokens", "--cluster", running.cluster, *SHORT, "--clients", "8", "--processes", "2"
@@ -197,6 +205,7 @@ def test_tokens_are_granted_one_a_request(running: Dev, folder: Path) -> None:
     assert _roles(found)["client"] == 2
 
 
+@pytest.mark.more
 def test_cursors_are_committed_alongside_tokens_and_leave_no_group(
     running: Dev, folder: Path
 ) -> None:
@@ -208,12 +217,14 @@ def test_cursors_are_committed_alongside_tokens_and_leave_no_group(
     assert corfu("group", "ls", "-o", "json", cluster=running.cluster).stdout == b"[]\n"
 
 
+@pytest.mark.more
 def test_mixed_has_a_row_for_each_kind_of_work(running: Dev, folder: Path) -> None:
     found = _measured(folder, "mixed", "--cluster", running.cluster, *SHORT, "--inflight", "20")
     assert [row["what"] for row in found["results"]] == ["append", "follow", "read"]
     assert _roles(found) == {"producer": 1, "follower": 1, "reader": 1, "leader": 1, "units": 2}
 
 
+@pytest.mark.more
 def test_disk_sums_up_its_processes(folder: Path) -> None:
     found = _measured(folder, "disk", "--clients", "2", "--group", "4", *SHORT)
     row = _row(found, "disk")
@@ -221,6 +232,7 @@ def test_disk_sums_up_its_processes(folder: Path) -> None:
     assert found["ratios"]["MB/s of each process"] == pytest.approx(row["mb_per_s"] / 2, rel=0.01)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("more", [(), ("--trimmed",)])
 def test_disk_of_units_counts_the_entries_that_they_have_made_durable(
     folder: Path, more: tuple[str, ...]
@@ -232,6 +244,7 @@ def test_disk_of_units_counts_the_entries_that_they_have_made_durable(
     assert 1 < found["ratios"]["entries of each commit"] <= 8
 
 
+@pytest.mark.more
 def test_restart_reports_the_startup_time_and_memory_of_a_filled_unit(folder: Path) -> None:
     result = _bench(folder, "restart", "--entries", "20000", "--rounds", "1", "-o", "json")
     assert result.returncode == 0, (result.stdout, result.stderr)
@@ -244,6 +257,7 @@ def test_restart_reports_the_startup_time_and_memory_of_a_filled_unit(folder: Pa
     assert found["processor_us_an_entry_last"] > 1
 
 
+@pytest.mark.more
 def test_idle_reports_the_usage_of_each_process_and_cleans_up(folder: Path) -> None:
     span = ("--seconds", "0.5", "--warmup", "0", "-o", "json")
     result = _bench(folder, "idle", *SHAPE, *span)
@@ -268,6 +282,7 @@ def _tail(cluster: Dev) -> bytes:
     return corfu("tail", cluster=cluster.cluster).stdout
 
 
+@pytest.mark.more
 def test_ctrl_c_prints_the_partial_result(running: Dev, folder: Path) -> None:
     before = _tail(running)
     bench = subprocess.Popen(
@@ -291,6 +306,7 @@ def test_ctrl_c_prints_the_partial_result(running: Dev, folder: Path) -> None:
     assert 0 < row["seconds"] < 30
 
 
+@pytest.mark.more
 def test_client_that_dies_is_one_line_and_status_1(running: Dev, folder: Path) -> None:
     bench = subprocess.Popen(
         command("bench", "append", "--cluster", running.cluster, "--seconds", "60", "--serial"),
@@ -311,11 +327,12 @@ def test_client_that_dies_is_one_line_and_status_1(running: Dev, folder: Path) -
     ]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("arguments", "created"),
     [
         (("append", *SHAPE, "--seconds", "60"), "*/cluster.json"),
-        pytest.param(("restart",), "*/filled", marks=pytest.mark.more),
+        (("restart",), "*/filled"),
     ],
 )
 def test_sigterm_stops_its_own_cluster_and_removes_it(folder, arguments, created):
@@ -347,6 +364,7 @@ def _command_lines() -> str:
     return "\n".join(lines)
 
 
+@pytest.mark.more
 def test_unreachable_cluster_is_one_line_and_status_3(folder: Path) -> None:
     result = _bench(folder, "tokens", "--cluster", "127.0.0.1:9", "--seconds", "0.5")
     assert result.returncode == 3

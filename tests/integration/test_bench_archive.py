@@ -8,7 +8,7 @@ import pytest
 from corfu.tools.lab.bench.archive_goals import GOALS
 from tests.integration.running import command, corfu, environment
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 SHAPE = ("--sequencers", "1", "--chains", "1", "--replicas", "1", "--sync", "os")
 
@@ -35,7 +35,6 @@ def _figures(folder, work, *sizes):
     return {row["figure"]: row["value"] for row in rows}
 
 
-@pytest.mark.more
 def test_lookup_reads_only_the_entries_with_rare_records(tmp_path):
     figures = _figures(tmp_path, "lookup,scan", "--history-megabytes", "5", "--rare", "10")
     # Of 100 large entries, 10 have a rare record. Ten more records of 1 KB have their own.
@@ -43,7 +42,6 @@ def test_lookup_reads_only_the_entries_with_rare_records(tmp_path):
     assert figures["separate_percent_read"] == pytest.approx(0.2, rel=0.1)
 
 
-@pytest.mark.more
 def test_retention_reports_one_cut_and_one_rewrite(tmp_path):
     figures = _figures(tmp_path, "retention", "--megabytes", "20")
     # A tenth is kept forever, and a twentieth by the size limit, which is exact to one block.
@@ -51,7 +49,6 @@ def test_retention_reports_one_cut_and_one_rewrite(tmp_path):
     assert 1.05 < figures["written_per_appended_byte"] < 1.2
 
 
-@pytest.mark.more
 def test_compaction_leaves_one_record_per_key(tmp_path):
     figures = _figures(tmp_path, "compaction", "--updates", "5000", "--keys", "50")
     assert (figures["records"], figures["records_per_key"]) == (50, 1)

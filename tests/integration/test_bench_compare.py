@@ -23,7 +23,7 @@ from .running import DEADLINE_S, command, complaint, corfu, environment, wait_un
 MODES = (SyncMode.ALWAYS, pytest.param(SyncMode.OS, marks=pytest.mark.long))
 """Only one mode runs by default, since the other differs by a single setting."""
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 def require(peer: str) -> None:

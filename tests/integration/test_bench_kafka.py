@@ -9,6 +9,8 @@ import pytest
 from corfu.tools.lab.bench.commands.kafka import WORKLOADS, trial_json
 from corfu.tools.lab.bench.trials import Trial
 
+pytestmark = pytest.mark.more
+
 pytest.importorskip("confluent_kafka")
 
 

@@ -12,7 +12,7 @@ from tests.integration.running import command, complaint, corfu, environment
 
 pytestmark = [
     pytest.mark.processes,
-    # These tests inspect machine-wide network namespaces, so they must not overlap.
+    pytest.mark.more,
     pytest.mark.xdist_group("hosts"),
     pytest.mark.skipif(unavailable_reason() is not None, reason=str(unavailable_reason())),
 ]
@@ -31,7 +31,6 @@ def test_network_measures_in_round_trips_and_leaves_no_host():
     assert "corfu-bench-" not in listed.stdout
 
 
-@pytest.mark.more
 def test_network_reports_the_append_pause_when_a_host_is_disconnected():
     options = ("--round-trip", "5", "--seconds", "0.5", "--cut", "1", "--with", "corfu")
     # Two clusters, one after the other.

@@ -6,10 +6,9 @@ import pytest
 
 from tests.integration.running import complaint, corfu
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
-@pytest.mark.more
 def test_every_kind_of_reader_is_served_from_files_without_a_layout_change():
     shape = ("--sequencers", "1", "--chains", "1", "--replicas", "1", "--sync", "os")
     load = ("--kind", "scan,stream,group,follow", "--readers", "4", "--megabytes", "2")

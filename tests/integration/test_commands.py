@@ -69,6 +69,7 @@ def test_append_then_read_gives_the_same_lines(cluster: str) -> None:
     assert result.stdout == body + b"\n"
 
 
+@pytest.mark.more
 def test_records_are_printed_in_the_form_that_is_asked_for(cluster: str) -> None:
     places = [_append(cluster, b"%d\n" % number)["first"] for number in range(5)]
     _append(cluster, b"a\0b\0", "--delimiter", r"\0")
@@ -86,6 +87,7 @@ def test_records_are_printed_in_the_form_that_is_asked_for(cluster: str) -> None
     assert corfu("read", "--last", "999999", cluster=cluster).stdout == everything
 
 
+@pytest.mark.more
 def test_tail_and_fill_print_json(cluster: str) -> None:
     place = _append(cluster, b"a")["first"]
     told = json_of(cluster, "tail")
@@ -94,6 +96,7 @@ def test_tail_and_fill_print_json(cluster: str) -> None:
     assert json.loads(filled)["state"] == "data"
 
 
+@pytest.mark.more
 def test_frames_are_appended_again_byte_for_byte(cluster: str) -> None:
     first = _append(cluster, b"\n\0\n\xff")["first"]
     frames = corfu("read", "--from", first, "-o", "frames", cluster=cluster).stdout
@@ -103,11 +106,13 @@ def test_frames_are_appended_again_byte_for_byte(cluster: str) -> None:
     assert copy == frames
 
 
+@pytest.mark.more
 def test_append_of_nothing_appends_nothing(cluster: str) -> None:
     totals = _append(cluster, b"")
     assert (totals["records"], totals["first"], totals["last"]) == (0, None, None)
 
 
+@pytest.mark.more
 def test_append_of_a_file_reports_the_positions(cluster: str, tmp_path: Path) -> None:
     file = tmp_path / "lines"
     file.write_bytes(b"a\nb\n")
@@ -130,6 +135,7 @@ def test_append_from_a_pipe_appends_each_line_as_it_arrives(cluster: str) -> Non
         assert appending.wait(DEADLINE_S) == 0
 
 
+@pytest.mark.more
 def test_append_of_an_idle_pipe_reports_its_progress_at_ctrl_c(cluster: str) -> None:
     before = corfu("tail", cluster=cluster).stdout.decode().strip()
     with subprocess.Popen(
@@ -151,12 +157,14 @@ def test_append_of_an_idle_pipe_reports_its_progress_at_ctrl_c(cluster: str) -> 
     assert said[0].startswith("interrupted; 1 record is certainly in the log")
 
 
+@pytest.mark.more
 def test_append_of_an_endless_line_is_refused(cluster: str) -> None:
     result = corfu("append", cluster=cluster, stdin=b"x" * (3 << 20))
     assert result.returncode == 2
     assert "0 records" in complaint(result)
 
 
+@pytest.mark.more
 def test_read_of_part_gives_that_part(cluster: str) -> None:
     totals = _append(cluster, b"p\nq\nr\n")
     offset = totals["first"].split(".")[0]
@@ -173,6 +181,7 @@ def test_read_of_part_gives_that_part(cluster: str) -> None:
     assert (result.returncode, result.stdout) == (0, b"")
 
 
+@pytest.mark.more
 def test_read_from_a_time_gives_what_was_appended_since(cluster: str) -> None:
     _append(cluster, b"earlier a\nearlier b\n")
     time.sleep(0.05)
@@ -191,6 +200,7 @@ def test_read_from_a_time_gives_what_was_appended_since(cluster: str) -> None:
     assert b"is not a time" in refused.stderr
 
 
+@pytest.mark.more
 def test_scan_of_mixed_entries_is_complete_and_the_second_is_cached(cluster: str) -> None:
     rng = random.Random(5)
     records = [rng.randbytes(rng.choice((1, 300, 30_000, 30_000, 300_000))) for _ in range(120)]
@@ -208,6 +218,7 @@ def test_scan_of_mixed_entries_is_complete_and_the_second_is_cached(cluster: str
     asyncio.run(scan_twice())
 
 
+@pytest.mark.more
 def test_read_at_the_tail_is_empty_and_above_it_refused(cluster: str) -> None:
     tail = int(corfu("tail", cluster=cluster).stdout)
     at = corfu("read", "--from", str(tail), cluster=cluster)
@@ -217,6 +228,7 @@ def test_read_at_the_tail_is_empty_and_above_it_refused(cluster: str) -> None:
     assert "nothing is written" in complaint(above)
 
 
+@pytest.mark.more
 def test_read_follow_gives_new_records_and_ends_at_ctrl_c(cluster: str) -> None:
     tail = corfu("tail", cluster=cluster).stdout.decode().strip()
     with subprocess.Popen(
@@ -235,6 +247,7 @@ def test_read_follow_gives_new_records_and_ends_at_ctrl_c(cluster: str) -> None:
         assert following.stderr.read() == b""
 
 
+@pytest.mark.more
 def test_read_into_a_closed_pipe_ends_quietly(cluster: str) -> None:
     totals = _append(cluster, b"".join(b"%d\n" % number for number in range(50_000)))
     with subprocess.Popen(
@@ -251,6 +264,7 @@ def test_read_into_a_closed_pipe_ends_quietly(cluster: str) -> None:
         assert reading.stderr.read() == b""
 
 
+@pytest.mark.more
 def test_fill_reports_data_at_a_written_offset_and_is_refused_above_the_tail(cluster: str) -> None:
     offset = _append(cluster, b"x\n")["first"].split(".")[0]
     result = corfu("fill", offset, cluster=cluster)
@@ -261,6 +275,7 @@ def test_fill_reports_data_at_a_written_offset_and_is_refused_above_the_tail(clu
     complaint(above)
 
 
+@pytest.mark.more
 def test_trim_deletes_a_prefix_and_refuses_more_than_the_tail(cluster: str) -> None:
     first = int(_append(cluster, b"gone\n")["first"].split(".")[0])
     kept = _append(cluster, b"kept\n")["first"].split(".")[0]
@@ -297,6 +312,7 @@ def test_status_reports_a_healthy_cluster(cluster: str) -> None:
     assert b"healthy" in text.stdout
 
 
+@pytest.mark.more
 @pytest.mark.rule("any-bytes")
 def test_garbage_datagrams_change_nothing(cluster: str, running: Dev) -> None:
     seeded = random.Random(7)
@@ -319,6 +335,7 @@ def test_commands_without_a_running_cluster_time_out(name: str) -> None:
     assert time.monotonic() - begun < 10
 
 
+@pytest.mark.more
 def test_readme_example_runs(cluster: str, tmp_path: Path) -> None:
     text = (ROOT / "README.md").read_text()
     program = text.split("```python\n")[1].split("```")[0]

@@ -33,7 +33,7 @@ from tests.integration.running import (
     shape_options,
 )
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 async def status(url: str, **headers: str) -> int:

@@ -12,6 +12,7 @@ from tests.integration.running import attempt, local_cluster
 
 pytestmark = [
     pytest.mark.processes,
+    pytest.mark.more,
     pytest.mark.skipif(CHROMIUM is None, reason="needs a browser: install chromium"),
 ]
 

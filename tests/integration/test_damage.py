@@ -127,6 +127,7 @@ async def test_bit_flip_in_a_stopped_units_journal_is_reported_and_repaired(
         assert await contents(cluster) == known
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("unit", only((3,), (1, 2, 3)))
 async def test_bit_flip_under_a_running_unit_is_found_and_repaired_by_the_scrub(
     tmp_path: Path, unit: int
@@ -145,6 +146,7 @@ async def test_bit_flip_under_a_running_unit_is_found_and_repaired_by_the_scrub(
         assert place_of(folder(cluster, unit), 20)[0].name != name
 
 
+@pytest.mark.more
 async def test_damaged_or_missing_index_file_is_reported_and_rebuilt(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         known = await written(cluster)
@@ -177,6 +179,7 @@ async def test_damaged_or_missing_index_file_is_reported_and_rebuilt(tmp_path: P
         assert await contents(cluster) == known
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("unit", "running"),
     only(((1, False), (2, True)), ((1, False), (1, True), (2, False), (2, True))),
@@ -200,6 +203,7 @@ async def test_deleted_journal_file_is_reported_and_its_entries_are_restored(
         assert place_of(process.program.data, 20)[0].name != path.name
 
 
+@pytest.mark.more
 async def test_unit_that_lost_its_journal_refuses_to_start_until_reformatted(
     tmp_path: Path,
 ) -> None:
@@ -232,6 +236,7 @@ def holds(data: Path, number: int) -> bool:
     return any(record(number) in path.read_bytes() for path in data.glob("journal-*"))
 
 
+@pytest.mark.more
 async def test_torn_end_of_a_journal_is_reported_and_loses_nothing(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1) as cluster:
         process = cluster.process("storage", 2)
@@ -251,6 +256,7 @@ async def test_torn_end_of_a_journal_is_reported_and_loses_nothing(tmp_path: Pat
         assert await contents(cluster) == appending.acknowledged
 
 
+@pytest.mark.more
 @pytest.mark.rule("lost-not-junk")
 async def test_entry_damaged_at_every_unit_is_lost_and_skipped(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
@@ -312,6 +318,7 @@ def flip_identity(data: Path) -> str:
 
 
 # tests/crash flips bits of all of them; here one real process says so and ends.
+@pytest.mark.more
 @pytest.mark.rule("damaged-never-starts")
 @pytest.mark.parametrize("harm", only((flip_vote,), (flip_snapshot, flip_vote, flip_identity)))
 async def test_replica_with_a_damaged_file_refuses_to_start_and_the_others_continue(
@@ -330,6 +337,7 @@ async def test_replica_with_a_damaged_file_refuses_to_start_and_the_others_conti
         assert await contents(cluster) == appending.acknowledged
 
 
+@pytest.mark.more
 @pytest.mark.rule("damaged-never-starts")
 async def test_unit_with_a_damaged_identity_refuses_to_start_and_is_replaced(
     tmp_path: Path,
@@ -349,6 +357,7 @@ async def test_unit_with_a_damaged_identity_refuses_to_start_and_is_replaced(
         assert await contents(cluster) == appending.acknowledged
 
 
+@pytest.mark.more
 async def test_scrub_of_an_unresponsive_unit_has_its_own_exit_status(
     tmp_path: Path,
 ) -> None:
@@ -367,6 +376,7 @@ async def test_scrub_of_an_unresponsive_unit_has_its_own_exit_status(
         assert (await scrubbed(cluster)).returncode == 0
 
 
+@pytest.mark.more
 async def test_interrupted_scrub_reports_that_the_units_continue(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
         process = cluster.process("storage", 1)

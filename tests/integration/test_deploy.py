@@ -28,7 +28,7 @@ from tests.integration.deployments import (
 )
 from tests.integration.running import DEADLINE_S, ROOT, corfu, eventually, healthy_status
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 SCRIPT = ROOT / "deploy" / "bootstrap.sh"
 

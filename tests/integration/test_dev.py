@@ -46,6 +46,7 @@ def test_dev_with_a_command_exits_with_its_status_and_leaves_no_process(tmp_path
     assert not [p["pid"] for p in seen["processes"] if alive(p["pid"])]
 
 
+@pytest.mark.more
 def test_dev_prints_one_json_line_when_ready(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     options = *free_shape(), "-o", "json"
@@ -70,6 +71,7 @@ def test_dev_prints_one_json_line_when_ready(tmp_path: Path) -> None:
     assert (popen.returncode, rest) == (0, b"")
 
 
+@pytest.mark.more
 def test_dev_with_a_command_prints_its_json_on_stderr(tmp_path: Path) -> None:
     options = *free_shape(), "-o", "json"
     result = corfu("dev", "--data", str(tmp_path / "log"), *options, "--", "corfu", "tail")
@@ -77,6 +79,7 @@ def test_dev_with_a_command_prints_its_json_on_stderr(tmp_path: Path) -> None:
     assert json.loads(result.stderr)["folder"] == str(tmp_path / "log")
 
 
+@pytest.mark.more
 def test_dev_with_a_killed_command_exits_with_128_plus_the_signal(tmp_path: Path) -> None:
     options = free_shape()
     command = ("sh", "-c", "kill -TERM $$")
@@ -84,6 +87,7 @@ def test_dev_with_a_killed_command_exits_with_128_plus_the_signal(tmp_path: Path
     assert result.returncode == 128 + signal.SIGTERM
 
 
+@pytest.mark.more
 def test_dev_second_run_continues_and_refuses_another_shape(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     port = free_base_port(2)
@@ -103,12 +107,14 @@ def test_dev_second_run_continues_and_refuses_another_shape(tmp_path: Path) -> N
     assert (result.returncode, result.stdout) == (0, b"kept\n")
 
 
+@pytest.mark.more
 def test_killing_dev_ends_its_servers(tmp_path: Path) -> None:
     with dev(tmp_path / "log", *free_shape()) as running:
         running.stop(signal.SIGKILL)
         wait_until_gone(running.pids)
 
 
+@pytest.mark.more
 def test_dev_reports_a_process_that_died(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     kill = (
@@ -123,6 +129,7 @@ def test_dev_reports_a_process_that_died(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.more
 def test_dev_names_a_port_that_is_in_use(tmp_path: Path) -> None:
     port = free_base_port(2)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
@@ -134,6 +141,7 @@ def test_dev_names_a_port_that_is_in_use(tmp_path: Path) -> None:
     assert not (tmp_path / "log" / "dev.json").exists()
 
 
+@pytest.mark.more
 def test_dev_on_a_folder_with_another_clusters_unit_names_it(tmp_path: Path) -> None:
     for name in ("one", "two"):
         options = free_shape()
@@ -149,6 +157,7 @@ def test_dev_on_a_folder_with_another_clusters_unit_names_it(tmp_path: Path) -> 
     assert corfu("dev", "--data", str(tmp_path / "one"), "--", "true").returncode == 0
 
 
+@pytest.mark.more
 def test_dev_after_interrupted_formatting_begins_again(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     (folder / "storage-1").mkdir(parents=True)

@@ -12,6 +12,8 @@ from corfu.tools.cli.common.arguments import SIZE, TIME
 from corfu.tools.cli.lifecycle.retention import retention
 from tests.integration.running import DEADLINE_S, attempt, complaint, local_cluster, run_json
 
+pytestmark = pytest.mark.more
+
 
 @pytest.mark.parametrize(
     "words",

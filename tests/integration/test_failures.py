@@ -74,6 +74,7 @@ async def test_cluster_continues_after_a_clean_shutdown(tmp_path: Path) -> None:
         assert await contents(cluster) == appending.acknowledged
 
 
+@pytest.mark.more
 async def test_cluster_with_a_paused_process_shuts_down_cleanly(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         cluster.process("storage", 1).pause()
@@ -93,6 +94,7 @@ def _replaced(arguments: tuple[str, ...], changes: dict[str, str]) -> list[str]:
     return [changes.get(argument, argument) for argument in arguments]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("role", ["storage", "sequencer"])
 async def test_servers_on_wrong_folders_refuse_to_start(tmp_path: Path, role: str) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
@@ -123,6 +125,7 @@ async def test_servers_on_wrong_folders_refuse_to_start(tmp_path: Path, role: st
         assert status == 3, line
 
 
+@pytest.mark.more
 async def test_unit_reports_an_address_in_use(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         one, two = (cluster.process("storage", id_).program for id_ in (1, 2))
@@ -132,6 +135,7 @@ async def test_unit_reports_an_address_in_use(tmp_path: Path) -> None:
         assert str(one.address) in line
 
 
+@pytest.mark.more
 async def test_unit_of_another_cluster_at_the_same_address_is_not_accepted(
     tmp_path: Path,
 ) -> None:

@@ -20,7 +20,7 @@ from tests.integration.running import DEADLINE_S, eventually, output_of, small_c
 
 pulsar = pytest.importorskip("pulsar")
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("four-interfaces")]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.xdist_group("four-interfaces")]
 
 WRITERS = ("native", "kafka", "kinesis", "pulsar")
 DEADLINE_MS = int(DEADLINE_S * 1000)

@@ -26,7 +26,7 @@ from tests.sim.test_kafka_partitions import batch, numbered, produce
 from tests.unit.gateway.kafka import test_commands
 from tests.unit.gateway.kafka.test_commands import arbitrary, batch_entry, command_entry, state  # noqa: F401
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 APPLY = """
 import sys
@@ -135,7 +135,6 @@ def received(address, count):
         return [(each.offset(), each.value()) for each in consumer.consume(count, DEADLINE_S)]
 
 
-@pytest.mark.long
 def test_rolling_upgrade_from_038a95d_keeps_offsets_and_then_stops_old_gateways(old, tmp_path):
     def run(*words):
         return corfu(*words, cluster=running.cluster)

@@ -13,7 +13,7 @@ from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import console, get
 from tests.integration.running import DEADLINE_S, attempt, complaint, local_cluster, run, until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 class Shop:

@@ -12,7 +12,7 @@ import pytest
 import corfu
 from tests.integration import running
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("group members")]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.xdist_group("group members")]
 
 
 @pytest.fixture(scope="module")

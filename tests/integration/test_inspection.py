@@ -31,7 +31,7 @@ from tests.integration.running import (
     until,
 )
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 async def _until(

@@ -38,6 +38,7 @@ def cluster(tmp_path_factory):
         yield running
 
 
+@pytest.mark.more
 def test_first_steps_of_the_manual_work_as_documented(cluster):
     [program], [commands] = blocks("kafka.md", "python"), blocks("kafka.md", "sh")
     program = program.replace("127.0.0.1:9092", cluster.kafka)
@@ -60,6 +61,7 @@ def test_librdkafka_produces_and_a_group_and_corfu_read_get_it(cluster):
     assert sorted(read.splitlines()) == sorted(value for _, value in RECORDS)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("codec", [None, "gzip", "snappy", "lz4", "zstd"])
 async def test_aiokafka_produces_in_a_transaction_consumes_and_commits(cluster, codec):
     name, at = f"aio-{codec}", {"bootstrap_servers": cluster.kafka}
@@ -78,6 +80,7 @@ async def test_aiokafka_produces_in_a_transaction_consumes_and_commits(cluster, 
     assert by_key((each.key, each.value) for each in found) == by_key(RECORDS)
 
 
+@pytest.mark.more
 @pytest.mark.filterwarnings("ignore:(read|open)_text is deprecated")
 @pytest.mark.parametrize("version", [None, (2, 1), (1, 0)], ids=str)
 def test_kafka_python_also_works_with_old_request_versions(cluster, version):
@@ -101,6 +104,7 @@ def test_kafka_python_also_works_with_old_request_versions(cluster, version):
         assert name not in admin.list_topics()
 
 
+@pytest.mark.more
 @pytest.mark.skipif(not shutil.which("kcat"), reason="kcat is not installed")
 @pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
 def test_kcat_compresses_and_reads_the_last_ten(cluster, codec):
@@ -115,6 +119,7 @@ def test_kcat_compresses_and_reads_the_last_ten(cluster, codec):
     assert kcat("-C", "-o", "-10", "-c", "10").stdout == "".join(lines[-10:])
 
 
+@pytest.mark.more
 def test_unknown_api_versions_request_gets_a_fallback_and_junk_is_disconnected(cluster):
     address = parse_addresses(cluster.kafka)[0]
     with socket.create_connection(address, DEADLINE_S) as line, line.makefile("rb") as answers:
@@ -127,6 +132,7 @@ def test_unknown_api_versions_request_gets_a_fallback_and_junk_is_disconnected(c
     assert refused.api_keys == [each for each in told.api_keys if each.api_key == 18]
 
 
+@pytest.mark.more
 def test_gateway_reports_a_startup_failure_in_one_line(cluster, tmp_path):
     taken = parse_addresses(cluster.kafka)[0]
     for options, status, why in [
@@ -141,6 +147,7 @@ def test_gateway_reports_a_startup_failure_in_one_line(cluster, tmp_path):
     assert "another --kafka-port" in complaint(corfu("dev", "--data", str(tmp_path), *options))
 
 
+@pytest.mark.more
 def test_missing_extra_is_one_line(cluster, tmp_path):
     for arguments in (
         ("gateway", "kafka", "--listen", "127.0.0.1:0", "--cluster", cluster.cluster),
@@ -150,6 +157,7 @@ def test_missing_extra_is_one_line(cluster, tmp_path):
         assert "kio is missing: pip install 'corfu-log[kafka]'" in complaint(result)
 
 
+@pytest.mark.more
 def test_ctrl_c_hands_over_and_exits_0(cluster):
     def brokers():
         client = confluent_kafka.Producer({"bootstrap.servers": cluster.kafka})

@@ -12,6 +12,8 @@ from corfu.tools.cli.local.local_cluster import free_base_port
 from tests.integration.gateways import certify, gateway, needs_openssl
 from tests.integration.running import DEADLINE_S, corfu, small_cluster
 
+pytestmark = pytest.mark.more
+
 ANY_PORT = "listen=127.0.0.1:0"
 
 

@@ -24,7 +24,7 @@ from tests.integration.gateways import ANY_PORT, certify, gateway, kafka_login, 
 from tests.integration.running import DEADLINE_S, complaint, corfu, small_cluster, until
 from tests.kafka.downloads import JAVA, kafka_jars
 
-pytestmark = [pytest.mark.processes, needs_openssl]
+pytestmark = [pytest.mark.processes, pytest.mark.more, needs_openssl]
 
 
 @contextlib.contextmanager

@@ -26,6 +26,7 @@ def test_dev_with_keys_admits_only_clients_with_a_key(tmp_path):
     assert (tmp_path / "shop.key").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.more
 def test_dev_without_keys_ignores_the_key_of_another_cluster(tmp_path, monkeypatch):
     assert corfu("key", "init", str(tmp_path)).returncode == 0
     monkeypatch.setenv("CORFU_KEY", str(tmp_path / "admin.key"))
@@ -36,6 +37,7 @@ def test_dev_without_keys_ignores_the_key_of_another_cluster(tmp_path, monkeypat
     assert "made without keys" in complaint(corfu("dev", "--keys", *options))
 
 
+@pytest.mark.more
 def test_key_not_yet_known_to_the_servers_works_only_for_status(tmp_path):
     with small_cluster(tmp_path / "log") as early:
         assert early.with_key(None, f"key init {early.folder}").returncode == 0
@@ -86,12 +88,14 @@ def test_command_works_with_its_role_and_names_it_when_refusing_a_lower_one(keye
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.more
 def test_alive_needs_a_key_only_for_the_whole_cluster(keyed):
     assert keyed.with_key(None, f"alive {keyed.cluster}").returncode == 0
     assert "CORFU_KEY" in complaint(keyed.with_key(None, f"alive {keyed.cluster} --whole"))
     assert keyed.with_key("reader", f"alive {keyed.cluster} --whole").returncode == 0
 
 
+@pytest.mark.more
 def test_revoke_has_a_dry_run_and_is_undone_with_the_cluster_key(keyed):
     assert "key" not in keyed.create_key("reader", "laptop")
     assert keyed.as_admin("key revoke laptop --dry-run")["steps"]
@@ -103,6 +107,7 @@ def test_revoke_has_a_dry_run_and_is_undone_with_the_cluster_key(keyed):
     assert keyed.with_key("laptop", "tail").returncode == 0
 
 
+@pytest.mark.more
 def test_status_reports_a_revoked_key_in_an_open_cluster_too(keyed):
     keyed.create_key("reader", "lost")
     keyed.as_admin("key revoke lost")
@@ -112,6 +117,7 @@ def test_status_reports_a_revoked_key_in_an_open_cluster_too(keyed):
     assert "revoked" in complaint(refused)
 
 
+@pytest.mark.more
 def test_create_that_cannot_output_the_key_creates_none(keyed):
     before = states(keyed)
     for words, status in (
@@ -128,12 +134,14 @@ def admin_on_terminal(keyed, line, typed=b""):
     return on_terminal(keyed, *line.split(), "--key", "admin.key", typed=typed, cwd=keyed.folder)
 
 
+@pytest.mark.more
 def test_create_on_a_terminal_writes_a_file_and_shows_no_key(keyed):
     shown = "wrote the reader key seen to seen.key\r\n"
     assert admin_on_terminal(keyed, "key create reader seen") == (0, shown)
     assert keyed.with_key("seen", "tail").returncode == 0
 
 
+@pytest.mark.more
 def test_require_on_a_terminal_asks_before_it_locks_somebody_out(keyed):
     keyed.as_admin("key require --undo")
     for typed, status, then in ((b"\n", 1, 0), (b"y\n", 0, 2)):
@@ -143,6 +151,7 @@ def test_require_on_a_terminal_asks_before_it_locks_somebody_out(keyed):
         assert keyed.with_key(None, "tail").returncode == then
 
 
+@pytest.mark.more
 def test_bundle_is_complete_with_a_reader_key_and_contains_no_key(keyed, tmp_path):
     file = tmp_path / "bundle.tar.gz"
     done = keyed.with_key("reader", f"debug bundle -o {file} --log {keyed.key_file('cluster')}")
@@ -152,6 +161,7 @@ def test_bundle_is_complete_with_a_reader_key_and_contains_no_key(keyed, tmp_pat
         assert not any(b"corfu-key-" in archive.extractfile(each).read() for each in archive)
 
 
+@pytest.mark.more
 async def test_console_with_a_readers_key_serves_records_and_changes_nothing(keyed):
     async with console(keyed.cluster, "--key", keyed.key_file("reader")) as url:
         assert b"\ncorfu_keys_required 1\n" in await get(f"{url}/metrics")
@@ -160,6 +170,7 @@ async def test_console_with_a_readers_key_serves_records_and_changes_nothing(key
     assert "requires an admin's key" in complaint(keyed.with_key("reader", line))
 
 
+@pytest.mark.more
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")
 async def test_console_with_an_admins_key_lists_keys_by_name(keyed, tmp_path):
     async with (

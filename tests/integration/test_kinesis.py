@@ -35,7 +35,7 @@ from tests.integration.gateways import (
 )
 from tests.integration.running import DEADLINE_S, ROOT, complaint, environment, small_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("kinesis")]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.xdist_group("kinesis")]
 
 FIRST = "shardId-000000000000"
 MIB = 1 << 20

@@ -20,6 +20,7 @@ from tests.integration.running import DEADLINE_S
 
 pytestmark = [
     pytest.mark.processes,
+    pytest.mark.more,
     pytest.mark.skipif("KINESALITE" not in os.environ, reason="needs kinesalite"),
 ]
 

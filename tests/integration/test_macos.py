@@ -10,6 +10,7 @@ from tests.integration.running import DEADLINE_S, command, environment, free_sha
 
 pytestmark = [
     pytest.mark.processes,
+    pytest.mark.more,
     pytest.mark.skipif(sys.platform != "linux", reason="imitates macOS on Linux"),
 ]
 

@@ -25,7 +25,7 @@ from tests.integration.running import (
     run_json,
 )
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 @contextlib.asynccontextmanager

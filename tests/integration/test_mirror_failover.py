@@ -16,6 +16,7 @@ from tests.integration.running import DEADLINE_S, attempt, local_cluster
 
 pytestmark = [
     pytest.mark.processes,
+    pytest.mark.more,
     pytest.mark.timeout(300),
     pytest.mark.skipif(unavailable_reason() is not None, reason=str(unavailable_reason())),
 ]

@@ -37,7 +37,7 @@ from tests.integration.running import (
     wait_until_gone,
 )
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 HEALTHY_S = 120.0
 """Longest wait for a healthy cluster: a unit that was left out comes back as a spare, is given the

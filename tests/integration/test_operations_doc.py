@@ -14,7 +14,7 @@ import pytest
 from tests.integration.deployments import NETWORK
 from tests.integration.running import DEADLINE_S, ROOT, corfu, healthy_status, wait_until_gone
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 def _blocks() -> list[str]:

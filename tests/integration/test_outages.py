@@ -12,7 +12,7 @@ from corfu import connect
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from tests.integration.running import Result, attempt, local_cluster, until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 async def status_when(cluster: LocalCluster, condition: Callable[[str], bool]) -> Result:

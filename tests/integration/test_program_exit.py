@@ -20,7 +20,7 @@ from tests.integration.running import (
     output_of,
 )
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 SYNC = """
 import itertools, os, corfu.sync
@@ -73,7 +73,6 @@ def test_program_with_an_open_log_exits_silently(running: Dev, text: str) -> Non
 
 
 @pytest.mark.parametrize(("end", "status"), [("", 0), ("raise SystemExit(3)", 3)])
-@pytest.mark.more
 def test_records_submitted_just_before_exit_are_appended(
     running: Dev, end: str, status: int
 ) -> None:

@@ -22,7 +22,7 @@ from tests.integration.running import DEADLINE_S, ROOT, SMALL_SHAPE, environment
 
 pulsar = pytest.importorskip("pulsar")
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 TOPICS = "persistent/public/default"
 USER = {"type": "record", "name": "User", "fields": [{"name": "age", "type": "int"}]}

@@ -25,7 +25,7 @@ from tests.integration.running import DEADLINE_S, complaint, small_cluster
 
 pulsar = pytest.importorskip("pulsar")
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("pulsar-gateway")]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.xdist_group("pulsar-gateway")]
 
 ANY_PORTS = "--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"
 

@@ -23,7 +23,7 @@ from tests.integration.running import (
     until,
 )
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 EXAMPLE = (sys.executable, "-m", "examples.recommender")
 

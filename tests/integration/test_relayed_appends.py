@@ -12,7 +12,7 @@ from corfu.client.settings import ClientSettings
 from tests.integration.appending import contents
 from tests.integration.running import local_cluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 ALL_DISTANT = ClientSettings(spread_path_s=0.0)
 

@@ -36,7 +36,7 @@ from tests.integration.running import (
 )
 from tests.integration.running import corfu as run_corfu
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 LINES = "".join(f"line {n}\n" for n in range(1, 501)) + "last\n"
 """The content of the cluster's log. It was trimmed, then appended to, then killed."""

@@ -3,7 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.integration.s3 import use_endpoint
+
+pytestmark = pytest.mark.more
 
 PROGRAM = """
 import asyncio, sys, time

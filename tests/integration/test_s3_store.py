@@ -13,7 +13,7 @@ from corfu.archiver.store import BadFileError, StoreError, check_store
 from tests.integration import s3
 from tests.integration.s3 import CLOSE, HANG, KEY_ID, SECRET, TRUNCATE
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 seaweed, bucket = s3.seaweed, s3.bucket
 

@@ -16,7 +16,7 @@ from corfu.storage_units.server import STATUS_FOLDER
 from corfu.tools.cli.local.processes import Program
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 # Its output is what tells that it serves; only the errors are taken from it.
 BROKEN = {

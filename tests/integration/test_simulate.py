@@ -13,7 +13,7 @@ import pytest
 
 from tests.integration.running import DEADLINE_S, command, environment
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 def _imports(pid: int) -> bool:

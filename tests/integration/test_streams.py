@@ -53,6 +53,7 @@ def test_output_that_cannot_be_written_is_one_line_and_status_5(
     assert _shell(text, cluster) == (5, said)
 
 
+@pytest.mark.more
 def test_input_that_is_closed_is_one_line_and_status_5(cluster: str) -> None:
     status, said = _shell('"$@" append <&-', cluster)
     assert status == 5
@@ -60,10 +61,12 @@ def test_input_that_is_closed_is_one_line_and_status_5(cluster: str) -> None:
     assert "Bad file descriptor; 0 records are certainly in the log" in said
 
 
+@pytest.mark.more
 def test_closed_stderr_is_harmless(cluster: str) -> None:
     assert _shell('"$@" tail 2>&-', cluster) == (0, "")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_incomplete_write_to_an_output_file_fails(
     cluster: str, tmp_path: Path, unbuffered: str
@@ -86,6 +89,7 @@ def test_reader_that_pauses_beyond_the_timeout_gets_all_records(
     assert (tmp_path / "out").read_bytes() == LINE * LINES
 
 
+@pytest.mark.more
 def test_read_can_be_interrupted_while_its_output_is_blocked(cluster: str) -> None:
     with subprocess.Popen(
         command("read"), stdout=subprocess.PIPE, env=environment(cluster)

@@ -9,7 +9,7 @@ import corfu
 from tests.integration.manual import blocks, started
 from tests.integration.running import local_cluster, program_output, until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 PRINTED = [
     [

@@ -21,7 +21,7 @@ from tests.integration.running import (
     until,
 )
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 DENIED = rb'corfu_kafka_key_denials_total{key="ads"} [1-9]'
 QUERY = "document.querySelector"

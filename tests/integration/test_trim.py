@@ -16,7 +16,7 @@ from tests.integration.appending import ContinuousAppender
 from tests.integration.redundancy import status_of
 from tests.integration.running import DEADLINE_S, JOURNAL_MB, local_cluster, run_json, until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 RECORD = bytes(1_000_000)
 FILE_BYTES = JOURNAL_MB << 20

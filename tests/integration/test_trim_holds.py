@@ -8,7 +8,7 @@ import pytest
 from tests.integration.gateways import create_topic
 from tests.integration.running import attempt, local_cluster
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 async def test_held_back_trim_is_reported_until_the_gateways_are_released(tmp_path):

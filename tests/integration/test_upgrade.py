@@ -34,7 +34,7 @@ from tests.integration.running import (
 )
 from tests.size import sized
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
 OLD = "a2c3329_servers"
 
@@ -88,7 +88,6 @@ async def test_servers_are_upgraded_and_rolled_back_one_at_a_time(tmp_path: Path
 
 
 @pytest.mark.rule("all-know-the-directory", "old-versions-stay-out")
-@pytest.mark.long
 async def test_streams_wait_for_the_last_old_replica_and_then_shut_old_versions_out(tmp_path):
     async with mixed_cluster(tmp_path, OLD, new=("sequencer-1", "sequencer-2")) as cluster:
         last, folder = f"replica 3 at {cluster.replicas[3]}", tmp_path / "sequencer-3"
@@ -146,7 +145,6 @@ with corfu.sync.connect(sys.argv[1]) as log:
 
 
 @pytest.mark.rule("all-know-the-directory", "old-versions-stay-out")
-@pytest.mark.long
 async def test_gateways_wait_for_the_last_old_replica_and_old_clients_continue(tmp_path):
     new = "sequencer-1", "sequencer-2"
     async with mixed_cluster(tmp_path, "4e09e03_servers", new) as cluster:

@@ -18,7 +18,7 @@ from tests.integration.gateways import without_the_users_aws_settings  # noqa: F
 from tests.integration.machines import machines
 from tests.integration.running import ROOT, background, eventually, succeeded
 
-pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(3000)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(3000)]
 
 OLD_COMMIT, OLD_VERSION = "038a95d", "0.1.0"
 EXTRAS = "[kafka,kinesis,pulsar]"

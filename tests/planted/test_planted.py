@@ -23,6 +23,8 @@ from .planting import StaleBugError, edit, function_of, plant
 from .registry import ALL_CHANGES, BUGS
 from .search import InvalidBugError, run_planted, search, violation_of
 
+pytestmark = pytest.mark.sized
+
 FOUND = saved.load()
 FAST_S = sized(0.2, 0.5, 2.0)
 REPLAY_SEEDS = 300

@@ -17,6 +17,8 @@ from tests.planted.archive import archive_options
 from tests.sim.harness import passing_run
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 POLICIES = ("limit_time", "limit_size", "compact")
 
 

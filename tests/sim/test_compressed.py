@@ -14,6 +14,8 @@ from corfu.tools.lab.sim.draw import draw
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 @pytest.mark.parametrize("seed", range(sized(1, 1, 3)))
 @pytest.mark.parametrize("codec", ["zstd", "lz4"])

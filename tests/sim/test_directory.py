@@ -25,6 +25,8 @@ from corfu.types import GoalId
 from tests.sim.cluster import OPTIONS, ClusterScenario, cluster_test
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_stream_that_many_create_at_once_has_one_id(replicas):

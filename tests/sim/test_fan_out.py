@@ -11,6 +11,8 @@ from corfu.tools.lab.sim.draw import draw_without_streams
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 SEEDS = sized(4, 12, 600)
 BATCH = sized(4, 12, 25)
 

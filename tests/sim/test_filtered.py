@@ -27,6 +27,8 @@ from tests.filtering import Seen, entry_of, only, put, token
 from tests.sim.harness import play
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 MINE, OTHER = entry_of(1), entry_of(2, size=1000)
 EITHER_VERSION = pytest.mark.parametrize("older_share", [0.0, 1.0])
 

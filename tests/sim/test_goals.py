@@ -20,6 +20,8 @@ from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 SEEDS = sized(1, 1, 3)
 SEEDS_MAX = 20
 

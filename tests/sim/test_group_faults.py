@@ -21,6 +21,8 @@ from tests.sim.cluster import ClusterScenario
 from tests.sim.harness import passing_run
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 def test_draw_gives_half_of_the_seeds_streams_and_a_quarter_groups():
     drawn = [draw(seed) for seed in range(200)]

@@ -13,6 +13,8 @@ from corfu.tools.cli.clients.group_client import GroupClient
 from tests.sim.test_member import join, produce, rest, simulated
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 async def write_other(log, count=20):
     for _ in range(count):

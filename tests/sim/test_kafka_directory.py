@@ -35,6 +35,8 @@ from corfu.tools.cli.clients.goal_client import set_goal
 from tests.sim.cluster import ClusterScenario, cluster_test
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 def shape(partitions, revision=0, *, compacted=False):
     return Shape(partitions, KeyHash.MURMUR2, compacted, revision)

@@ -10,6 +10,8 @@ from tests.planted.kafka import gateway_options
 from tests.sim.harness import passing_run
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 @pytest.mark.more
 def test_simulate_same_seed_with_gateways_gives_the_same_run():

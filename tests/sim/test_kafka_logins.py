@@ -19,6 +19,8 @@ from corfu.tools.lab.sim.gateways import GatewayHost
 from tests.sim.cluster import keyed_test
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 FAILED = Code.SASL_AUTHENTICATION_FAILED
 
 

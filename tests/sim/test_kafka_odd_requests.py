@@ -15,6 +15,8 @@ from corfu.gateway.kafka import wire
 from tests.sim.gateways import Scenario
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 NUMBERS = [-(2**63), -(2**31), -(2**15), -2, 2**15 - 1, 2**31 - 1, 2**63 - 1, 4, 32, 10_000, 10_000]
 TEXTS = ["", "(", "é\0", "x" * 32_767, "kafka:notes", "consumer", "cleanup.policy", "compact", "1"]
 MAY_WAIT = (m.FetchRequest, m.JoinGroupRequest, m.SyncGroupRequest)

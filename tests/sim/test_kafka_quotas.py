@@ -20,6 +20,8 @@ from tests.sim import gateways
 from tests.sim.cluster import keyed_test
 from tests.sim.tenants import Site, own
 
+pytestmark = pytest.mark.sized
+
 RATE, SIZE = 20_000, 5000
 
 

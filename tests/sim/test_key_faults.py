@@ -14,6 +14,8 @@ from tests.planted.bug import LOSSY
 from tests.planted.keys import key_options
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 def test_draw_covers_every_initial_state_and_step_and_leaves_other_seeds_unchanged():
     drawn = [draw(seed) for seed in range(100)]

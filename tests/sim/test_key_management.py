@@ -27,6 +27,8 @@ from corfu.types import GoalId
 from tests.sim.cluster import Keyed, keyed_test
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 @pytest.mark.rule("all-have-the-key")
 def test_running_cluster_gets_keys_and_requires_them_without_a_pause():
@@ -378,7 +380,6 @@ async def test_copy_of_a_cluster_starts_with_another_cluster_key_alone(world):
 
 
 @pytest.mark.more
-@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(sized(1, 8, 200)))
 def test_order_reaches_all_servers_whenever_its_leader_dies(seed):
     async def dying(order):

@@ -22,6 +22,8 @@ from tests.sim.kinesis import (
 )
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 @kinesis_test()
 async def test_split_at_one_gateway_decides_the_next_put_and_read_at_another(scenario):
@@ -276,7 +278,6 @@ class Workload:
 
 
 @pytest.mark.more
-@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(sized(1, 2, 60)))
 def test_readers_get_the_logs_records_once_and_in_key_order_despite_faults(seed):
     async def test_body(scenario):

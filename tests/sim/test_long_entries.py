@@ -17,6 +17,8 @@ from tests.filtering import entry_of
 from tests.sim.test_filtered import run
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 LONG = entry_of(1, size=100_000)
 
 

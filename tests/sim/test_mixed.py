@@ -17,6 +17,8 @@ from corfu.tools.lab.sim.simulate_command import SeedChoices
 from tests.sim.harness import passing_run
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 MIXED = SeedChoices("both", (), mixed=True)
 FAILED_ONCE = (
     *(5000238, 5000264, 5001844, 5001987, 5002270, 7100238),

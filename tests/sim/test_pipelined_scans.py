@@ -8,6 +8,8 @@ from tests.planted.bug import LOSSY, sim_options
 from tests.sim.harness import passing_run
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 @pytest.mark.more
 def test_pipelined_scans_break_no_rule(monkeypatch):

@@ -39,7 +39,7 @@ LARGE = 200_000
 OWN = Rule(ResourceType.TOPIC, "shop.", True, Operation.ALL)
 SHOP = "shop/eu/orders"
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.sized, pytest.mark.more]
 
 simulated = partial(kinesis_test, unit_journal_bytes=4 << 20)
 
@@ -330,7 +330,6 @@ def random_value(rng, field, depth):
     )
 
 
-@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(sized(1, 3, 100)))
 def test_random_commands_hit_no_bug_and_every_request_is_answered(seed):
     @simulated()

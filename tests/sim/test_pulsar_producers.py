@@ -30,6 +30,8 @@ from tests.sim.test_mirror import running, two_clusters
 from tests.sim.test_pulsar_consumers import TOPIC, Gateway, gateway_test, keyed_batch, refusal
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 NAME = parse_topic(TOPIC)
 DUPLICATE = (-1, -1)
 

@@ -27,6 +27,8 @@ from tests.sim.test_group_keys import shape
 from tests.size import sized
 from tests.unit.corfu.batching import entry_of
 
+pytestmark = pytest.mark.sized
+
 cluster_test = archive_test(archivers=0)
 
 

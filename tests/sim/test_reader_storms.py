@@ -15,11 +15,10 @@ from tests.sim.harness import play
 from tests.size import sized
 from tests.unit.sequencer.leader.test_term import client, core, epoch, leader
 
-pytestmark = pytest.mark.rule("bulk-work-yields")
+pytestmark = [pytest.mark.sized, pytest.mark.rule("bulk-work-yields")]
 
 
 @pytest.mark.more
-@pytest.mark.sized
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
 @pytest.mark.parametrize("seed", range(sized(1, 3, 30)))
 def test_units_keep_reading_their_sockets_during_reader_storms(native_share, seed):

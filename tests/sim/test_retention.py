@@ -14,7 +14,7 @@ from corfu.messages import Retention, SetRetention
 from tests.sim.cluster import OPTIONS, ClusterScenario, cluster_test
 from tests.size import sized
 
-pytestmark = pytest.mark.rule("retention-errs-late")
+pytestmark = [pytest.mark.sized, pytest.mark.rule("retention-errs-late")]
 
 SEQUENCER = replace(OPTIONS.sequencer, sample_s=1.0)
 

@@ -29,6 +29,8 @@ from corfu.tools.lab.sim.shrink import shrink
 from corfu.tools.lab.sim.simulate_command import SeedChoices
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 STUCK_ONCE: dict[int, tuple[float, float, float, bool]] = {
     206090: (0.6721524566691484, 0.7, 0.1, True),
     300147: (0.42349332258110994, 0.7, 0.25, True),

@@ -15,6 +15,8 @@ from tests.sim.test_filtered import run
 from tests.size import sized
 from tests.submitting import Submitting
 
+pytestmark = pytest.mark.sized
+
 
 @pytest.mark.more
 @pytest.mark.parametrize("native_share", [0.0, 1.0])

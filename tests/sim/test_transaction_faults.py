@@ -35,6 +35,8 @@ from tests.sim.harness import passing_run
 from tests.sim.test_mirror import SHOP, opened, running, sell_all
 from tests.size import sized
 
+pytestmark = pytest.mark.sized
+
 
 class Target(World):
     """A second cluster in a scenario's event loop."""

@@ -25,7 +25,7 @@ from tests.integration.bad_cases.unit_contents import above
 from tests.integration.redundancy import leader_process, units_by_place
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
 ROLES = ("client", "leader", "tail", "middle", "head")
 

@@ -15,6 +15,8 @@ from tests.integration.hostile.power_disk import SECTOR, File, PowerDisk
 from tests.integration.hostile.proxy import Chaos
 from tests.integration.hostile.proxy import Path as HostilePath
 
+pytestmark = pytest.mark.more
+
 
 @pytest.fixture
 def disk(tmp_path: Path) -> PowerDisk:

@@ -9,12 +9,11 @@ import pytest
 from tests.integration.bad_cases.network import OwnNetwork
 from tests.integration.running import corfu, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(120)]
 
 
 @pytest.mark.rule("greet-through-firewalls")
 @pytest.mark.parametrize("fast_path", ["on", "off"])
-@pytest.mark.more
 async def test_append_through_a_stateful_firewall_is_acknowledged(
     tmp_path: Path, network: OwnNetwork, monkeypatch: pytest.MonkeyPatch, fast_path: str
 ) -> None:

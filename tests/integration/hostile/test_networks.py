@@ -20,7 +20,7 @@ from tests.integration.hostile.figures import Figures
 from tests.integration.redundancy import whole
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(240)]
 
 LOSS_PERCENT = 5
 DUPLICATES_PERCENT = 2
@@ -36,7 +36,6 @@ def _lossy(network: OwnNetwork) -> None:
     network.duplicate(DUPLICATES_PERCENT)
 
 
-@pytest.mark.more
 async def test_network_that_loses_and_duplicates_datagrams_does_no_harm(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
