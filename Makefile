@@ -11,7 +11,7 @@ PACKAGING := build/packaging
 # Likewise the tools of `make docs`, which reads the docstrings without importing the package.
 DOCS_TOOLS := build/docs-tools
 DIST := dist
-SPREAD := -q -rfEs --dist loadgroup
+SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
 
 .DEFAULT_GOAL := help
 # The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
@@ -86,7 +86,7 @@ check-lane: check-fastpath
 test: check ## Run the checks, and every kind of test at a small size
 	$(BIN)/pytest $(SPREAD) -n 3
 
-test-more: $(INSTALLED) ## Run the randomised tests at a medium size, and additional cases
+test-more: $(INSTALLED) ## Run the randomised tests at a medium size, and all other tests that are not marked long
 	@# Four workers on two CPUs, because tests with real processes mostly wait (tests/conftest.py).
 	CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) -n 4 -m '(more or sized) and not long'
 

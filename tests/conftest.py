@@ -17,6 +17,14 @@ _COMPUTES = ("sim", "crash", "exhaustive", "fuzz", "planted")
 """Folders whose tests are CPU-bound: each takes seconds of CPU time and never waits."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--no-integration-skips",
+        action="store_true",
+        help="Fail the run if an integration test is skipped, for example for a missing tool.",
+    )
+
+
 def pytest_configure() -> None:
     """Make test processes behave the same, however they were started and whatever they import.
 
@@ -81,6 +89,18 @@ def _signals_restored() -> Iterator[None]:
     yield
     for number, handler in zip(numbers, before, strict=True):
         signal.signal(number, handler)
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Enforce `--no-integration-skips`, also for files that are skipped on import."""
+    config = session.config
+    if not config.getoption("--no-integration-skips") or hasattr(config, "workerinput"):
+        return
+    reporter = config.pluginmanager.get_plugin("terminalreporter")
+    for report in reporter.getreports("skipped"):
+        if report.nodeid.startswith("tests/integration/"):
+            reporter.write_line(f"\nERROR {report.nodeid} must run. {report.longrepr[2]}", red=True)
+            session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
