@@ -196,7 +196,6 @@ def test_destroyed_cluster_is_restored_from_s3_and_its_groups_continue(tmp_path,
     assert json.loads(shown)["paused"]
 
 
-@pytest.mark.long
 @needs_unshare
 def test_install_restores_from_s3_with_the_credentials_in_its_folder(tmp_path, bucket):  # noqa: F811
     client = S3Store(bucket.removeprefix("s3://"), client_options={"allow_http": True})

@@ -1,4 +1,4 @@
-"""Selects which of many similar cases run in `make test`, and which only in `make test-all`."""
+"""Selects which of many similar cases run in CI, and which only in `make test-all`."""
 
 from __future__ import annotations
 

@@ -76,6 +76,7 @@ def decoded(datagram: bytes) -> list[Message]:
     return [decode_body(f.kind, f.request, f.epoch, f.offset, f.payload) for f in frames]
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
 def test_message_of_every_kind_round_trips(kind: type[Message]) -> None:
     @settings(max_examples=some(25), deadline=None, suppress_health_check=list(HealthCheck))
@@ -97,12 +98,14 @@ def test_kinds_are_numbered_below_the_links_own() -> None:
     assert len(KIND_OF) == len(KINDS)
 
 
+@pytest.mark.sized
 @settings(max_examples=some(30), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(MESSAGES, min_size=1, max_size=4))
 def test_several_frames_in_one_datagram_come_out_in_order(messages: list[Message]) -> None:
     assert decoded(b"".join(framed(encode(message)) for message in messages)) == messages
 
 
+@pytest.mark.sized
 @pytest.mark.rule("any-bytes")
 def test_mutated_frames_give_a_message_or_wire_error_only() -> None:
     """Flip, cut, copy and replace bytes, first with a stale digest and then with a valid one."""

@@ -196,6 +196,7 @@ def test_journal_crash_at_each_operation_keeps_what_was_committed(mode: str, see
     assert crash_in > 20
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(100)))
 def test_journal_many_crashes_in_one_life_keep_what_was_committed(seed: int) -> None:
     owner = Owner(FakeDisk(), random.Random(seed))
@@ -209,6 +210,7 @@ def test_journal_many_crashes_in_one_life_keep_what_was_committed(seed: int) -> 
     assert len(names) <= SETTINGS.spares_wanted + 2
 
 
+@pytest.mark.sized
 @pytest.mark.rule("restart-writes-again")
 @pytest.mark.parametrize("seed", range(some(10)))
 def test_recovery_crash_at_each_of_its_operations_yields_the_same_records(seed: int) -> None:
@@ -236,6 +238,7 @@ def test_recovery_crash_at_each_of_its_operations_yields_the_same_records(seed: 
         crash_in += 1
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(8)))
 def test_create_crash_at_each_operation_can_be_done_again(seed: int) -> None:
     crash_in = 0

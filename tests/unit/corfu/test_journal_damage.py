@@ -66,6 +66,7 @@ def check_flips(source: FakeDisk, count: int, names: list[str]) -> tuple[int, in
     return noticed, quiet
 
 
+@pytest.mark.sized
 @pytest.mark.rule("bad-never-empty")
 def test_flip_of_any_byte_is_detected_or_harmless() -> None:
     folder = Folder()
@@ -79,6 +80,7 @@ def test_flip_of_any_byte_is_detected_or_harmless() -> None:
     assert quiet > 1000 // STEP
 
 
+@pytest.mark.sized
 def test_flip_of_any_byte_after_a_recovery_is_detected_or_harmless() -> None:
     folder = Folder()
     journal = folder.create()

@@ -98,6 +98,7 @@ def commit_if_dirty(disk: FakeDisk, store: LocalStore) -> None:
         commit(disk, store)
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("power", [False, True])
 def test_store_cut_short_anywhere_keeps_what_was_acknowledged(power: bool) -> None:
     """Crash at every change, also while formatting and recovering; offsets are never reused."""
@@ -144,6 +145,7 @@ def check(
             assert offset not in shown, seed
 
 
+@pytest.mark.sized
 def test_store_any_flipped_bit_is_lost_or_harmless_never_unwritten() -> None:
     disk = FakeDisk()
     store = open_(disk)
@@ -353,6 +355,7 @@ def test_first_version_with_a_torn_end_gives_no_offset_again() -> None:
     }
 
 
+@pytest.mark.sized
 def test_first_version_with_longer_files_than_a_unit_knows_is_copied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -70,6 +70,7 @@ def test_cluster_that_cannot_do_better_has_no_move(placement):
     assert improving_moves(placement) == []
 
 
+@pytest.mark.sized
 @pytest.mark.rule("placement-converges")
 def test_repeated_moves_reach_the_best_placement_on_machines():
     for seed in range(some(10)):

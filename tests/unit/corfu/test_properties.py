@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -55,6 +56,7 @@ def layouts(draw: st.DrawFn) -> Layout:
     )
 
 
+@pytest.mark.sized
 @SETTINGS
 @given(layouts(), st.integers(0, 2**63 - 1) | st.integers(0, 6000))
 def test_layout_well_formed_gives_each_offset_one_segment_and_one_chain(
@@ -75,6 +77,7 @@ def test_layout_well_formed_gives_each_offset_one_segment_and_one_chain(
     assert in_chain == set(ids)
 
 
+@pytest.mark.sized
 @SETTINGS
 @given(layouts())
 def test_layout_well_formed_packs_to_one_encoding_and_loses_nothing_when_merged(
@@ -91,6 +94,7 @@ def test_layout_well_formed_packs_to_one_encoding_and_loses_nothing_when_merged(
         )
 
 
+@pytest.mark.sized
 @SETTINGS
 @given(layouts(), st.integers(0, 6000), st.integers(0, 6000))
 def test_layout_parts_of_a_range_are_disjoint_and_complete(
@@ -102,6 +106,7 @@ def test_layout_parts_of_a_range_are_disjoint_and_complete(
     assert all(a.end == b.start for a, b in pairwise(found))
 
 
+@pytest.mark.sized
 @SETTINGS
 @given(layouts(), st.sampled_from(["start", "open", "gap", "twice", "unknown", "listed"]))
 def test_layout_broken_in_one_place_is_never_called_well_formed(placed: Layout, how: str) -> None:
@@ -128,6 +133,7 @@ def test_layout_broken_in_one_place_is_never_called_well_formed(placed: Layout, 
     assert problems(broken)
 
 
+@pytest.mark.sized
 @SETTINGS
 @given(st.data())
 def test_reassembly_of_fragments_in_any_order_gives_each_body_once_and_stays_in_its_bounds(

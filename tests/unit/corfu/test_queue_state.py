@@ -87,6 +87,7 @@ def test_rows_left_by_a_reset_or_removal_are_ignored_and_deleted(removes):
     assert list(table) == [b"Cq"]
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(sized(10, 100, 2000)))
 def test_reloaded_queue_loses_no_record_and_repeats_no_stored_ack(seed):
     rng, table, state = random.Random(seed), {}, new_queue(at(0))

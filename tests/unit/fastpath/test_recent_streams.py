@@ -23,6 +23,7 @@ def any_entry(rng):
     return bytes(entry[: rng.randrange(50)] if rng.random() < 0.1 else entry)
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(60)))
 def test_both_implementations_agree_with_a_full_scan(fast_path, seed):
     rng, room = random.Random(seed), (3, 200, 9999)[seed % 3]

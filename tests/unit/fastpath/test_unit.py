@@ -302,6 +302,7 @@ def run_pair(fast_path: ModuleType, seed: int) -> None:
     Pair(fast_path, parallel=parallel, chains=chains).run(steps)
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(20)))
 def test_long_run_of_both_chains_is_alike(fast_path: ModuleType, seed: int) -> None:
     run_pair(fast_path, seed)
@@ -399,6 +400,7 @@ def test_long_replies_to_unproven_addresses_are_left_to_python(fast_path: Module
     assert [send.to for send in answers if isinstance(send.message, Entries)] == [stranger]
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(30)))
 def test_filtered_reads_are_answered_alike(fast_path: ModuleType, seed: int) -> None:
     rng = random.Random(seed)

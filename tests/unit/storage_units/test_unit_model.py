@@ -220,6 +220,7 @@ class UnitModel(RuleBasedStateMachine):
         return True
 
 
+@pytest.mark.sized
 def test_unit_matches_the_model_after_random_requests() -> None:
     explore(UnitModel, 70, 40)
 

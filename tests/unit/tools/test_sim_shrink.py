@@ -52,6 +52,7 @@ def test_shrink_leaves_only_what_the_failure_needs() -> None:
     assert _run(5, small).problem == shrunk.report.problem
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(20)))
 def test_shrunk_options_can_always_be_written_as_overrides(seed: int) -> None:
     options = replace(draw(seed), chains=2)
@@ -84,6 +85,7 @@ def test_shrink_stops_after_so_many_runs() -> None:
     assert shrunk.runs == 4
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(40)))
 def test_overrides_round_trip(seed: int) -> None:
     drawn = draw(seed)

@@ -46,6 +46,7 @@ def entry(codec: EntryCodec, labels: list[Label]) -> bytes:
     return codec.encode_labelled(records, 9, labels)
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("name", CODECS)
 @settings(max_examples=some(200))
 @given(labels=st.lists(LABELS, min_size=1, max_size=80), times=st.data())

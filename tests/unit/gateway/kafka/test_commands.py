@@ -146,6 +146,7 @@ def arbitrary(kind, rng):
     return kind.cls(**{each.name: arbitrary(each.type, rng) for each in kind.fields})
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(sized(4, 20, 1000)))
 def test_random_entries_affect_a_state_and_its_checkpoint_identically(state, seed):
     rng = random.Random(seed)

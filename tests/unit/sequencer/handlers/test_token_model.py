@@ -154,6 +154,7 @@ def model(of: ModuleType) -> type[TokenModel]:
     return Model
 
 
+@pytest.mark.sized
 def test_grants_after_any_row_of_requests_are_those_of_the_model(
     implementation: ModuleType,
 ) -> None:

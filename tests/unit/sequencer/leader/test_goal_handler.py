@@ -108,6 +108,7 @@ KINDS = {
 }
 
 
+@pytest.mark.sized
 @pytest.mark.rule("goal-is-state")
 @pytest.mark.parametrize("after_s", sized([0.3], [0.0, 1.2, 3.5], [0.0, 0.3, 1.2, 2.0, 3.5]))
 @pytest.mark.parametrize("kind", KINDS)

@@ -66,6 +66,7 @@ def test_appends_pause_for_less_than_a_second_where_a_host_is_cut_off(with_leade
     assert max(found) < 0.9 + 12 * trip_s, found
 
 
+@pytest.mark.sized
 @pytest.mark.rule("silent-host-sooner")
 def test_unit_that_is_restarted_at_once_keeps_its_place():
     async def steps(world):
@@ -81,6 +82,7 @@ def test_unit_that_is_restarted_at_once_keeps_its_place():
         between_hosts(steps, TRIPS_S[0], seed=seed)
 
 
+@pytest.mark.sized
 def test_time_of_a_restart_is_not_taken_for_a_broken_link():
     async def steps(world):
         await leader(world)

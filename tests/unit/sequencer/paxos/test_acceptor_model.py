@@ -92,6 +92,7 @@ class AcceptorModel(RuleBasedStateMachine):
         return True
 
 
+@pytest.mark.sized
 def test_acceptor_after_any_row_of_messages_is_what_the_model_is() -> None:
     explore(AcceptorModel, 100, 40)
 
@@ -131,6 +132,7 @@ def promise_tells_the_promised_ballot(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize(
     "plant",
     [

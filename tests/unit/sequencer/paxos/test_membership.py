@@ -266,6 +266,7 @@ def test_take_over_in_an_old_leaders_name_changes_nothing() -> None:
     assert pump.core(leader).ballot == ballot
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(40)))
 def test_replicas_replaced_in_turn_amid_loss_and_power_cuts_agree(seed: int) -> None:
     pump = started(seed, loss=0.05)

@@ -344,6 +344,7 @@ def spoil_last_record(pump: ReplicaCluster, number: int) -> None:
     disk.flip(name, len(data.rstrip(b"\0")) - 1, 1)
 
 
+@pytest.mark.sized
 @pytest.mark.rule("doubt-does-not-vote")
 @pytest.mark.parametrize("seed", range(some(12)))
 def test_vote_forgotten_with_a_torn_journal_is_fetched_before_it_counts_again(seed: int) -> None:

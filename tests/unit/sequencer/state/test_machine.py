@@ -538,6 +538,7 @@ def random_proposal(state: ReplicaState, what: str, first: int, second: int) -> 
     )
 
 
+@pytest.mark.sized
 @pytest.mark.rule("old-chains-stay")
 @settings(max_examples=some(150), deadline=None)
 @given(steps=changes(), shape=st.sampled_from([((1, 2, 3),), ((1, 2), (3, 4)), ((1, 2, 3),) * 1]))

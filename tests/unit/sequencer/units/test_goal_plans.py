@@ -261,6 +261,7 @@ def test_layout_that_empties_a_chain_without_an_abandon_is_rejected() -> None:
     bad(state, replace(proposal, abandoned=()), "would lose all its units")
 
 
+@pytest.mark.sized
 def test_random_goals_and_deaths_break_no_rule_and_all_end() -> None:
     for seed in range(some(60)):
         rng = random.Random(seed)

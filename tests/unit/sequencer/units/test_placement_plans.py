@@ -170,6 +170,7 @@ class Model:
         return True
 
 
+@pytest.mark.sized
 @pytest.mark.rule("move-keeps-copies")
 @pytest.mark.rule("placement-converges")
 def test_failures_during_moves_end_with_full_chains_in_every_segment():

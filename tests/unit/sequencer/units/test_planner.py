@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from msgspec.structs import replace
 
 from corfu.layout import Layout, Unit
@@ -191,6 +192,7 @@ def test_chain_whose_old_entries_are_unreachable_is_not_recreated() -> None:
     assert proposal.open_chains == ()
 
 
+@pytest.mark.sized
 def test_random_deaths_and_returns_end_with_full_width_and_break_no_rule() -> None:
     for seed in range(some(150)):
         rng = random.Random(seed)

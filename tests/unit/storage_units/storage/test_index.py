@@ -197,6 +197,7 @@ _CHANGES = st.lists(
 )
 
 
+@pytest.mark.sized
 @settings(max_examples=some(150))
 @given(changes=_CHANGES)
 def test_index_matches_a_dict_model(

@@ -504,6 +504,7 @@ def test_folder_without_journal_is_refused() -> None:
         bench.start()
 
 
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(30)))
 def test_random_crashes_preserve_committed_values(seed: int) -> None:
     """Writes, fills and trims with crashes at random disk operations, power cuts included."""
