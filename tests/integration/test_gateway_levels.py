@@ -31,8 +31,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.more]
 APPLY = """
 import sys
 from msgspec import msgpack
-from corfu.client.reads.chain_reader import Value
-from corfu.formats.compression import Compression, EntryCodec
+from corfu.client.chain_reader import Value
+from corfu.compression import Compression, EntryCodec
 from corfu.tools.kafka.ledger import Ledger
 from corfu.types import State
 
