@@ -8,7 +8,7 @@ from pathlib import Path
 
 import corfu
 from corfu.messages import ArchiveIs
-from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, open_cluster
 from corfu.tools.cli.local.processes import Process
 from tests.integration.running import (
     DEADLINE_S,
@@ -35,7 +35,7 @@ async def archived_cluster(
 ) -> AsyncIterator[LocalCluster]:
     """Run one chain with `--hot 0` and small archive files. `prepare` runs before the start."""
     shape = Shape(
-        base_port=free_base_port(sequencers + replicas),
+        base_port=cluster_base_port(sequencers + replicas),
         sequencers=sequencers,
         chains=1,
         replicas=replicas,

@@ -20,9 +20,10 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, open_cluster
 from corfu.tools.cli.local.processes import Program, terminate_with_parent
 from corfu.types import SyncMode
+from tests.integration.ports import cluster_base_port
 
 DEADLINE_S = 40.0
 """Deadline for one command, which is generous because the machine may be busy."""
@@ -253,7 +254,7 @@ def shape_options(base_port: int, *more: str) -> tuple[str, ...]:
 def free_shape(chains: int = 1, replicas: int = 1, spares: int = 0) -> tuple[str, ...]:
     """Return the options of `corfu dev` for one sequencer and these units, on free ports."""
     shape = f"--sequencers 1 --chains {chains} --replicas {replicas} --spares {spares}"
-    return shape_options(free_base_port(1 + chains * replicas + spares), *shape.split())
+    return shape_options(cluster_base_port(1 + chains * replicas + spares), *shape.split())
 
 
 @contextlib.contextmanager
@@ -300,8 +301,9 @@ def run_dev(folder: Path, *arguments: object) -> str:
 
     A stored folder has fixed ports, so this waits while another test has one of them.
     """
-    start = functools.partial(corfu, "dev", "--data", folder, *arguments, seconds=2 * DEADLINE_S)
-    return succeeded(eventually(start, lambda done: b"cannot use UDP port" not in done.stderr))
+    start = functools.partial(corfu, "dev", "--data", folder, *arguments, seconds=4 * DEADLINE_S)
+    in_use = b"cannot use UDP port"
+    return succeeded(eventually(start, lambda done: in_use not in done.stderr, 5 * DEADLINE_S))
 
 
 class _Altered(LocalCluster):
@@ -335,7 +337,7 @@ async def local_cluster(
     `settings` are for the replicas, and by default avoid the 10 s wait after a layout change.
     `alter` can change how a process is started.
     """
-    base_port = free_base_port(sequencers + chains * replicas + spares)
+    base_port = cluster_base_port(sequencers + chains * replicas + spares)
     shape = Shape(
         base_port=base_port,
         sequencers=sequencers,

@@ -510,8 +510,8 @@ def _require_new(folder: Path, known: Shape | None) -> None:
 
 def free_base_port(count: int, kind: socket.SocketKind = socket.SOCK_DGRAM) -> int:
     """Return the first of `count` consecutive ports that are free at this moment."""
-    # Keep TCP ports below the ephemeral range of outgoing connections.
-    span = 30000 if kind == socket.SOCK_DGRAM else 9000
+    # Stay below the ephemeral range, or a client could take a port while its server (re)starts.
+    span = 12000 if kind == socket.SOCK_DGRAM else 9000
     for _ in range(200):
         base = 20000 + secrets.randbelow(span - count)
         with contextlib.suppress(CommandError):
