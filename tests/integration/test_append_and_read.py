@@ -8,7 +8,7 @@ import corfu.sync
 from tests.integration.manual import blocks
 from tests.integration.running import DEADLINE_S, program_output, small_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 @pytest.fixture

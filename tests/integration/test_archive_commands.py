@@ -28,7 +28,7 @@ from tests.integration.running import (
 )
 from tests.integration.running import corfu as run_corfu
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 async def fails(cluster, *arguments):

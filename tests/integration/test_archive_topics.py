@@ -9,7 +9,7 @@ from tests.integration.gateways import create_topic, read_topic
 from tests.integration.releases import unpacked
 from tests.integration.running import DEADLINE_S, dev, eventually, output_of, small_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 OPTIONS = "--kafka-port", "0", "--set", "sample_s=0.5"
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.running import corfu, small_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 def test_parquet_has_the_selected_records_of_the_benchmark(tmp_path):

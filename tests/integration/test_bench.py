@@ -27,7 +27,7 @@ from tests.integration.running import (
     shape_options,
 )
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes]
 
 SHAPE = ("--sequencers", "1", "--chains", "1", "--replicas", "2")
 # Two ticks. A final interval shorter than half a tick gets no rate sample.

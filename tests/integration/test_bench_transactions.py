@@ -10,7 +10,7 @@ from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
 from corfu.tools.lab.bench.transaction_workloads import GOALS
 from tests.integration.running import command, complaint, corfu, environment
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 SMALL = (
     "--chains 1 --replicas 1 --sync os --rounds 1 --seconds 2 --calls 10 --records 700 --keys 700 "

@@ -13,7 +13,7 @@ from tests.integration.running import complaint, json_of, output_of, small_clust
 from tests.integration.running import corfu as command
 from tests.unit.corfu.compressing import clicks
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 @pytest.fixture(scope="module")

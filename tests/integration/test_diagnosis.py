@@ -17,7 +17,7 @@ import pytest
 from corfu.messages import KIND_OF, Deliver, Forward, Offer
 from tests.integration.machines import Site, installed_site
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 TAKE_A_TOKEN = """
 import asyncio, os

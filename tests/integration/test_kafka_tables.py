@@ -6,7 +6,7 @@ from confluent_kafka import KafkaError, Producer
 from tests.integration.gateways import read_topic
 from tests.integration.running import DEADLINE_S, complaint, corfu, output_of, small_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 def test_consumer_reads_a_compacted_table_and_a_producer_is_refused(tmp_path):

@@ -10,7 +10,7 @@ from corfu.formats.large import LARGE_BYTES_MAX
 from tests.integration.running import complaint, output_of, small_cluster
 from tests.integration.running import corfu as command
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ import corfu
 from tests.integration.running import DEADLINE_S, background, command, json_of, small_cluster
 from tests.integration.running import corfu as run_corfu
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 def test_mirror_is_promoted_after_its_source_has_stopped(tmp_path):

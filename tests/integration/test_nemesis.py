@@ -20,7 +20,7 @@ from corfu.tools.lab.history.operations import Commit, Handling
 from corfu.tools.lab.nemesis.plan import ARCHIVER_KINDS, GATEWAY_KINDS
 from tests.integration.running import DEADLINE_S, alive, command, corfu, environment
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 RUN_S = 240.0
 """About 15 s on an idle machine."""

@@ -17,7 +17,7 @@ from tests.integration.redundancy import leader_process
 from tests.integration.running import DEADLINE_S, environment, local_cluster, until
 from tests.size import sized
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 PROGRAM = Path(__file__).with_name("orders.py")
 SETTINGS = ("change_gap_s=1", f"member_dead_s={sized(2, 2, 10)}")

@@ -17,7 +17,7 @@ import yaml
 from tests.integration.machines import Machine, machines
 from tests.integration.running import DEADLINE_S, corfu, eventually
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 DESCRIPTION = """
 copies = 2

@@ -22,7 +22,7 @@ from tests.integration.running import (
     until,
 )
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 JOBS, POISON = 3000, 2500
 

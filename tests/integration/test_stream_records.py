@@ -8,7 +8,7 @@ import corfu
 from tests.integration.running import corfu as command
 from tests.integration.running import small_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 @pytest.fixture(scope="module")

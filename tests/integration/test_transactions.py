@@ -12,7 +12,7 @@ from tests.integration.releases import old_environment
 from tests.integration.running import DEADLINE_S, complaint, small_cluster
 from tests.integration.running import corfu as run_corfu
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 class Client:

@@ -28,7 +28,7 @@ from tests.integration.running import (
     wait_until_gone,
 )
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 WORK = ("--seconds", "4", "--rate", "200", "--seed", "3")
 

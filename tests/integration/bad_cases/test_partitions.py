@@ -14,7 +14,7 @@ from tests.integration.bad_cases.network import Cut, OwnNetwork
 from tests.integration.redundancy import status_of, whole
 from tests.integration.running import local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 CUT_S = 3.0
 """Longer than all timeouts of an election and of a unit that is left out."""

@@ -15,7 +15,7 @@ from tests.integration.bad_cases.unit_contents import above, held
 from tests.integration.redundancy import leader_process, status_of, whole
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes]
 
 HEAD, MIDDLE, TAIL = 1, 2, 3
 

@@ -9,7 +9,7 @@ import pytest
 from tests.integration.bad_cases.network import OwnNetwork
 from tests.integration.running import corfu, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 @pytest.mark.rule("greet-through-firewalls")

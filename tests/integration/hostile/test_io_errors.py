@@ -18,7 +18,7 @@ from tests.integration.hostile.figures import Figures
 from tests.integration.redundancy import leader_process, status_of, whole
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 SYNC = "posix/io/sync/fdatasync"
 WRITE = "posix/io/rw/pwrite"

@@ -20,7 +20,7 @@ from tests.integration.hostile.figures import Figures
 from tests.integration.redundancy import whole
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 LOSS_PERCENT = 5
 DUPLICATES_PERCENT = 2

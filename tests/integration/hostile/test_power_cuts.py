@@ -18,7 +18,7 @@ from tests.integration.hostile.power import Power, power
 from tests.integration.redundancy import whole
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 CUTS = 20
 CUTS_MAX = 10

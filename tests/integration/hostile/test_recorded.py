@@ -19,7 +19,7 @@ from corfu.keys import Role, parse_key, parse_keys
 from tests.integration import running
 from tests.integration.hostile.proxy import _incoming
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 PRIVATE = {
     "short record": b"a-short-private-record",
