@@ -1,4 +1,4 @@
-# `make help` lists the targets. Requires make and Python 3.11 or newer; everything else is installed into .venv.
+# `make help` lists the targets. Requires make and Python 3.11 or newer; everything else is installed inside the checkout.
 
 PYTHON ?= $(shell command -v python3 || command -v python)
 VENV := .venv
@@ -10,6 +10,9 @@ INSTALLED := $(VENV)/.installed
 PACKAGING := build/packaging
 # Likewise the tools of `make docs`, which reads the docstrings without importing the package.
 DOCS_TOOLS := build/docs-tools
+# Until `make setup` has finished once, the demo has a small environment without the fast path.
+DEMO := build/demo
+DEMO_VENV := $(if $(wildcard $(INSTALLED)),$(VENV),$(DEMO))
 DIST := dist
 SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
 
@@ -18,21 +21,41 @@ SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
 unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help setup wheel image docs test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example kinesis-example pulsar-example clean
 
+# Creates the virtual environment $(1) unless it exists. If its creation was interrupted, it still lacks pip.
+define create-venv
+	@test -n "$(PYTHON)" || { echo "make: no python3 found: install Python 3.11 or newer" >&2; exit 1; }
+	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
+		echo "make: $(PYTHON) is $$("$(PYTHON)" -V 2>&1), Python 3.11 or newer is needed:" \
+			"make PYTHON=/path/to/python3.11 ..." >&2; exit 1; }
+	@test -x $(1)/bin/python || { echo "Creating a virtual environment in $(1)."; "$(PYTHON)" -m venv $(1); } || { \
+		echo "make: cannot create $(1): is the venv module installed (python3-venv)?" >&2; \
+		rm -rf $(1); exit 1; }
+	@test -x $(1)/bin/pip || $(1)/bin/python -m ensurepip --default-pip
+endef
+
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
 
 setup: $(INSTALLED) ## Create .venv and install the package with its development dependencies
 
 $(INSTALLED): pyproject.toml setup.py corfu/fastpath/Cargo.toml $(shell find corfu/fastpath/src -name "*.rs")
-	@test -n "$(PYTHON)" || { echo "make: no python3 found: install Python 3.11 or newer" >&2; exit 1; }
-	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-		echo "make: $(PYTHON) is $$("$(PYTHON)" -V 2>&1), Python 3.11 or newer is needed:" \
-			"make PYTHON=/path/to/python3.11 ..." >&2; exit 1; }
-	@test -x $(BIN)/python || "$(PYTHON)" -m venv $(VENV) || { \
-		echo "make: cannot create $(VENV): is the venv module installed (python3-venv)?" >&2; \
-		rm -rf $(VENV); exit 1; }
-	@command -v cargo >/dev/null || echo "cargo not found: the Rust fast path is not built; everything works, but more slowly (see docs/reference/installation.md)" >&2
-	$(BIN)/python -m pip install -qq --disable-pip-version-check -e '.[dev]'
+	$(call create-venv,$(VENV))
+	@echo "Installing corfu-log and its development dependencies into $(VENV)."
+	@if command -v cargo >/dev/null; then \
+		echo "pip's step 'Building editable' compiles the optimized Rust fast path, which takes a few minutes."; \
+	else \
+		echo "cargo not found: the Rust fast path is not built; everything works, but more slowly (see docs/reference/installation.md)" >&2; \
+	fi
+	$(BIN)/python -m pip install --disable-pip-version-check --progress-bar off -e '.[dev]'
+	@touch $@
+
+$(DEMO)/.installed: pyproject.toml setup.py
+	@# An interrupted installation may have left incomplete packages.
+	@rm -rf $(DEMO)
+	$(call create-venv,$(DEMO))
+	@echo "Installing corfu-log and its required dependencies, without compiling the Rust fast path."
+	@CORFU_SKIP_FAST_PATH=1 CORFU_REQUIRE_FAST_PATH= \
+		$(DEMO)/bin/python -m pip install -q --disable-pip-version-check --no-compile -e .
 	@touch $@
 
 $(PACKAGING)/.installed: deploy/packaging/requirements.txt
@@ -99,8 +122,12 @@ test-all: check ## Run all tests; some need system packages, which are installed
 rules: ## List the tests that cover each rule of docs/reference/protocol.md
 	@"$(PYTHON)" -m tests.rules
 
-demo: $(INSTALLED) ## Append the standard library's sources to a cluster, kill its leader and verify the log
-	@$(BIN)/python -m corfu.tools.lab.demo
+# A compiled module in the checkout may be outdated, because only `make setup` rebuilds it.
+ifeq ($(DEMO_VENV),$(DEMO))
+demo: export CORFU_FAST_PATH := off
+endif
+demo: $(DEMO_VENV)/.installed ## Append the standard library's sources to a cluster, kill its leader and verify the log
+	@$(DEMO_VENV)/bin/python -m corfu.tools.lab.demo
 
 recommender: $(INSTALLED) ## Run the example shop with live recommendations (docs/recommender.md)
 	@data=$$(mktemp -d) && trap 'rm -rf "$$data"' EXIT && trap : INT TERM HUP && \

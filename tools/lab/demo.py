@@ -32,6 +32,7 @@ from rich.text import Text
 
 from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError
+from corfu.fastpath import native
 from corfu.health import leader_of
 from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -171,14 +172,12 @@ class Demo:
 
     def _render(self) -> Group:
         table = Table.grid(padding=(0, 2))
-        elapsed = time.monotonic() - self.started
         for worker in self.workers:
             total = self.lines if worker is self.follower else self.lines / PRODUCERS
             table.add_row(
                 worker.name,
                 ProgressBar(total=total, completed=worker.records, width=40),
                 f"{worker.records:>9,} records",
-                f"{worker.records / max(elapsed, 0.001):>9,.0f}/s",
             )
         state = f"killed {self.killed}" if self.killed else "the leader will be killed half-way"
         return Group(table, Text(state, style="dim"))
@@ -252,10 +251,16 @@ async def _demo(console: Console, cluster: LocalCluster) -> Status:
     if differences:
         return Status.NO
     console.print(
-        f"{lines:,} records appended, read back and verified in {seconds:.1f} s "
-        f"({lines / seconds:,.0f} records/s), despite killing {demo.killed}",
+        f"{lines:,} records appended, read back and verified in {seconds:.1f} s, "
+        f"despite killing {demo.killed}",
         style="bold green",
     )
+    if native() is None:
+        console.print(
+            "This run used the Python fallback. To measure speed, build the Rust fast path\n"
+            "with `make setup`, and then run `.venv/bin/corfu bench`.",
+            style="dim",
+        )
     return Status.OK
 
 
