@@ -1,4 +1,4 @@
-"""Compares the history checker with an independent one, and prints how often they agree.
+"""Compares the history checker with Porcupine, and prints how often they agree.
 
 python -m tests.history --histories 20000
 """
@@ -12,6 +12,7 @@ import time
 import click
 
 from .comparison import Comparison, compare
+from .reference_checker import start_reference_checker, unavailable_reason
 
 STEP = 500
 
@@ -29,22 +30,25 @@ compared so far."""
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True, metavar="N")
 def main(histories: int, seed: int) -> None:
     """Compare results on small random histories: one third valid, the others mutated."""
+    if (reason := unavailable_reason()) is not None:
+        raise click.UsageError(reason)
     total = Comparison()
-    began = time.process_time()
+    began = time.monotonic()
     try:
-        for first in range(0, histories, STEP):
-            count = min(STEP, histories - first)
-            rng = random.Random(f"{seed}-{first}")
-            for part in (
-                compare(rng, count // 3, mutating=False),
-                compare(rng, count - count // 3, mutating=True),
-            ):
-                _join(total, part)
-            click.echo(f"{first + count:,} of {histories:,}", err=True)
+        with start_reference_checker() as reference:
+            for first in range(0, histories, STEP):
+                count = min(STEP, histories - first)
+                rng = random.Random(f"{seed}-{first}")
+                for part in (
+                    compare(reference, rng, count // 3, mutating=False),
+                    compare(reference, rng, count - count // 3, mutating=True),
+                ):
+                    _join(total, part)
+                click.echo(f"{first + count:,} of {histories:,}", err=True)
     except KeyboardInterrupt:
-        _print_totals(total, time.process_time() - began)
+        _print_totals(total, time.monotonic() - began)
         sys.exit(130)
-    _print_totals(total, time.process_time() - began)
+    _print_totals(total, time.monotonic() - began)
     sys.exit(1 if total.differing else 0)
 
 
@@ -56,11 +60,11 @@ def _join(total: Comparison, part: Comparison) -> None:
     total.differing += part.differing
 
 
-def _print_totals(total: Comparison, cpu_s: float) -> None:
+def _print_totals(total: Comparison, seconds: float) -> None:
     click.echo(
         f"both say sound: {total.sound:,}; both say unsound: {total.unsound:,}; "
         f"they differ: {len(total.differing):,}; not searched to the end: {total.given_up:,} "
-        f"({cpu_s:.1f} s of CPU time)"
+        f"({seconds:.1f} s)"
     )
     broken = ", ".join(f"{rule} {count:,}" for rule, count in total.rules.most_common())
     click.echo(f"rules broken: {broken}")

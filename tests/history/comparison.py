@@ -11,7 +11,7 @@ from corfu.tools.lab.history.generator import OperationWeights, generate_history
 from corfu.tools.lab.history.operations import FinalLog, Operation
 
 from .mutations import mutated
-from .reference_checker import GivenUpError, is_linearizable
+from .reference_checker import GivenUpError, ReferenceChecker
 
 SHARES = OperationWeights(append=4, read=3, scan=0.6, follow=0.6, tail=1.5, fill=0.8, trim=0.6)
 OPERATIONS_MAX = 12
@@ -38,11 +38,11 @@ class Comparison:
     rules: Counter[str] = field(default_factory=Counter)
     differing: list[tuple[list[Operation], FinalLog]] = field(default_factory=list)
 
-    def add(self, history: list[Operation], final: FinalLog) -> None:
+    def add(self, reference: ReferenceChecker, history: list[Operation], final: FinalLog) -> None:
         """Run both checkers on one history."""
         rules = {violation.rule for violation in check(history, final)} - BEYOND
         try:
-            legal = is_linearizable(history, final)
+            legal = reference.is_linearizable(history, final)
         except GivenUpError:
             self.given_up += 1
             return
@@ -55,7 +55,9 @@ class Comparison:
             self.unsound += 1
 
 
-def compare(rng: random.Random, count: int, *, mutating: bool) -> Comparison:
+def compare(
+    reference: ReferenceChecker, rng: random.Random, count: int, *, mutating: bool
+) -> Comparison:
     """Generate `count` histories, optionally mutate each, and run both checkers on them."""
     comparison = Comparison()
     for _ in range(count):
@@ -65,5 +67,5 @@ def compare(rng: random.Random, count: int, *, mutating: bool) -> Comparison:
             history, final = generate_history(rng, rng.randint(3, OPERATIONS_MAX), SHARES)
         if mutating:
             history, final = mutated(rng, history, final)
-        comparison.add(history, final)
+        comparison.add(reference, history, final)
     return comparison
