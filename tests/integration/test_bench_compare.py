@@ -14,6 +14,8 @@ import pytest
 
 from corfu.tools.lab.bench import trials
 from corfu.tools.lab.bench.peers.base import PeerError, PeerJob, Setup
+from corfu.tools.lab.bench.peers.nats import SYNC_VERSION_MIN, server_version
+from corfu.tools.lab.bench.peers.processes import find_program
 from corfu.tools.lab.bench.peers.registry import CONTENDERS
 from corfu.tools.lab.bench.peers.runner import run_client
 from corfu.types import SyncMode
@@ -98,6 +100,8 @@ async def test_nats_peer_is_measured_in_the_mode_that_it_names(
     tmp_path: Path, sync: SyncMode
 ) -> None:
     require("nats")
+    if sync is SyncMode.ALWAYS and server_version(find_program("nats-server")) < SYNC_VERSION_MIN:
+        pytest.skip("needs nats-server 2.10 or newer: sh .ci/packages all")
     durability = await measure_all_workloads("nats", Setup(sync=sync), tmp_path)
     written = json.loads((tmp_path / "nats-1.json").read_text())["jetstream"]
     assert written.get("sync_interval") == ("always" if sync is SyncMode.ALWAYS else None)

@@ -66,7 +66,7 @@ Workloads:
 
 \b
 Peers:
-  nats       3 NATS servers, file-backed JetStream stream with 3 replicas, publish_async
+  nats       3 servers, file-backed JetStream with 3 replicas, publish_async; needs nats-server
   redis      1 Redis server with an append-only file, pipelined XADD; needs redis-server
   kafka      3 servers started from --libs and warmed up, or the brokers at --kafka; acks=all
 

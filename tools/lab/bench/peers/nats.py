@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+import subprocess
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -26,6 +28,26 @@ STREAM = SUBJECT = "bench"
 INFLIGHT_DEFAULT = 2000
 """Default records in flight. As fast as nats-py's default of 4,000, at half the latency."""
 
+SYNC_VERSION_MIN = (2, 10)
+"""The first version of the server that has the setting `sync_interval`."""
+
+_CONNECT_S_MAX = 10.0
+
+
+def server_version(binary: str) -> tuple[int, ...]:
+    """Return the version of a `nats-server` program, such as `(2, 10, 4)`.
+
+    Raises:
+        PeerError: The program does not run, or prints no version.
+    """
+    try:
+        output = subprocess.check_output([binary, "--version"], text=True, timeout=TIMEOUT_S)  # noqa: S603
+    except (OSError, subprocess.SubprocessError) as error:
+        raise PeerError(f"cannot run {binary}: {error}") from error
+    if (found := re.search(r"(\d+)\.(\d+)\.(\d+)", output)) is None:
+        raise PeerError(f"{binary} --version printed {output.strip()!r}: expected a version")
+    return tuple(map(int, found.groups()))
+
 
 class NatsServers(PeerServers):
     """Three NATS servers that form a JetStream cluster, with an empty stream."""
@@ -34,6 +56,14 @@ class NatsServers(PeerServers):
         """Start the servers and create the stream."""
         binary = find_program("nats-server")
         assert binary is not None
+        version = await asyncio.to_thread(server_version, binary)
+        release = ".".join(map(str, version))
+        always = self.setup.sync is SyncMode.ALWAYS
+        if always and version < SYNC_VERSION_MIN:
+            raise PeerError(
+                f"--sync always needs nats-server 2.10 or newer, but {binary} is {release}: "
+                "put a newer one in PATH, or use --sync os"
+            )
         ports, hosts = iter(free_ports(2 * SERVERS)), self.setup.hosts
         self._addresses = [f"{host.address}:{next(ports)}" for host in hosts]
         routes = [f"{host.address}:{next(ports)}" for host in hosts]
@@ -45,9 +75,8 @@ class NatsServers(PeerServers):
             argv = [*host.enter, binary, "-c", str(path)]
             self._processes.append(PeerProcess(name, argv, self.folder, stack))
         await self._make_stream()
-        always = self.setup.sync is SyncMode.ALWAYS
         mode = 'sync_interval "always"' if always else "defaults (sync_interval 2m)"
-        self.durability = f"3 servers, R3 stream, file storage, {mode}"
+        self.durability = f"3 servers, R3 stream, file storage, {mode}, version {release}"
 
     def pids(self) -> Mapping[str, list[int]]:
         """Return the ids of the server processes."""
@@ -115,12 +144,14 @@ async def _connected(
     async def quiet(_error: Exception) -> None:
         """Ignore the error. Calls raise their own errors, which nats-py would also print."""
 
-    connection = await nats.connect(
-        servers=[f"nats://{address}" for address in addresses],
-        allow_reconnect=False,
-        connect_timeout=2,
-        error_cb=quiet,
-    )
+    # nats-py retries for minutes, which would hide that the servers have exited.
+    async with asyncio.timeout(_CONNECT_S_MAX):
+        connection = await nats.connect(
+            servers=[f"nats://{address}" for address in addresses],
+            allow_reconnect=False,
+            connect_timeout=2,
+            error_cb=quiet,
+        )
     try:
         yield connection.jetstream(timeout=timeout_s, publish_async_max_pending=pending_max)
     finally:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
-import os
 import shutil
 import socket
 import subprocess
@@ -101,9 +100,9 @@ def free_ports(count: int) -> list[int]:
 
 
 def find_program(name: str) -> str | None:
-    """Return a program's path, searching next to this Python interpreter and then PATH."""
+    """Return a program's path, searching PATH and then next to this Python interpreter."""
     beside = Path(sys.executable).parent
-    return shutil.which(name, path=os.pathsep.join([str(beside), os.environ.get("PATH", "")]))
+    return shutil.which(name) or shutil.which(name, path=beside)
 
 
 def missing_package(module: str, package: str) -> str | None:
