@@ -28,9 +28,13 @@ REPORT_S = 0.1
 
 
 def sources() -> list[Path]:
-    """Return every Python source of the standard library, sorted."""
+    """Return the Python sources of the standard library without its tests, sorted."""
     folder = Path(sysconfig.get_paths()["stdlib"])
-    return [path for path in sorted(folder.rglob("*.py")) if "site-packages" not in path.parts]
+    # Only some installations have the tests, which are larger than the library itself.
+    omitted = {"site-packages", "test"}
+    return sorted(
+        path for path in folder.rglob("*.py") if omitted.isdisjoint(path.relative_to(folder).parts)
+    )
 
 
 def lines_of(paths: list[Path]) -> Iterator[bytes]:
