@@ -64,7 +64,7 @@ def test_scale_limits_each_unit_and_leaves_no_host(tmp_path, more):
         (work, chains) for work in ("producer", "backlog") for chains in (1, 2)
     ]
     # Without a limit the share would be about 50. A busy machine can only lower it.
-    assert all(0 < each["link_share"] < 2 for each in points)
+    assert all(0 < each["link_share"] <= 1 for each in points)
     listed = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True)
     assert "corfu-bench-" not in listed.stdout
     assert list(tmp_path.iterdir()) == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import time
@@ -36,6 +37,7 @@ from corfu.tools.lab.bench.peers.meters import (
     stamped,
 )
 from corfu.tools.lab.bench.peers.pacing import send_paced
+from corfu.tools.lab.bench.peers.runner import produce_whole_run
 from corfu.tools.lab.bench.trials import Case, Trial
 
 SETTINGS = {"sync": "os", "chains": 1, "rounds": 1, "seconds": 1.0, "inflight": None, "rate": 9}
@@ -332,3 +334,29 @@ def test_fill_meter_is_done_after_its_record_count():
     assert records.many(2) == [b"a", b"b"]
     assert not meter.is_done()
     assert (records.one(), meter.is_done()) == (b"a", True)
+
+
+class LateResultsClient(PeerClient):
+    """Producer on a link of 100 records/s, which learns its results only every 4 s."""
+
+    now_ns = 0
+
+    async def produce(self, records, meter):
+        while not meter.is_done():
+            self.now_ns += 4 * 10**9
+            meter.count(400)
+
+
+@pytest.mark.parametrize(("warm_s", "total"), [(0, 800), (3, 1200)])
+def test_whole_run_with_late_results_measures_the_rate_of_the_link(warm_s, total):
+    # A window from 3 s to 9 s would count 800 records, although the link carries only 600.
+    client = LateResultsClient(PeerJob(warm_s=warm_s, seconds=6))
+    meter = asyncio.run(produce_whole_run(client, RecordPool([b"x"]), lambda: client.now_ns))
+    assert (meter.records, meter.seconds, meter.total) == (800, 8, total)
+
+
+def test_scan_meter_counting_the_first_batch_includes_the_time_of_the_read_ahead():
+    meter = ScanMeter(200, now=clock(0, 2 * 10**9, 2 * 10**9), counts_first_batch=True)
+    meter.read(100)
+    meter.read(100)
+    assert (meter.records, meter.seconds) == (200, 2)

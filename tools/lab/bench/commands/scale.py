@@ -76,7 +76,7 @@ class Point:
 @click.option("--emulate", is_flag=True, help="Use the network emulator even if tc works.")
 @size_option()
 @option("--rounds", default=1, help="Run N rounds.")
-@option("--seconds", type=POSITIVE, default=10.0, help="Measure appends for N seconds.")
+@option("--seconds", type=POSITIVE, default=10.0, help="Submit appends for N seconds.")
 @seconds_option("--warmup", 2.0, "Append for N seconds before that.", minimum=0)
 @compared_sync_option
 @data_option
@@ -102,7 +102,8 @@ def scale(chains: str, emulate: bool, data: Path | None, output: str, **settings
         )
         for count in counts
     )
-    job, results = PeerJob(warm_s=settings["warmup"], inflight=_INFLIGHT), ComparisonResults()
+    job = PeerJob(warm_s=settings["warmup"], inflight=_INFLIGHT, counts_whole_run=True)
+    results = ComparisonResults()
     plan = ComparisonPlan(sides=sides, job=job, rounds=settings["rounds"], folder=data)
     run_comparison(plan, results, lambda: _print(settings, results, output))
 

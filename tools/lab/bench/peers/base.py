@@ -78,6 +78,13 @@ class PeerJob(Struct, frozen=True, kw_only=True):
     inflight: int | None = None
     """Number of records in flight, or None for the value at which the contender performs best."""
 
+    counts_whole_run: bool = False
+    """Whether `producer` and `backlog` are timed from their first request to their last reply.
+
+    Results are counted in order, so a window that opens while records are in flight includes some
+    that were transferred before it. That matters if they amount to seconds of throughput.
+    """
+
     rate: int = 1000
     """Records per second in the `latency` workload."""
 

@@ -20,7 +20,16 @@ from corfu.runtime.serving import new_loop
 from corfu.tools.lab.bench.children import run_module
 
 from .base import TIMEOUT_S, ClientReport, PeerClient, PeerError, PeerJob
-from .meters import DeliveryMeter, FillMeter, PeerMeter, RecordPool, ScanMeter, stamped
+from .meters import (
+    Clock,
+    DeliveryMeter,
+    FillMeter,
+    PeerMeter,
+    RecordPool,
+    ScanMeter,
+    WholeRunMeter,
+    stamped,
+)
 from .pacing import send_paced
 from .registry import CONTENDERS
 
@@ -51,10 +60,10 @@ async def _measure(client: PeerClient, records: RecordPool) -> PeerMeter:
     if job.work in ("producer", "serial", "deliver", "paced"):
         # Append once first, so that lazy connection setup is not measured.
         await client.append(stamped(records.one(), 0))
-    meter = PeerMeter(job.warm_s, job.seconds)
-    if job.count and job.work in ("producer", "everyday"):
-        meter = FillMeter(records, job.count, job.seconds)
+    meter = _new_meter(job, records)
     match job.work:
+        case "producer" if job.counts_whole_run and not job.count:
+            meter = await produce_whole_run(client, records)
         case "producer":
             await client.produce(records, meter)
         case "everyday":
@@ -65,7 +74,8 @@ async def _measure(client: PeerClient, records: RecordPool) -> PeerMeter:
             while not meter.is_done():
                 await client.scan(ScanMeter(job.count, meter))
         case "backlog":
-            await client.scan(meter := ScanMeter(job.count))
+            meter = ScanMeter(job.count, counts_first_batch=job.counts_whole_run)
+            await client.scan(meter)
         case "group":
             await asyncio.to_thread(client.consume_in_group, meter := ScanMeter(job.count))
         case "kill":
@@ -74,6 +84,25 @@ async def _measure(client: PeerClient, records: RecordPool) -> PeerMeter:
             await send_paced(client, records)
         case _:
             raise AssertionError(f"the workload {job.work} has no client")
+    return meter
+
+
+def _new_meter(job: PeerJob, records: RecordPool) -> PeerMeter:
+    if job.count and job.work in ("producer", "everyday"):
+        return FillMeter(records, job.count, job.seconds)
+    return PeerMeter(job.warm_s, job.seconds)
+
+
+async def produce_whole_run(
+    client: PeerClient, records: RecordPool, now: Clock = time.monotonic_ns
+) -> PeerMeter:
+    """Finish the warm-up's appends, and then measure a run that begins with none in flight."""
+    warmup = WholeRunMeter(client.job.warm_s, now)
+    if client.job.warm_s:
+        await client.produce(records, warmup)
+    meter = WholeRunMeter(client.job.seconds, now)
+    await client.produce(records, meter)
+    meter.total += warmup.total
     return meter
 
 
