@@ -1,4 +1,4 @@
-"""The performance pages mention every benchmark command, and only options that exist."""
+"""The performance pages have every benchmark command, only real options, and correct ratios."""
 
 from __future__ import annotations
 
@@ -39,3 +39,21 @@ def test_options_quoted_alone_exist_somewhere() -> None:
     known = set[str]().union(*map(_options, COMMANDS))
     quoted = set(re.findall(r"`(--[a-z-]+)", TEXT))
     assert quoted <= known
+
+
+def _figure(cell):
+    return float(cell.split()[0].replace(",", ""))
+
+
+def test_ratios_to_other_systems_agree_with_the_figures_beside_them() -> None:
+    checked = set()
+    for table in re.findall(r"(?:^\|.*\n)+", TEXT, re.MULTILINE):
+        heading, _, *rows = (line.strip("| ").split(" | ") for line in table.splitlines())
+        for peer in {"Kafka", "Pulsar", "kinesalite"}.intersection(heading):
+            for row in rows:
+                for cell in row:
+                    if stated := re.search(r"\(\**(\d+\.(\d+))x", cell):
+                        ratio = _figure(cell) / _figure(row[heading.index(peer)])
+                        assert stated[1] == f"{ratio:.{len(stated[2])}f}", row
+                        checked.add(peer)
+    assert checked == {"Kafka", "Pulsar", "kinesalite"}
