@@ -319,7 +319,7 @@ class ReleaseSlots(GatewayCommand[None], frozen=True):
 
 @register_command(4)
 class RequestRebuild(GatewayCommand[None], frozen=True):
-    """Ends an era, because a gateway could replay only up to `reached`. See `core/recovery.py`."""
+    """Ends an era, because a gateway could replay only up to `reached` (`broker/recovery.py`)."""
 
     era: int
     member: int
