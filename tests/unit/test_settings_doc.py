@@ -5,7 +5,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("archiver", "corfu", "gateway", "sequencer", "storage_units", "tools")
-OWN_NAME = r"\bCORFU_[A-Z_]+"
+OWN_NAME = r"\b(?:CORFU_[A-Z_]+|KINESALITE\b)"
 OTHER_NAME = r'(?:environ\.get\(|environ\[|getenv\(|envvar=|_VARIABLE = |(?="AWS_))"([A-Z0-9_]+)"'
 UNLISTED = {
     "PATH",
