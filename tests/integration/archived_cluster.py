@@ -10,6 +10,7 @@ import corfu
 from corfu.messages import ArchiveIs
 from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, open_cluster
 from corfu.tools.cli.local.processes import Process
+from tests.integration.ports import cluster_base_port
 from tests.integration.running import (
     DEADLINE_S,
     JOURNAL_MB,

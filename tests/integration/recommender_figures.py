@@ -12,8 +12,8 @@ from random import Random
 from corfu.tools.cli.local.local_cluster import free_base_port
 from examples.recommender.shop import DEPARTMENTS, Shop
 from tests.integration.running import ROOT
-from tests.integration.test_recommender import ask, click, look_at, shop, until_answer
-from tests.unit.test_recommender import events_of
+from tests.integration.shop import ask, click, look_at, shop, until_answer
+from tests.unit.shop_events import events_of
 
 
 async def measure(folder):

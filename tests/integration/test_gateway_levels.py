@@ -22,9 +22,9 @@ from tests.integration.running import DEADLINE_S, corfu, eventually, small_clust
 from tests.planted.kafka import gateway_options
 from tests.sim.gateways import Scenario
 from tests.sim.harness import passing_run
-from tests.sim.test_kafka_partitions import batch, numbered, produce
-from tests.unit.gateway.kafka import test_commands
-from tests.unit.gateway.kafka.test_commands import arbitrary, batch_entry, command_entry, state  # noqa: F401
+from tests.sim.kafka_partitions import batch, numbered, produce
+from tests.unit.gateway.kafka import command_harness
+from tests.unit.gateway.kafka.command_harness import arbitrary, batch_entry, command_entry, state  # noqa: F401
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -77,7 +77,7 @@ def check_steps(old, monkeypatch):
         ):
             assert GatewayState.unpack(theirs) == GatewayState.unpack(ours), commands
 
-    for module in (replay, test_commands):
+    for module in (replay, command_harness):
         monkeypatch.setattr(module, "apply_entry", recording)
     return check
 
@@ -94,7 +94,7 @@ def test_random_commands_of_level_1_have_the_effect_that_they_had_in_038a95d(sta
             if rng.random() < 0.3:
                 drawn = {name: rng.choice((0, 1, -1)) for name in ("producer", "epoch", "sequence")}
                 entry = batch_entry(9, rng.randrange(3), flags=rng.randrange(16), **drawn)
-            test_commands.apply(gateway_state, entry)
+            command_harness.apply(gateway_state, entry)
     check_steps(1400)
 
 

@@ -4,9 +4,13 @@ import asyncio
 
 from msgspec.structs import replace
 
+import corfu
 from corfu.archiver.settings import ArchiverSettings
+from corfu.goals import Goal, GoalKind
 from corfu.messages import ArchiveConfig
+from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.archivers import archiver_host
+from corfu.types import GoalId
 from tests.sim.gateways import Scenario
 from tests.sim.harness import as_test
 
@@ -61,3 +65,42 @@ class ArchiveScenario(Scenario):
 def archive_test(gateways=0, **options):
     """Turn `async def test_x(scenario, ...)` into a test that runs in a new `ArchiveScenario`."""
     return as_test(lambda test_body: ArchiveScenario(gateways, **options).play(test_body))
+
+
+async def fill(log, rounds=40, size=100):
+    """Append plain, single-stream and mixed entries. Return all records as readers get them."""
+    a, b = log.stream("a"), log.stream("b")
+    for n in range(rounds):
+        data = b"%05d" % n + b"." * size
+        await log.append(b"plain" + data)
+        await a.append(b"only-a" + data, key=f"k{n % 5}", headers={"n": b"%d" % n})
+        await log.append_many(
+            [
+                a.record(b"a" + data, key=f"k{n % 7}"),
+                b.record(b"secret" + data, key=f"k{n % 3}", time=1000.0 + n),
+                b"mixed-plain" + data,
+                a.record(None, key=f"gone{n}"),
+            ]
+        )
+    return await read(log, "a", "b")
+
+
+async def read(log, *streams, start=corfu.EARLIEST):
+    return [record async for record in log.scan(start, streams=streams)]
+
+
+async def whole(log, start=corfu.EARLIEST):
+    return [(r.position, r.data, r.key, r.headers) async for r in log.scan(start)]
+
+
+async def lose_the_chain(scenario, log):
+    """Replace the disks of all units of the first chain, and abandon it."""
+    cluster = log.archive._cluster
+    chain = cluster.layout.open_segment.chains[0]
+    for unit in chain:
+        scenario.wipe(scenario.units[unit - 1])
+    goal = Goal(GoalId(bytes(16)), GoalKind.ABANDON_CHAIN, chain)
+    await asyncio.sleep(10)
+    assert (await set_goal(cluster, goal, 30)).accepted
+    for unit in chain:
+        scenario.units[unit - 1].start()

@@ -8,7 +8,7 @@ from corfu.keys import Role
 from corfu.rights import Operation, QuotaChange, QuotaKind, RightsChange, Rule
 from corfu.tools.lab.sim.gateways import GatewayHost
 from tests.kafka.tenant_requests import GROUP, TOPIC, TXN
-from tests.sim.test_kafka_logins import log_in
+from tests.sim.kafka_logins import log_in
 
 
 def own(prefix):

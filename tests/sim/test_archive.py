@@ -10,33 +10,7 @@ import corfu
 from corfu.client.settings import ClientSettings
 from corfu.errors import ArchiveFileError, JunkError, LostError, TrimmedError, UsageError
 from corfu.types import Position
-from tests.sim.archive import archive_test
-
-
-async def fill(log, rounds=40, size=100):
-    """Append plain, single-stream and mixed entries. Return all records as readers get them."""
-    a, b = log.stream("a"), log.stream("b")
-    for n in range(rounds):
-        data = b"%05d" % n + b"." * size
-        await log.append(b"plain" + data)
-        await a.append(b"only-a" + data, key=f"k{n % 5}", headers={"n": b"%d" % n})
-        await log.append_many(
-            [
-                a.record(b"a" + data, key=f"k{n % 7}"),
-                b.record(b"secret" + data, key=f"k{n % 3}", time=1000.0 + n),
-                b"mixed-plain" + data,
-                a.record(None, key=f"gone{n}"),
-            ]
-        )
-    return await read(log, "a", "b")
-
-
-async def read(log, *streams, start=corfu.EARLIEST):
-    return [record async for record in log.scan(start, streams=streams)]
-
-
-async def whole(log, start=corfu.EARLIEST):
-    return [(r.position, r.data, r.key, r.headers) async for r in log.scan(start)]
+from tests.sim.archive import archive_test, fill, read, whole
 
 
 def of(records, stream):

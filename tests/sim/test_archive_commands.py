@@ -15,7 +15,7 @@ from corfu.tools.cli.lifecycle.archive_settings import (
 )
 from corfu.tools.cli.streams.stream import _last
 from tests.sim.archive import archive_test
-from tests.sim.test_stream_stats import figures, meter_of, scanned
+from tests.sim.inspection import figures, meter_of, scanned
 
 
 @archive_test(archivers=2)

@@ -9,7 +9,6 @@ from corfu.archiver.data_file import FileWriter
 from corfu.archiver.manifest import DATA, stored_file
 from corfu.archiver.publisher import Publisher
 from corfu.errors import LostError, UsageError
-from corfu.goals import Goal, GoalKind
 from corfu.messages import (
     ARCHIVERS_MAX,
     ArchiverHeartbeat,
@@ -21,10 +20,8 @@ from corfu.messages import (
     StreamUpdates,
     UpdateStreams,
 )
-from corfu.tools.cli.clients.goal_client import set_goal
-from corfu.types import Address, GoalId, State
-from tests.sim.archive import archive_test
-from tests.sim.test_archive import fill, read
+from corfu.types import Address, State
+from tests.sim.archive import archive_test, fill, lose_the_chain, read
 
 
 async def send(scenario, log, kind, value):
@@ -55,19 +52,6 @@ async def test_commit_on_an_old_manifest_or_policy_is_refused(scenario):
     with pytest.raises(UsageError, match=r"the policy of stream \d+ has changed"):
         await send(scenario, log, UpdateStreams, updates)
     assert await read(log, "a", "b") == records
-
-
-async def lose_the_chain(scenario, log):
-    """Replace the disks of all units of the first chain, and abandon it."""
-    cluster = log.archive._cluster
-    chain = cluster.layout.open_segment.chains[0]
-    for unit in chain:
-        scenario.wipe(scenario.units[unit - 1])
-    goal = Goal(GoalId(bytes(16)), GoalKind.ABANDON_CHAIN, chain)
-    await asyncio.sleep(10)
-    assert (await set_goal(cluster, goal, 30)).accepted
-    for unit in chain:
-        scenario.units[unit - 1].start()
 
 
 @pytest.mark.rule("lost-stays-lost")

@@ -16,7 +16,7 @@ from corfu.tools.cli.reports.status_archive import find_archive, read_loss, read
 from corfu.tools.console.records import record_value, records_json
 from corfu.types import Position
 from tests.sim.archive import archive_test
-from tests.sim.test_console_search import all_pages
+from tests.sim.inspection import all_pages
 
 
 def admin(log):

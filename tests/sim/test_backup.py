@@ -18,11 +18,11 @@ from corfu.tools.backup.files import BackupFileError, read_image
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.tools.lab.sim.kafka_transactions import stable_offset
 from corfu.types import Position, Range
+from tests.sim.archive import fill, read, whole
+from tests.sim.archived_topics import consume as fetch_all
+from tests.sim.archived_topics import produce
 from tests.sim.backup import Restored, Source, ignore
-from tests.sim.test_archive import fill, read, whole
-from tests.sim.test_archive_kafka import consume as fetch_all
-from tests.sim.test_archive_kafka import produce
-from tests.sim.test_kafka_transactions import client, consumed, native, started
+from tests.sim.kafka_transactions import client, consumed, native, started
 
 more = pytest.mark.more
 NO_ARCHIVERS = {"archivers": 0}

@@ -9,7 +9,7 @@ import pytest
 from corfu.errors import ChangedError, NotAppendedError
 from corfu.fastpath import native
 from corfu.tools.lab.sim.network import NetworkSettings
-from tests.sim.test_filtered import run
+from tests.sim.filtered_reads import run
 
 pytestmark = pytest.mark.skipif(native() is None, reason="needs the fast path")
 

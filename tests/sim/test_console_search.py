@@ -1,7 +1,5 @@
 """The console's search for records: filters, paging and limits, on a simulated cluster."""
 
-import base64
-
 import pytest
 
 from corfu.errors import UnknownStreamError
@@ -9,25 +7,11 @@ from corfu.formats.batches import Codec
 from corfu.formats.entry import encode_entry
 from corfu.tools.console import search
 from corfu.tools.console.records import record_value, records_json
-from tests.sim.test_kafka_records import mixed
-from tests.sim.test_large import KEY, run_large
-from tests.sim.test_member import simulated
+from tests.sim.inspection import all_pages, values
+from tests.sim.kafka_records import mixed
+from tests.sim.large_appends import KEY, run_large
+from tests.sim.members import simulated
 from tests.unit.corfu.batching import RECORDS, entry_of
-
-
-def values(page):
-    return [base64.b64decode(each["data"]) for each in page["records"]]
-
-
-async def all_pages(log, query, *, backwards):
-    """Follow the cursors to the other end of the log. Return the values and the page count."""
-    found, pages, cursor = [], 0, {} if backwards else {"from": "oldest"}
-    while True:
-        page = await records_json(log, {**query, **cursor})
-        found, pages = values(page) + found if backwards else found + values(page), pages + 1
-        if not page["has_older" if backwards else "has_newer"]:
-            return found, pages
-        cursor = {"before": page["start"]} if backwards else {"from": page["end"]}
 
 
 @simulated

@@ -20,28 +20,15 @@ from corfu.tools.lab.sim.bit_rot import _store
 from corfu.tools.lab.sim.nemesis import Nemesis
 from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.tools.lab.sim.operator import Operator
-from corfu.tools.lab.sim.options import Options
-from corfu.tools.lab.sim.world import World
 from corfu.types import State
 from tests.filtering import Seen, entry_of, only, put, token
-from tests.sim.harness import play
+from tests.sim.filtered_reads import run
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
 
 MINE, OTHER = entry_of(1), entry_of(2, size=1000)
 EITHER_VERSION = pytest.mark.parametrize("older_share", [0.0, 1.0])
-
-
-def run(steps, seed=7, **options):
-    """Run `steps(world, writer, reader)`."""
-    world = World(seed, Options(**{"units_per_chain": 2, **options}))
-
-    async def opened():
-        async with world.client()[0] as writer, world.client()[0] as reader:
-            await steps(world, await writer.open(), await reader.open())
-
-    play(world, opened())
 
 
 async def following(log, wanted):

@@ -8,38 +8,9 @@ from corfu.errors import UsageError
 from corfu.groups import dead_letters, isolation
 from corfu.streams import StreamRecord
 from corfu.types import Position
-from tests.sim.test_member import join, produce, simulated
+from tests.sim.members import letters, produce, simulated, supervise
 
 pytestmark = pytest.mark.rule("crash-counts-alone")
-
-
-async def supervise(world, handle, is_finished, run="run", **arguments):
-    """Run workers until `is_finished`, one at a time. Return how many `handle` has crashed."""
-
-    async def work(log, crash):
-        async with await log.open(), join(log) as member:
-            await getattr(member, run)(lambda record: handle(record, crash), **arguments)
-
-    for deaths in range(20):
-        log, _, process = world.client()
-        address = world.client_addresses[-1]
-
-        async def crash(process=process, address=address):
-            world.network.close(address)
-            process.kill()
-            await asyncio.Event().wait()
-
-        task = process.run(asyncio.ensure_future, work(log, crash))
-        while not (process.killed or is_finished()):
-            assert not task.done(), task.result()
-            await asyncio.sleep(0.5)
-        if not process.killed:
-            return deaths
-    raise AssertionError("the workers keep dying")
-
-
-async def letters(log):
-    return [record async for record in log.stream("dead").scan()]
 
 
 @simulated

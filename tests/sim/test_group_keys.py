@@ -14,14 +14,13 @@ from corfu.messages import (
     EXTENDED_NUMBER_MIN,
     GroupHeartbeatReply,
     KeyHash,
-    Shape,
     SlotMapping,
 )
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.streams.group import _skipped
 from corfu.types import Position
-from tests.sim.test_member import join, produce, simulated
+from tests.sim.members import join, produce, shape, simulated
 from tests.unit.corfu.batching import entry_of
 
 
@@ -38,12 +37,6 @@ def legacy_members(monkeypatch):
         return replace(reply, number=message.number) if is_reply else reply
 
     monkeypatch.setattr(HeartbeatLoop, "_send", send_as_legacy)
-
-
-async def shape(log, partitions, hash_=KeyHash.MURMUR2, name="s"):
-    await log.directory.open_gateways(log.internals.deadline(None))
-    shapes = {name: Shape(partitions, hash_, False, partitions)}
-    await log.directory.shape_streams(shapes, log.internals.deadline(None))
 
 
 async def produce_batches(log, numbers, keys, rng):

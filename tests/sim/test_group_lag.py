@@ -10,7 +10,7 @@ from corfu.messages import Read, ReadFiltered
 from corfu.sequencer.leader.context import TermContext
 from corfu.sequencer.state.groups import ChangeRanges
 from corfu.tools.cli.clients.group_client import GroupClient
-from tests.sim.test_member import join, produce, rest, simulated
+from tests.sim.members import join, produce, rest, simulated
 from tests.size import sized
 
 pytestmark = pytest.mark.sized

@@ -13,33 +13,19 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role
 from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import scenario_test
-
-New = m.CreateTopicsRequest.Topic
-SET, DELETE, APPEND, SUBTRACT = range(4)
-
-
-def about(*names, make=False):
-    return m.MetadataRequest([m.MetadataRequest.Topic(name=name) for name in names], make)
-
-
-def codes(results):
-    return [each.error_code for each in results]
-
-
-async def names(line):
-    return sorted(topic.name for topic in (await line.ask(m.MetadataRequest())).topics)
-
-
-async def configs(line, name, kind=ConfigResourceType.TOPIC):
-    resource = m.DescribeConfigsRequest.Resource(kind, name)
-    (result,) = (await line.ask(m.DescribeConfigsRequest([resource], True))).results
-    return result.error_code or {each.name: each for each in result.configs}
-
-
-async def alter(line, name, *changes, dry=False, kind=ConfigResourceType.TOPIC):
-    request = m.IncrementalAlterConfigsRequest
-    resource = request.Resource(kind, name, [request.Config(*each) for each in changes])
-    return (await line.ask(request([resource], dry))).responses[0].error_code
+from tests.sim.kafka_admin import (
+    APPEND,
+    DELETE,
+    SET,
+    SUBTRACT,
+    New,
+    about,
+    alter,
+    codes,
+    configs,
+    names,
+    produce,
+)
 
 
 @scenario_test(gateways=3)
@@ -210,13 +196,6 @@ async def test_broker_configs_read_back_as_set_or_are_refused(scenario):
 async def widen(scenario, count, *, dry=False):
     request = m.CreatePartitionsRequest([m.CreatePartitionsRequest.Topic("t", count)], 0, dry)
     return (await scenario.ask(request)).results[0].error_code
-
-
-async def produce(scenario, partition, data):
-    part = m.ProduceRequest.Partition(partition, make_batch([(None, data, (), 0)]))
-    request = m.ProduceRequest(acks=-1, topic_data=[m.ProduceRequest.Topic("t", [part])])
-    reply = await (await scenario.leader("t", partition)).connect().ask(request)
-    assert codes(reply.responses[0].partition_responses) == [Code.NONE]
 
 
 async def held(scenario, partition):

@@ -9,7 +9,7 @@ from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigResourceT
 from corfu.gateway.kafka.state.commands import ConfigureTopic
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.gateways import scenario_test
-from tests.sim.test_kafka_admin import SET, New, about, alter, codes, configs, names
+from tests.sim.kafka_admin import SET, New, about, alter, codes, configs, names
 
 
 async def values(scenario, name, kind=ConfigResourceType.TOPIC):

@@ -30,9 +30,8 @@ from corfu.messages import (
 from corfu.messages.kinds import ROLES
 from corfu.ports import DeniedError
 from tests.sim.archive import archive_test
-from tests.sim.test_archive_kafka import consume, produce
-from tests.sim.test_kafka_admin import SET, alter
-from tests.sim.test_kafka_topic_removal import streams
+from tests.sim.archived_topics import consume, produce
+from tests.sim.kafka_admin import SET, alter, streams
 
 HOUR = StreamPolicy(inherits=False, time_s=3600)
 KEEP_NONE = BrokerSettings(deleted_streams_kept=0, maintenance_s=2)

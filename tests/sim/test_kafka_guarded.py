@@ -10,9 +10,9 @@ from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.upgrade import raise_level
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.archive import archive_test
+from tests.sim.archived_topics import consume
 from tests.sim.gateways import scenario_test
-from tests.sim.test_archive_kafka import consume
-from tests.sim.test_kafka_admin import SET, alter
+from tests.sim.kafka_admin import SET, alter
 
 
 async def topics(scenario):

@@ -12,7 +12,7 @@ from corfu.gateway.kafka.handlers import fetch as fetching
 from corfu.gateway.kafka.handlers import idle_partitions
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.gateways import scenario_test
-from tests.sim.test_kafka_partitions import batch, batches_in
+from tests.sim.kafka_partitions import batch, batches_in
 
 ALWAYS_WIDE = BrokerSettings(wide_fetch_partitions=1)
 

@@ -15,9 +15,9 @@ from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.upgrade import raise_level
 from corfu.gateway.kafka.state import partitions
 from corfu.types import State
-from tests.sim import test_kafka_transactions as transactions
+from tests.sim import kafka_transactions as transactions
 from tests.sim.gateways import OPTIONS, scenario_test
-from tests.sim.test_kafka_partitions import (
+from tests.sim.kafka_partitions import (
     batch,
     broker_of,
     consume,

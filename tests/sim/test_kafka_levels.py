@@ -20,7 +20,7 @@ from corfu.gateway.kafka.state.levels import LATEST_LEVEL, member_label, parse_l
 from corfu.messages import MEMBER_LABEL_MAX, Cell
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.harness import play
-from tests.sim.test_kafka_partitions import batch, produce
+from tests.sim.kafka_partitions import batch, produce
 
 LEVEL_1 = BrokerSettings(initial_level=1)
 

@@ -16,7 +16,7 @@ from corfu.messages import MemberStatus
 from corfu.tools.cli.reports.gateway_status import with_gateways
 from corfu.tools.lab.sim.gateways import PORT, GatewayHost
 from tests.sim.gateways import scenario_test
-from tests.sim.test_kafka_admin import about
+from tests.sim.kafka_admin import about
 
 TLS_PORT = 9093
 KEYS = [f"group-{number}" for number in range(16)]

@@ -4,7 +4,6 @@ import asyncio
 import random
 
 import pytest
-from scramp import ScramClient
 
 from corfu.errors import AccessError
 from corfu.formats.batches import make_batch
@@ -17,11 +16,10 @@ from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.gateways.gateway import MECHANISMS
 from corfu.tools.lab.sim.gateways import GatewayHost
 from tests.sim.cluster import keyed_test
+from tests.sim.kafka_logins import FAILED, challenged, handshaken, is_served, log_in, say
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
-
-FAILED = Code.SASL_AUTHENTICATION_FAILED
 
 
 async def started(world):
@@ -29,44 +27,6 @@ async def started(world):
     host.start()
     await asyncio.sleep(1)
     return host
-
-
-async def handshaken(host, mechanism, role=None):
-    line = host.connect(role=role)
-    assert (await line.ask(m.SaslHandshakeRequest(mechanism))).error_code == Code.NONE
-    return line
-
-
-def say(line, text):
-    return line.ask(m.SaslAuthenticateRequest(text.encode("latin-1")))
-
-
-async def challenged(host, user, password, mechanism="SCRAM-SHA-256"):
-    line = await handshaken(host, mechanism)
-    client = ScramClient([mechanism], user, password, c_nonce="the-nonce-of-every-client-here")
-    client.set_server_first((await say(line, client.get_client_first())).auth_bytes.decode())
-    return line, client
-
-
-async def log_in(host, user, password, mechanism="PLAIN"):
-    """Return the connection, or None if the login was refused and the connection closed."""
-    if mechanism == "PLAIN":
-        line = await handshaken(host, mechanism)
-        answer = await say(line, f"\0{user}\0{password}")
-    else:
-        line, client = await challenged(host, user, password, mechanism)
-        answer = await say(line, client.get_client_final())
-        if not answer.error_code:
-            client.set_server_final(answer.auth_bytes.decode())
-    assert (answer.error_code, await is_served(line)) in ((Code.NONE, True), (FAILED, False))
-    return None if answer.error_code else line
-
-
-async def is_served(line):
-    try:
-        return bool((await line.ask(m.MetadataRequest([]))).brokers)
-    except ConnectionResetError:
-        return False
 
 
 @keyed_test(replicas=1)

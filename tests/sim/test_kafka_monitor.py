@@ -27,7 +27,7 @@ from corfu.tools.cli.reports.polling import GatewayPoller
 from corfu.tools.console.metrics import exposition
 from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import scenario_test
-from tests.unit.tools.cli.cluster.test_top import snapshot_at
+from tests.unit.tools.cli.cluster.snapshots import snapshot_at
 
 SNAPSHOT = snapshot_at(1.0, 300, {})
 ODD = '[/bold]\x1b[2J"\n'

@@ -6,7 +6,6 @@ import sys
 from contextlib import aclosing
 
 import pytest
-from aiokafka.record.memory_records import MemoryRecords
 from msgspec.structs import replace
 
 from corfu.formats.batches import BATCH_BYTES_MAX, Codec, make_batch
@@ -23,66 +22,26 @@ from corfu.gateway.kafka.state import partitions
 from corfu.gateway.kafka.state.errors import Code
 from corfu.types import State
 from tests.sim.gateways import OPTIONS, scenario_test
+from tests.sim.kafka_partitions import (
+    batch,
+    batches_in,
+    broker_of,
+    consume,
+    fetch,
+    fetch_all,
+    natively,
+    numbered,
+    produce,
+    producing,
+    restart,
+    result,
+)
 
 PAGED = BrokerSettings(page_extents=3)
 
 
-def batch(*values, times=None, **more):
-    times = times or [0] * len(values)
-    rows = [(None, b"%a" % value, (), ms) for value, ms in zip(values, times, strict=True)]
-    return make_batch(rows, **more)
-
-
-def numbered(sequence, **more):
-    return batch(sequence, **{"producer": 7, "epoch": 0, "sequence": sequence} | more)
-
-
-def producing(records, partition=0, acks=-1):
-    part = m.ProduceRequest.Partition(partition, memoryview(records))
-    return m.ProduceRequest(acks=acks, topic_data=[m.ProduceRequest.Topic("t", [part])])
-
-
-def result(response):
-    (answer,) = response.responses[0].partition_responses
-    return answer.error_code.name if answer.error_code else answer.base_offset
-
-
-async def produce(asker, *batches, partition=0):
-    return [result(await asker.ask(producing(each, partition))) for each in batches]
-
-
-async def fetch_all(asker, offsets, room=1 << 20, **more):
-    parts = [
-        m.FetchRequest.Partition(number, fetch_offset=offset, partition_max_bytes=room)
-        for number, offset in offsets.items()
-    ]
-    request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", parts)], **{"min_bytes": 1} | more)
-    return (await asker.ask(request)).responses[0].partitions
-
-
-async def fetch(asker, offset, partition=0, **more):
-    return (await fetch_all(asker, {partition: offset}, **more))[0]
-
-
-def batches_in(answer):
-    """Decode a response with a real client's code."""
-    assert answer.error_code == Code.NONE
-    found = list(iter(MemoryRecords(b"".join(answer.records)).next_batch, None))
-    assert all(each.validate_crc() for each in found)
-    return found
-
-
 def offsets_in(answer):
     return [record.offset for each in batches_in(answer) for record in each]
-
-
-async def consume(asker, offset=0, partition=0, **more):
-    records = []
-    while found := batches_in(answer := await fetch(asker, offset, partition, **more)):
-        records += [record for each in found for record in each if record.offset >= offset]
-        offset = found[-1].next_offset
-    assert offset == answer.high_watermark
-    return records
 
 
 async def numbers(asker, offset=0, **more):
@@ -105,22 +64,8 @@ async def delete(asker, offset):
     return answer.error_code.name if answer.error_code else answer.low_watermark
 
 
-def broker_of(scenario):
-    return scenario.gateways[0].gateway.broker
-
-
 def extents_of(scenario):
     return broker_of(scenario).state.topic("t").partitions[0].extents()
-
-
-async def restart(scenario, meanwhile=None):
-    """Restart the gateway, so that its caches are empty."""
-    scenario.gateways[0].stop()
-    await asyncio.sleep(1)
-    if meanwhile is not None:
-        await meanwhile
-    scenario.gateways[0].start()
-    await scenario.settled()
 
 
 def lose(scenario, *offsets):
@@ -140,10 +85,6 @@ def lose(scenario, *offsets):
                 yield list(map(told, values))
 
     log.entry_at, log.heads = one, many
-
-
-async def natively(scenario):
-    return [record async for record in (await scenario.log()).stream("t").scan()]
 
 
 # Produce.

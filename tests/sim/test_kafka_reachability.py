@@ -12,7 +12,7 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.health import Health
 from corfu.tools.cli.reports.gateway_status import with_gateways
 from tests.sim.gateways import scenario_test
-from tests.sim.test_kafka_partitions import batch, produce, producing
+from tests.sim.kafka_partitions import batch, produce, producing
 
 
 def links(scenario, *hosts):

@@ -16,27 +16,9 @@ from corfu.formats.batches import Codec
 from corfu.formats.labels import partition_of, slot_of
 from corfu.messages import KeyHash, Shape, SlotMapping
 from corfu.tools.console.records import records_json
-from tests.sim.test_member import join, produce, rest, simulated
+from tests.sim.kafka_records import mixed, scanned
+from tests.sim.members import join, produce, rest, simulated
 from tests.unit.corfu.batching import RECORDS, entry_of
-
-
-def numbered(numbers):
-    return [(None, b"%d" % n, (), 7000) for n in numbers]
-
-
-async def mixed(log):
-    """Append the numbers below 10 to "s": in batches beside another stream's, and natively."""
-    own = log.directory.known["s"]
-    await produce(log, [0])
-    parts = (own, 0, numbered([1, 2, 3])), (99, 0, RECORDS), (own, 512, numbered([4, 5]))
-    offset = await log.append_entry(entry_of(*parts, codec=Codec.GZIP))
-    await log.append_entry(entry_of((own, 0, numbered([6, 7, 8]))))
-    await produce(log, [9])
-    return offset
-
-
-async def scanned(log, *span):
-    return [record async for record in log.stream("s").scan(*span)]
 
 
 @simulated

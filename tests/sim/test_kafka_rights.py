@@ -20,8 +20,8 @@ from corfu.rights import Rule, RuleSet
 from tests.kafka import tenant_requests as r
 from tests.kafka.tenant_requests import CLUSTER, DENIALS, TOPIC, codes
 from tests.sim.cluster import keyed_test
+from tests.sim.kafka_logins import is_served
 from tests.sim.tenants import Site, own
-from tests.sim.test_kafka_logins import is_served
 
 LOGIN_REQUESTS = {m.SaslHandshakeRequest, m.SaslAuthenticateRequest}
 TOPIC_DENIED = {Code.TOPIC_AUTHORIZATION_FAILED}

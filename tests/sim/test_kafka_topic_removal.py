@@ -38,7 +38,7 @@ from corfu.sequencer.state.groups import NO_STREAM, CreateGroup
 from corfu.sequencer.state.removal import DeleteStreams, StartRemoval
 from corfu.types import Position
 from tests.sim.gateways import Scenario, scenario_test
-from tests.sim.test_kafka_admin import codes, names, produce
+from tests.sim.kafka_admin import codes, directory_of, names, produce, streams
 
 KEEP_NONE = BrokerSettings(deleted_streams_kept=0)
 FROM_LEVEL_1 = BrokerSettings(deleted_streams_kept=0, maintenance_s=2, initial_level=1)
@@ -47,16 +47,6 @@ REMOVED_S = 4
 
 def broker_of(scenario, index=0):
     return scenario.gateways[index].gateway.broker
-
-
-def directory_of(scenario):
-    cores = (host.process.core for host in scenario.replicas if host.process)
-    return next(core for core in cores if core.leads).directory
-
-
-def streams(scenario):
-    found = map(bytes.decode, directory_of(scenario).entries(Kind.STREAM))
-    return [name for name in found if not name.startswith("kafka:")]
 
 
 def within(scenario):

@@ -13,39 +13,17 @@ from corfu.gateway.kafka.broker.commit_copier import CommitCopier
 from corfu.gateway.kafka.handlers import transactions as transaction_handler
 from corfu.gateway.kafka.state import transactions
 from corfu.gateway.kafka.state.errors import Code
-from corfu.tools.lab.sim.kafka_clients import Client, Observations
 from corfu.tools.lab.sim.kafka_transactions import (
     TOPIC,
     FencedError,
     Producer,
-    read_committed,
     stable_offset,
 )
 from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import scenario_test
+from tests.sim.kafka_transactions import client, consumed, native, started
 
 each_version = pytest.mark.parametrize("version", [1, 2])
-
-
-def client(scenario):
-    return Client("test", scenario.awake(), Observations(scenario))
-
-
-async def started(scenario, name="a", version=2, timeout_ms=60_000):
-    producer = Producer(client(scenario), name, version)
-    await producer.client.create(TOPIC, Code.TOPIC_ALREADY_EXISTS)
-    await producer.start(timeout_ms)
-    return producer
-
-
-async def consumed(scenario, offset=0):
-    await asyncio.sleep(0.1)
-    return await read_committed(client(scenario), 0, offset)
-
-
-async def native(scenario):
-    await asyncio.sleep(1)
-    return [record.data async for record in (await scenario.log()).scan(streams=[TOPIC])]
 
 
 @each_version

@@ -20,8 +20,8 @@ from corfu.tools.lab.sim.kafka_transactions import TOPIC, stable_offset
 from corfu.types import State
 from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import Scenario, scenario_test
-from tests.sim.test_kafka_admin import SET, alter, configs, names
-from tests.sim.test_kafka_transactions import client, consumed, native, started
+from tests.sim.kafka_admin import SET, alter, configs, names
+from tests.sim.kafka_transactions import client, consumed, native, started
 
 pytestmark = pytest.mark.rule("trim-limit")
 

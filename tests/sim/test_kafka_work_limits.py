@@ -13,7 +13,7 @@ from corfu.gateway.kafka.rebalance import assignors
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from tests.sim.gateways import scenario_test
-from tests.sim.test_kafka_partitions import batch, producing, result
+from tests.sim.kafka_partitions import batch, producing, result
 
 
 @pytest.mark.parametrize("codec", [Codec.GZIP, Codec.LZ4, Codec.ZSTD])

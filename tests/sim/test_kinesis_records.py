@@ -11,7 +11,7 @@ from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.types import State
 from tests.sim.kinesis import CBOR, HALF, JSON, Client, arn, data_of, kinesis_test, shard
-from tests.unit.gateway.kinesis.test_kinesis_values import aggregate
+from tests.unit.gateway.kinesis.aggregation import aggregate
 
 LOW, HIGH = "a", "b"
 """Partition keys whose hash keys are in the lower and the upper half."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from contextlib import aclosing
 
 import pytest
@@ -11,7 +10,6 @@ import pytest
 import corfu
 from corfu import Position
 from corfu.client.gateway_level import POINTER_CELL
-from corfu.client.settings import ClientSettings
 from corfu.errors import ConflictError, LostError, NotAppendedError, UsageError
 from corfu.formats.compression import Compression
 from corfu.formats.entry import RECORD_BYTES_MAX
@@ -21,17 +19,9 @@ from corfu.formats.value import Value
 from corfu.messages import Cell
 from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.types import State
-from tests.sim.test_filtered import run
-
-KEY = random.Random(1).randbytes(70_000)
-"""A key that does not fit in the labels of one entry: the cheapest way to a large append."""
+from tests.sim.large_appends import KEY, run_large
 
 EITHER_PATH = pytest.mark.parametrize("native_share", [0.0, 1.0])
-
-
-def run_large(steps, settings=None, **options):
-    client = ClientSettings(**{"large": True, "part_bytes": 20_000, **(settings or {})})
-    run(steps, **{"client": client, "datagram_bytes_max": 32 << 10, "chains": 1, **options})
 
 
 async def stored(log):

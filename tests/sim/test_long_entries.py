@@ -14,7 +14,7 @@ from corfu.link.sender import Sender
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.sim.network import NetworkSettings
 from tests.filtering import entry_of
-from tests.sim.test_filtered import run
+from tests.sim.filtered_reads import run
 from tests.size import sized
 
 pytestmark = pytest.mark.sized

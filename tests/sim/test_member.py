@@ -8,47 +8,7 @@ import pytest
 
 import corfu
 from corfu.messages import GetGroup, GroupDone, RangeCursor, ResetGroup
-from corfu.tools.lab.sim.options import Options
-from corfu.tools.lab.sim.world import World
-from tests.sim.harness import play
-
-
-def simulated(steps):
-    """Turn a function into a test with an open log that has the stream "s"."""
-
-    def test():
-        world = World(7, Options(chains=2, units_per_chain=1))
-
-        async def use(log):
-            async with asyncio.timeout(120), await log.open():
-                await log.stream("s").create()
-                await steps(log, world)
-
-        async def main():
-            log, _, process = world.client()
-            await process.run(asyncio.ensure_future, use(log))
-
-        play(world, main())
-
-    return test
-
-
-async def produce(log, numbers, keys=1):
-    stream = log.stream("s")
-    return await log.append_many(
-        [stream.record(b"%d" % n, key=b"%d" % (n % keys)) for n in numbers]
-    )
-
-
-def join(log, **more):
-    return log.group("g", streams=["s"], **more)
-
-
-async def rest(log, **more):
-    """Return the numbers that a new member receives."""
-    async with join(log, **more) as member:
-        asyncio.get_running_loop().call_later(0.5, member.stop)
-        return [int(record.data) async for record in member]
+from tests.sim.members import join, produce, rest, simulated
 
 
 async def reset(log, to):

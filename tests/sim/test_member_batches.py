@@ -7,8 +7,7 @@ import pytest
 
 import corfu
 from corfu.messages import GetGroup, RangeCursor, ResetGroup
-from tests.sim.test_group_crashes import letters, supervise
-from tests.sim.test_member import join, produce, rest, simulated
+from tests.sim.members import join, letters, produce, rest, simulated, supervise
 
 
 def numbers(batch):

@@ -8,8 +8,8 @@ from corfu.gateway.kafka import messages as m
 from corfu.messages import StreamPolicy
 from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import MirrorSpec
-from tests.sim.test_archive_kafka import consume, produce
-from tests.sim.test_mirror import SHOP, contents, play_both, running, sell_all
+from tests.sim.archived_topics import consume, produce
+from tests.sim.mirrors import SHOP, contents, play_both, running, sell_all
 
 pytestmark = pytest.mark.more
 

@@ -26,8 +26,8 @@ from corfu.tools.mirror.state import MirrorSpec
 from tests.pulsar_bodies import body_of
 from tests.sim.backup import Restored, Source
 from tests.sim.gateways import Scenario
-from tests.sim.test_mirror import running, two_clusters
-from tests.sim.test_pulsar_consumers import TOPIC, Gateway, gateway_test, keyed_batch, refusal
+from tests.sim.mirrors import running, two_clusters
+from tests.sim.pulsar_clients import TOPIC, Gateway, gateway_test, keyed_batch, refusal
 from tests.size import sized
 
 pytestmark = pytest.mark.sized

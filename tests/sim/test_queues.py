@@ -9,7 +9,7 @@ import corfu
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.queues import session, state
 from corfu.queues.ranges import stored_ranges
-from corfu.queues.table import QueueTable, SlotsLostError
+from corfu.queues.table import QueueTable
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.queue_client import (
     find_queue,
@@ -21,44 +21,15 @@ from corfu.tools.cli.clients.queue_client import (
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.seed import simulate
 from corfu.types import Position
-from tests.sim.archive import archive_test
-from tests.sim.test_archive_rules import lose_the_chain
-from tests.sim.test_group_keys import shape
+from tests.sim.archive import archive_test, lose_the_chain
+from tests.sim.members import shape
+from tests.sim.queues import ack_all, ack_one_half, with_jobs, worker
 from tests.size import sized
 from tests.unit.corfu.batching import entry_of
 
 pytestmark = pytest.mark.sized
 
 cluster_test = archive_test(archivers=0)
-
-
-async def with_jobs(scenario, count, **options):
-    log = await scenario.log()
-    jobs = log.stream("jobs")
-    await jobs.create()
-    await jobs.append_many([jobs.record(b"%d" % n, key="hot", **options) for n in range(count)])
-    return log
-
-
-def worker(log, **options):
-    return log.queue("q", **{"streams": ["jobs"], "idle_timeout": 3} | options)
-
-
-async def ack_all(queue):
-    return [int(job.data) async for job in queue if job.ack() is None]
-
-
-async def ack_one_half(log):
-    """Finish the jobs of half the slots. The owner of the others leaves without claiming them."""
-
-    async def fail_to_claim(*_):
-        await asyncio.sleep(0.1)
-        raise SlotsLostError
-
-    other = worker(log)
-    other._context.table.claim = fail_to_claim
-    async with other, worker(log) as queue:
-        return await ack_all(queue)
 
 
 async def status_of(log):

@@ -10,8 +10,8 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.data.group_reading import GroupRead, GroupReader
 from corfu.tools.cli.data.labelled_records import RecordLabeller
 from tests.sim.gateways import scenario_test
-from tests.sim.test_kafka_transactions import started
-from tests.sim.test_member import simulated
+from tests.sim.kafka_transactions import started
+from tests.sim.members import simulated
 
 DATA = [b"%d" % number for number in range(30)]
 

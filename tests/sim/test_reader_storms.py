@@ -13,7 +13,7 @@ from corfu.tools.lab.sim.world import World
 from tests.planted.bug import sim_options
 from tests.sim.harness import play
 from tests.size import sized
-from tests.unit.sequencer.leader.test_term import client, core, epoch, leader
+from tests.unit.sequencer.leader.term_harness import client, core, epoch, leader
 
 pytestmark = [pytest.mark.sized, pytest.mark.rule("bulk-work-yields")]
 

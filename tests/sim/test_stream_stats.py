@@ -14,22 +14,10 @@ from corfu.formats.labels import Label, encode_headers
 from corfu.formats.value import Value
 from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget, StreamMeter
 from corfu.types import State
-from tests.sim.test_large import KEY, run_large
-from tests.sim.test_member import simulated
+from tests.sim.inspection import figures, meter_of, scanned
+from tests.sim.large_appends import KEY, run_large
+from tests.sim.members import simulated
 from tests.unit.corfu.batching import RECORDS, entry_of
-
-
-def meter_of(log):
-    return StreamMeter(log, log.endpoint.now)
-
-
-def figures(report):
-    return {each.name: (each.records, each.bytes, each.estimated) for each in report.streams}
-
-
-async def scanned(log, *names):
-    found = {name: [len(r.data or b"") async for r in log.stream(name).scan()] for name in names}
-    return {name: (len(sizes), sum(sizes), False) for name, sizes in found.items()}
 
 
 def test_figures_equal_a_scan_for_compressed_large_and_kafka_records_and_after_a_trim():

@@ -11,7 +11,7 @@ from corfu.client.settings import ClientSettings
 from corfu.errors import NotAppendedError
 from corfu.fastpath import native
 from corfu.formats.compression import Compression
-from tests.sim.test_filtered import run
+from tests.sim.filtered_reads import run
 from tests.size import sized
 from tests.submitting import Submitting
 

@@ -32,7 +32,7 @@ from tests.planted.mirrors import mirror_options
 from tests.sim.archive import archive_test
 from tests.sim.gateways import OPTIONS
 from tests.sim.harness import passing_run
-from tests.sim.test_mirror import SHOP, opened, running, sell_all
+from tests.sim.mirrors import SHOP, opened, running, sell_all
 from tests.size import sized
 
 pytestmark = pytest.mark.sized

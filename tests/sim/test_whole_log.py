@@ -14,8 +14,8 @@ from corfu.messages import COMMANDS_STREAM
 from corfu.scans import whole_log
 from corfu.tools.cli.data.reading import last_place
 from tests.sim.gateways import scenario_test
-from tests.sim.test_kafka_transactions import started
-from tests.sim.test_member import simulated
+from tests.sim.kafka_transactions import started
+from tests.sim.members import simulated
 from tests.unit.corfu.batching import entry_of
 
 

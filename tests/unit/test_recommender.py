@@ -10,10 +10,11 @@ from corfu import Position
 from examples.recommender.checks import quality, replay
 from examples.recommender.model import Model, Update, learn
 from examples.recommender.producer import append, produce
-from examples.recommender.shop import ACTIONS, Event, Shop, is_held_out
+from examples.recommender.shop import ACTIONS, Event, Shop
 from examples.recommender.worker import work
 from tests.unit.corfu.fake_disk import FakeDisk
-from tests.unit.corfu.test_local_log import fake_log
+from tests.unit.corfu.fake_local_log import fake_log
+from tests.unit.shop_events import events_of
 
 
 def updates_of(events):
@@ -28,10 +29,6 @@ def model_of(updates):
     for update in updates:
         model.add(update)
     return model
-
-
-def events_of(shop, sessions):
-    return [event for n in range(sessions) if not is_held_out(n) for event in shop.session(n)]
 
 
 def test_shop_follows_its_seed_and_sells_new_items_once_they_are_there():

@@ -9,8 +9,29 @@ from dataclasses import dataclass, field
 
 from corfu.config import LinkSettings
 from corfu.link import Link
-from corfu.messages import Message
-from corfu.types import Address, ClusterId, Incarnation, RequestId
+from corfu.messages import (
+    Entries,
+    Entry,
+    Forward,
+    Message,
+    Ping,
+    Pong,
+    Read,
+    Write,
+    Written,
+)
+from corfu.types import (
+    Address,
+    ClusterId,
+    Digest,
+    EntryId,
+    Epoch,
+    Incarnation,
+    Offset,
+    RequestId,
+    State,
+    UnitId,
+)
 
 CLUSTER = ClusterId(b"testtest")
 A = Address("10.0.0.1", 1)
@@ -149,3 +170,36 @@ class World:
                 if host.handler is not None:
                     host.handler(host, message, origin)
         self.flush(host)
+
+
+ID = EntryId(b"e" * 16)
+
+
+def ping(host: Host) -> Ping:
+    return Ping(host.link.new_request(), UnitId(1))
+
+
+def write(host: Host, entry: bytes, offset: int = 7) -> Write:
+    request = host.link.new_request()
+    return Write(request, Epoch(1), Offset(offset), ID, Offset(100), entry)
+
+
+def answer(host: Host, message: Message, sender: Address) -> None:
+    """Reply to every request as a unit would, including duplicates."""
+    match message:
+        case Ping():
+            host.send(sender, Pong(message.request, message.unit))
+        case Write():
+            host.send(sender, Written(message.request, message.epoch, message.offset, ID))
+        case Read():
+            size = message.bytes_max
+            entry = Entry(message.offset, State.DATA, ID, Digest(0), bytes(size))
+            mark = Offset(0)
+            reply = Entries(
+                message.request, message.epoch, message.offset, message.end, mark, (entry,)
+            )
+            host.send(sender, reply)
+        case Forward():
+            pass
+        case _:
+            raise AssertionError(message)

@@ -12,7 +12,7 @@ from corfu import Position
 from corfu.addresses import parse_addresses
 from corfu.keys import ClusterKey, Role
 from corfu.types import ClusterId
-from tests.sim.test_member import simulated
+from tests.sim.members import simulated
 
 
 class Int64:

@@ -4,39 +4,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu import schema
-from corfu.layout import Layout, Leader, Segment, Unit, merged, overlap, problems
+from corfu.layout import Layout, Segment, merged, overlap, problems
 from corfu.types import (
-    NO_BALLOT,
-    Address,
-    ClusterId,
-    Epoch,
-    Incarnation,
     Offset,
     Range,
-    ReplicaId,
-    SyncMode,
     UnitId,
 )
+from tests.unit.corfu.layouts import layout
 
-UNITS = tuple(
-    Unit(UnitId(n), Incarnation(bytes([n]) * 16), Address("127.0.0.1", 9000 + n))
-    for n in range(1, 7)
-)
 TWO_CHAINS = ((UnitId(1), UnitId(2), UnitId(3)), (UnitId(4), UnitId(5), UnitId(6)))
-
-
-def layout(*segments: Segment) -> Layout:
-    return Layout(
-        cluster=ClusterId(b"testtest"),
-        epoch=Epoch(1),
-        first_offset=Offset(0),
-        leader=Leader(ReplicaId(1), NO_BALLOT),
-        replicas=(),
-        units=UNITS,
-        sync=SyncMode.ALWAYS,
-        min_replicas=2,
-        segments=segments,
-    )
 
 
 def segment(start: int, end: int | None, chains: tuple[tuple[UnitId, ...], ...]) -> Segment:

@@ -11,7 +11,6 @@ from corfu.config import BURST_BYTES_MAX, LinkSettings
 from corfu.link.peers import RETRIES_PER_S
 from corfu.messages import (
     Entries,
-    Entry,
     Forward,
     GetLayout,
     GetTail,
@@ -23,41 +22,10 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.types import Address, ClusterId, Digest, EntryId, Epoch, Offset, State, UnitId
-from tests.unit.corfu.link_world import A, B, C, Faults, Host, World
+from corfu.types import Address, ClusterId, Epoch, Offset
+from tests.unit.corfu.link_world import ID, A, B, C, Faults, Host, World, answer, ping, write
 
 MIB = 1 << 20
-ID = EntryId(b"e" * 16)
-
-
-def ping(host: Host) -> Ping:
-    return Ping(host.link.new_request(), UnitId(1))
-
-
-def write(host: Host, entry: bytes, offset: int = 7) -> Write:
-    request = host.link.new_request()
-    return Write(request, Epoch(1), Offset(offset), ID, Offset(100), entry)
-
-
-def answer(host: Host, message: Message, sender: Address) -> None:
-    """Reply to every request as a unit would, including duplicates."""
-    match message:
-        case Ping():
-            host.send(sender, Pong(message.request, message.unit))
-        case Write():
-            host.send(sender, Written(message.request, message.epoch, message.offset, ID))
-        case Read():
-            size = message.bytes_max
-            entry = Entry(message.offset, State.DATA, ID, Digest(0), bytes(size))
-            mark = Offset(0)
-            reply = Entries(
-                message.request, message.epoch, message.offset, message.end, mark, (entry,)
-            )
-            host.send(sender, reply)
-        case Forward():
-            pass
-        case _:
-            raise AssertionError(message)
 
 
 def test_request_without_faults_takes_two_datagrams() -> None:

@@ -14,8 +14,7 @@ from corfu.config import LinkSettings
 from corfu.link.peers import FAR_S, SHORTEST_S, SPARE_BYTES_MAX, WINDOW_STEP_BYTES, Peer
 from corfu.messages import Forward, Read
 from corfu.types import Address, Epoch, Offset
-from tests.unit.corfu.link_world import A, B, C, Faults, World
-from tests.unit.corfu.test_link import ID, answer, ping, write
+from tests.unit.corfu.link_world import ID, A, B, C, Faults, World, answer, ping, write
 
 ONE_WAY_S = 0.01
 ROUND_TRIP_S = 2 * ONE_WAY_S

@@ -6,9 +6,9 @@ import errno
 import pytest
 
 import corfu
-from tests.sim.test_member import join, produce
+from tests.sim.members import join, produce
 from tests.unit.corfu.fake_disk import FakeDisk
-from tests.unit.corfu.test_local_log import fake_log
+from tests.unit.corfu.fake_local_log import fake_log
 
 
 def test_cursors_and_fences_survive_reopening(tmp_path):

@@ -13,7 +13,7 @@ from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.types import Address, UnitId
-from tests.unit.corfu.test_driver import PEER, FakeDatagrams, new_link
+from tests.unit.corfu.fake_datagrams import PEER, FakeDatagrams, new_link
 
 NAME = Address("unit-1.example", 9710)
 ONE, TWO = Address("10.0.0.1", 9710), Address("10.0.0.2", 9710)

@@ -26,7 +26,7 @@ from corfu.types import (
     UnitId,
 )
 from tests.size import some
-from tests.unit.corfu.test_layout import UNITS, layout
+from tests.unit.corfu.layouts import UNITS, layout
 
 SETTINGS = settings(max_examples=some(150))
 SENDER = Address("10.0.0.1", 1)

@@ -12,7 +12,8 @@ from corfu.formats.labels import summary_of
 from corfu.formats.value import data_value
 from corfu.scans.columns import ColumnBuilder, EntrySpan
 from tests.unit.corfu.batching import RECORDS
-from tests.unit.fastpath.test_streams import CODEC, NAMES, STREAMS, call, records
+from tests.unit.fastpath.client_bench import STREAMS
+from tests.unit.fastpath.stream_calls import CODEC, NAMES, call, records
 
 
 def damaged(rng, sound, start=0):

@@ -13,7 +13,7 @@ from corfu.config import LinkSettings
 from corfu.link import Link
 from corfu.messages import Grant, Write
 from corfu.types import Epoch, Offset
-from tests.unit.fastpath.test_client import CLUSTER, HEAD, LEADER, SESSION, SETTINGS, World
+from tests.unit.fastpath.client_bench import CLUSTER, HEAD, LEADER, SESSION, SETTINGS, World
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import Endpoint

@@ -14,14 +14,13 @@ from corfu.sequencer.handlers import grants as fallback
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
-from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
+from corfu.types import Epoch, Incarnation, Offset, RequestId
+from tests.unit.fastpath.leader_pair import EPOCH, SENDER
 from tests.unit.sequencer.fast_path_front import FastPathFront, as_bytes
 
 SETTINGS = SequencerSettings(
     window_offsets_min=8, answers_max=3, clients_max=2, waiting_max=3, waiting_s=1.0
 )
-EPOCH = Epoch(3)
-SENDER = Address("10.9.9.9", 7)
 
 SMALL = st.integers(0, 6)
 ANY = SMALL | st.integers(0, INTEGER_MAX)

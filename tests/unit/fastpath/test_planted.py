@@ -12,11 +12,11 @@ from types import ModuleType
 
 import pytest
 
-from tests.unit.fastpath.test_cipher import run_calls
-from tests.unit.fastpath.test_conditions import compare_leaders
-from tests.unit.fastpath.test_unit import run_pair
+from tests.unit.fastpath.cipher_pair import run_calls
+from tests.unit.fastpath.leader_pair import compare_leaders
+from tests.unit.fastpath.unit_pair import run_pair
 from tests.unit.machines import explore
-from tests.unit.sequencer.handlers.test_token_model import model
+from tests.unit.sequencer.handlers.token_model import model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 

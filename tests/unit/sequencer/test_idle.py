@@ -12,7 +12,7 @@ import pytest
 from corfu.messages import GetTail, Heartbeat, Message, PreVote
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
-from tests.unit.sequencer.leader.test_term import client, core, epoch, in_world, leader
+from tests.unit.sequencer.leader.term_harness import client, core, epoch, in_world, leader
 from tests.unit.sequencer.replica_bench import SETTINGS, ReplicaCluster, started
 
 

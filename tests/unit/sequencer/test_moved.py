@@ -17,8 +17,8 @@ from corfu.tools.lab.sim.disk_worker import SimDiskWorker
 from corfu.tools.lab.sim.network import SimDatagrams
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, Incarnation, ReplicaId, UnitId
-from tests.unit.sequencer.leader.test_term import client, core, granting, in_world, leader, until
-from tests.unit.sequencer.state.test_machine import bad, fresh, good
+from tests.unit.sequencer.leader.term_harness import client, core, granting, in_world, leader, until
+from tests.unit.sequencer.state.states import bad, fresh, good
 from tests.unit.storage_units.process_bench import WildcardSocket
 
 OLD, NEW = Address("10.0.0.1", 9710), Address("10.0.0.99", 9710)

@@ -7,8 +7,7 @@ import pytest
 from corfu.effects import Send
 from corfu.messages import Ping, Pong, SilentUnit
 from corfu.types import Address, RequestId, UnitId
-from tests.unit.storage_units.handlers.test_control import OTHER
-from tests.unit.storage_units.unit_bench import LEADER, Bench, layout, unit_value, write
+from tests.unit.storage_units.unit_bench import LEADER, OTHER, Bench, layout, unit_value, write
 
 
 def test_successor_is_pinged_and_its_silence_reported() -> None:

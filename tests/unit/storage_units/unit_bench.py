@@ -419,3 +419,10 @@ def parallel_unit(number: int) -> Bench:
 
 def with_incarnation(message: Seal, incarnation: bytes) -> Seal:
     return replace(message, incarnation=Incarnation(incarnation))
+
+
+OTHER = Incarnation(b"another-incarnat")
+
+
+def control_refusal(message: Message, reason: Reason, epoch: int) -> Refused:
+    return Refused(message.request, Epoch(epoch), Offset(0), reason)

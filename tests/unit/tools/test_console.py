@@ -19,8 +19,8 @@ from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.types import Offset, UnitId
 from tests.rules import ROOT
-from tests.unit.tools.cli.cluster.test_top import snapshot_at
-from tests.unit.tools.cli.reports.test_status_archive import SIZES, archive_snapshot
+from tests.unit.tools.cli.cluster.snapshots import snapshot_at
+from tests.unit.tools.cli.reports.archive_reports import SIZES, archive_snapshot
 
 SAMPLE = re.compile(r'(corfu_[a-z0-9_]+)(\{([a-z_]+="[^"\n]*",?)+\})? [0-9.e+-]+')
 

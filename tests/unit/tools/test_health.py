@@ -13,92 +13,26 @@ from corfu.health import (
     with_slow,
     with_socket_buffers,
 )
-from corfu.layout import Layout, Leader, Replica, Segment, Unit
-from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
+from corfu.layout import Segment, Unit
+from corfu.messages import RebuildStatus
 from corfu.placement import location_counters
 from corfu.tools.cli.reports.placement_status import with_placement, zone_lines
 from corfu.types import (
     NO_INCARNATION,
     Address,
-    Ballot,
-    ClusterId,
     Epoch,
     Offset,
-    ReplicaId,
-    RequestId,
-    Slot,
-    SyncMode,
     UnitId,
 )
-
-BALLOT = Ballot(1, ReplicaId(1))
-REPLICAS = tuple(
-    Replica(ReplicaId(i), NO_INCARNATION, Address("127.0.0.1", 9000 + i)) for i in (1, 2, 3)
-)
-UNITS = tuple(Unit(UnitId(i), NO_INCARNATION, Address("127.0.0.1", 9100 + i)) for i in (1, 2))
-LAYOUT = Layout(
-    ClusterId(bytes(8)),
-    Epoch(4),
-    Offset(100),
-    Leader(ReplicaId(1), BALLOT),
+from tests.unit.tools.statuses import (
+    ASKED,
+    HEALTHY,
+    LAYOUT,
     REPLICAS,
     UNITS,
-    SyncMode.ALWAYS,
-    2,
-    (Segment(Offset(0), None, ((UnitId(1), UnitId(2)),)),),
+    status_reply,
+    unit_status,
 )
-
-
-def _unit(unit: Unit) -> UnitStatus:
-    return UnitStatus(
-        unit.id,
-        unit.incarnation,
-        unit.address,
-        heard_ms=10,
-        epoch=LAYOUT.epoch,
-        restarted=False,
-        doubt=False,
-        frozen=False,
-        local_tail=Offset(100),
-        free_bytes=10**9,
-        sync=SyncMode.ALWAYS,
-    )
-
-
-def _answer(replica: int, *, granting: bool = False) -> StatusIs:
-    return StatusIs(
-        RequestId(NO_INCARNATION, 1),
-        ReplicaId(replica),
-        NO_INCARNATION,
-        ReplicaRole.LEADS if granting else ReplicaRole.FOLLOWS,
-        True,
-        granting,
-        BALLOT,
-        ReplicaId(1),
-        0,
-        Slot(9),
-        Slot(9),
-        Slot(0),
-        LAYOUT,
-        None,
-        Offset(120),
-        Offset(400),
-        Offset(100),
-        Offset(0),
-        (),
-        tuple(_unit(unit) for unit in UNITS),
-        (),
-        (),
-        1,
-        2,
-        (),
-        (),
-        (),
-    )
-
-
-ASKED = tuple(replica.address for replica in REPLICAS)
-HEALTHY = [_answer(1, granting=True), _answer(2), _answer(3)]
 
 
 def test_assess_of_a_healthy_cluster_finds_nothing() -> None:
@@ -108,7 +42,7 @@ def test_assess_of_a_healthy_cluster_finds_nothing() -> None:
 
 
 def test_assess_without_leader_or_replica_says_so() -> None:
-    problems = assess(ASKED, [_answer(2), _answer(3)]).problems
+    problems = assess(ASKED, [status_reply(2), status_reply(3)]).problems
     assert any("no replica leads" in problem for problem in problems)
     assert any("replica 1" in problem and "does not answer" in problem for problem in problems)
 
@@ -131,7 +65,7 @@ def test_assess_of_a_unit_in_trouble_names_it() -> None:
         {"free_bytes": 100 << 20},
     ]
     for trouble in troubles:
-        units = (replace(_unit(UNITS[0]), **trouble), _unit(UNITS[1]))  # type: ignore[arg-type]
+        units = (replace(unit_status(UNITS[0]), **trouble), unit_status(UNITS[1]))  # type: ignore[arg-type]
         problems = assess(ASKED, [replace(HEALTHY[0], units=units), *HEALTHY[1:]]).problems
         assert len(problems) == 1, trouble
         assert "storage unit 1" in problems[0]
@@ -151,7 +85,7 @@ def test_server_that_can_make_no_journal_file_is_named_with_the_reason() -> None
 def test_assess_of_a_chain_that_is_gone_says_what_goes_on_and_what_ends_it() -> None:
     chains = ((UnitId(1),), (UnitId(2),))
     layout = replace(LAYOUT, segments=(Segment(Offset(0), None, chains),))
-    units = (_unit(UNITS[0]), replace(_unit(UNITS[1]), heard_ms=5000))
+    units = (unit_status(UNITS[0]), replace(unit_status(UNITS[1]), heard_ms=5000))
     answer = replace(
         HEALTHY[0], layout=layout, units=units, wanted_replicas=1, closed_until=Offset(90)
     )
@@ -172,7 +106,7 @@ def test_assess_of_a_chain_that_is_gone_says_what_goes_on_and_what_ends_it() -> 
 
 def test_assess_of_a_spare_that_was_in_an_epoch_before_finds_nothing() -> None:
     """It has restarted, and no epoch is made for it before it gets a place."""
-    spare = replace(_unit(UNITS[0]), unit=UnitId(3), restarted=True, epoch=Epoch(2))
+    spare = replace(unit_status(UNITS[0]), unit=UnitId(3), restarted=True, epoch=Epoch(2))
     answer = replace(HEALTHY[0], units=(*HEALTHY[0].units, spare))
     assert assess(ASKED, [answer, *HEALTHY[1:]]).problems == ()
 
@@ -218,12 +152,12 @@ def test_assess_of_an_abandoned_chain_tells_what_is_lost_above_the_trim_mark() -
 
 
 def test_leader_of_two_that_say_so_is_the_newer_epochs() -> None:
-    newer = replace(_answer(2, granting=True), layout=replace(LAYOUT, epoch=Epoch(5)))
+    newer = replace(status_reply(2, granting=True), layout=replace(LAYOUT, epoch=Epoch(5)))
     assert leader_of([HEALTHY[0], newer]) is newer
-    assert leader_of([_answer(3)]) is None
+    assert leader_of([status_reply(3)]) is None
 
 
-SPARE = _unit(Unit(UnitId(7), NO_INCARNATION, Address("127.0.0.9", 9107)))
+SPARE = unit_status(Unit(UnitId(7), NO_INCARNATION, Address("127.0.0.9", 9107)))
 
 
 def _placed(*spares, repairs=None, zones=None, **others):
@@ -284,7 +218,7 @@ def test_small_socket_buffers_are_reported_once_with_the_remedy():
 
 
 def test_drained_unit_that_was_switched_off_is_no_problem() -> None:
-    spare = replace(_unit(Unit(UnitId(7), NO_INCARNATION, UNITS[0].address)), heard_ms=9000)
+    spare = replace(unit_status(Unit(UnitId(7), NO_INCARNATION, UNITS[0].address)), heard_ms=9000)
 
     def problems(**others: object) -> tuple[str, ...]:
         answer = replace(HEALTHY[0], units=(*HEALTHY[0].units, spare), **others)

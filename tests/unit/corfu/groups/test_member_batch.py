@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from corfu.fastpath import native
 from corfu.groups.member_batch import MemberBatch, RecordRange
 from tests.unit.corfu.fake_disk import FakeDisk
-from tests.unit.corfu.test_local_log import fake_log
+from tests.unit.corfu.fake_local_log import fake_log
 
 
 @pytest.mark.parametrize("module", [None, native()], ids=["python", "compiled"])

@@ -7,7 +7,7 @@ import pytest
 import corfu
 from corfu.scans.iterators import ResumableIterator
 from corfu.sync import thread
-from tests.sim.test_member import join, simulated
+from tests.sim.members import join, simulated
 
 
 def data_of(item):

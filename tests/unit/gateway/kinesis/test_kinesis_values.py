@@ -1,6 +1,5 @@
 """The Kinesis gateway's pure parts: requests, encodings, shards, rows, positions and aggregates."""
 
-import hashlib
 import random
 import tracemalloc
 from itertools import pairwise
@@ -11,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.gateway.kinesis import requests as r
-from corfu.gateway.kinesis.aggregates import MAGIC, AggregateReader
+from corfu.gateway.kinesis.aggregates import AggregateReader
 from corfu.gateway.kinesis.encodings import CBOR, JSON
 from corfu.gateway.kinesis.errors import KinesisError
 from corfu.gateway.kinesis.positions import gap_number, parse_sequence_number, record_number
@@ -19,32 +18,7 @@ from corfu.gateway.kinesis.router import ROUTES
 from corfu.gateway.kinesis.rows import DEFAULT_ROW, ConsumerRow, decode_row, encode_row
 from corfu.gateway.kinesis.shards import HASH_KEYS, Resharding, Shard, ShardMap, uniform_shards
 from corfu.types import OFFSET_MAX
-
-
-def varint(value):
-    return bytes([value]) if value < 128 else bytes([value & 127 | 128]) + varint(value >> 7)
-
-
-def field(number, value):
-    if isinstance(value, int):
-        return varint(number << 3) + varint(value)
-    return varint(number << 3 | 2) + varint(len(value)) + value
-
-
-def with_digest(message):
-    return MAGIC + message + hashlib.md5(message).digest()
-
-
-def aggregate(records):
-    """Pack (partition key, explicit hash key, data) triples as KPL does."""
-    keys = list(dict.fromkeys(key for key, _, _ in records))
-    hashes = list(dict.fromkeys(hash_ for _, hash_, _ in records if hash_))
-    message = b"".join(field(1, key.encode()) for key in keys)
-    message += b"".join(field(2, hash_.encode()) for hash_ in hashes)
-    for key, hash_, data in records:
-        explicit = field(2, hashes.index(hash_)) if hash_ else b""
-        message += field(3, field(1, keys.index(key)) + explicit + field(3, data))
-    return with_digest(message)
+from tests.unit.gateway.kinesis.aggregation import aggregate, field, with_digest
 
 
 def test_aggregate_is_unpacked_within_the_requests_limits():

@@ -7,7 +7,7 @@ import pytest
 from corfu.messages import InspectedOffset, Resolution
 from corfu.sequencer.leader.repair import OffsetReport, resolution
 from corfu.types import JUNK_ID, Digest, EntryId, Offset, State
-from tests.unit.sequencer.state.test_machine import unit
+from tests.unit.sequencer.state.states import unit
 
 ID = EntryId(b"entry-entry-entr")
 AT = Offset(7)

@@ -7,7 +7,7 @@ import pytest
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
-from tests.unit.sequencer.leader.test_term import core, leader, run_world, until
+from tests.unit.sequencer.leader.term_harness import core, leader, run_world, until
 
 pytestmark = pytest.mark.rule("eviction-cannot-cascade")
 

@@ -8,7 +8,7 @@ from corfu.sequencer.leader.failure_detector import UnitCondition, broken_links,
 from corfu.sequencer.units.tracker import UnitTracker
 from corfu.types import Epoch, Offset, ReplicaId, RequestId, SyncMode, UnitId
 from tests.unit.sequencer.replica_bench import bootstrap, incarnation
-from tests.unit.sequencer.state.test_machine import unit
+from tests.unit.sequencer.state.states import unit
 
 LAYOUT = bootstrap(chains=((1, 2, 3), (4, 5, 6))).layout()
 REPLICAS = LAYOUT.replicas

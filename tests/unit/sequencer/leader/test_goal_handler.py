@@ -17,7 +17,7 @@ from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import Offset
 from tests.size import sized
-from tests.unit.sequencer.leader.test_term import (
+from tests.unit.sequencer.leader.term_harness import (
     client,
     core,
     epoch,
@@ -27,7 +27,7 @@ from tests.unit.sequencer.leader.test_term import (
     run_world,
     until,
 )
-from tests.unit.sequencer.state.test_goals import goal
+from tests.unit.sequencer.state.states import goal
 
 Steps = Callable[[World], Coroutine[Any, Any, None]]
 

@@ -13,7 +13,7 @@ from corfu.sequencer.units.planner import NO_OUTAGE, Outage, find_outage
 from corfu.tools.lab.sim.world import World
 from corfu.types import Offset, Range, UnitId
 from tests.unit.corfu.client_world import make_layout
-from tests.unit.sequencer.leader.test_term import (
+from tests.unit.sequencer.leader.term_harness import (
     client,
     core,
     epoch,

@@ -12,7 +12,7 @@ from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from tests.size import sized, some
-from tests.unit.sequencer.leader.test_term import client, epoch, leader, run_world
+from tests.unit.sequencer.leader.term_harness import client, epoch, leader, run_world
 
 TRIPS_S = (0.0014, 0.05)
 """Round-trip times within one site, and between sites."""

@@ -13,8 +13,8 @@ from corfu.storage_units.repair.resolve import ResolveHandler
 from corfu.storage_units.storage.index import SERIAL_AT, cell_location
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, Offset, State
-from tests.unit.sequencer.leader.test_repair import AT, ENTRIES, in_world, states, store
-from tests.unit.sequencer.leader.test_term import client, core, epoch, leader, until
+from tests.unit.sequencer.leader.repair_harness import AT, ENTRIES, in_world, states, store
+from tests.unit.sequencer.leader.term_harness import client, core, epoch, leader, until
 
 
 def rot(host: Host, offset: Offset, at: int = 100) -> None:

@@ -10,7 +10,7 @@ from corfu.sequencer.leader.seal_check import seal_problems
 from corfu.sequencer.state.model import CloseUntil, ReplicaState
 from corfu.types import Epoch, Offset, RequestId, UnitId
 from tests.unit.sequencer.replica_bench import incarnation
-from tests.unit.sequencer.state.test_machine import activated, fresh, good, proposal
+from tests.unit.sequencer.state.states import activated, fresh, good, proposal
 
 
 def block(*offsets: int, named: tuple[int, ...] = (), digest: int = 0, number: int = 0) -> Block:

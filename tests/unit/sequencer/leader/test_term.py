@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from contextlib import closing
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -17,63 +16,20 @@ from corfu.ports import UnansweredError
 from corfu.sequencer.leader.context import TermContext
 from corfu.sequencer.leader.reconfiguration import Reconfigurator
 from corfu.sequencer.leader.term import EpochRunner
-from corfu.sequencer.process import ReplicaProcess
-from corfu.sequencer.replica import ReplicaCore
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.unit import StorageUnit
-from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, Epoch, Incarnation, Offset, Position, State, SyncMode, UnitId
-
-
-def run_world(world: World, steps: Callable[[World], Coroutine[Any, Any, None]]) -> None:
-    """Start a cluster and run `steps` on it. Any failure in the cluster fails the test."""
-    with closing(world.loop):
-        world.start()
-        world.loop.run(steps(world))
-        world.check()
-
-
-def in_world(
-    steps: Callable[[World], Coroutine[Any, Any, None]],
-    *,
-    chains: int = 1,
-    units_per_chain: int = 2,
-    seed: int = 1,
-    window_offsets_min: int = 32,
-) -> None:
-    options = Options(
-        chains=chains, units_per_chain=units_per_chain, window_offsets_min=window_offsets_min
-    )
-    run_world(World(seed, options), steps)
-
-
-def core(host: Host) -> ReplicaCore:
-    process = host.process
-    assert isinstance(process, ReplicaProcess)
-    return process.core
-
-
-async def until(condition: Callable[[], bool], seconds: float = 10.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():  # noqa: ASYNC110 - virtual time: a poll costs nothing
-            await asyncio.sleep(0.01)
-
-
-def granting(world: World) -> Host | None:
-    found = [h for h in world.replicas if h.running and core(h).tail is not None]
-    return max(found, key=lambda host: core(host).ballot) if found else None
-
-
-async def leader(world: World) -> Host:
-    await until(lambda: granting(world) is not None)
-    host = granting(world)
-    assert host is not None
-    return host
-
-
-def epoch(world: World) -> Epoch:
-    return max(core(host).state.active.epoch for host in world.replicas if host.running)
+from tests.unit.sequencer.leader.term_harness import (
+    client,
+    core,
+    epoch,
+    granting,
+    in_world,
+    leader,
+    logged,
+    until,
+)
 
 
 def last_epoch(world: World) -> Epoch:
@@ -90,26 +46,11 @@ def full_width(world: World) -> bool:
     return bool(segments[-1].chains) and all(len(chain) == 2 for chain in chains)
 
 
-async def client(world: World) -> tuple[LogClient, Callable[..., asyncio.Task[Any]]]:
-    """Return a client, and a function that runs its calls inside its simulated process."""
-    log, _, group = world.client()
-
-    def call(coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        return group.run(asyncio.ensure_future, coroutine)
-
-    await call(log.open())
-    return log, call
-
-
 async def append_two_megabytes(log: LogClient, call: Callable[..., asyncio.Task[Any]]) -> Offset:
     """Fill several journal files, and return the tail."""
     for _ in range(4):
         await asyncio.gather(*(call(log.append(bytes(100_000))) for _ in range(5)))
     return await call(log.tail())
-
-
-def logged(host: Host, text: str) -> bool:
-    return any(text in line for line in host.log)
 
 
 def test_term_makes_one_epoch_and_closes_what_the_last_window_left() -> None:

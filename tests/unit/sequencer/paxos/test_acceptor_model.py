@@ -14,7 +14,7 @@ from corfu.sequencer.paxos.acceptor import Acceptor, AcceptorDoubt
 from corfu.sequencer.paxos.context import PaxosContext
 from corfu.types import Ballot, ReplicaId, Slot
 from tests.unit.machines import Plant, explore
-from tests.unit.sequencer.paxos.test_voting import SingleReplica, value
+from tests.unit.sequencer.paxos.single_replica import SingleReplica, value
 
 BASE = 1 << 20
 BALLOTS = st.builds(

@@ -18,7 +18,6 @@ from corfu.messages import (
     Transferring,
 )
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
-from corfu.sequencer.replica import ReplicaCore as Core
 from corfu.sequencer.state.model import (
     ApplyResult,
     RegisterUnit,
@@ -27,8 +26,9 @@ from corfu.sequencer.state.model import (
 )
 from corfu.types import Ballot, ReplicaId
 from tests.size import some
+from tests.unit.sequencer.paxos.cluster_checks import check_agreement, members
 from tests.unit.sequencer.replica_bench import ReplicaCluster, incarnation, started
-from tests.unit.sequencer.state.test_machine import unit
+from tests.unit.sequencer.state.states import unit
 
 
 def granting(pump: ReplicaCluster) -> int:
@@ -49,22 +49,10 @@ def change(pump: ReplicaCluster, old: int, new: Replica) -> list[ApplyResult | N
     return reported
 
 
-def members(core: Core) -> set[int]:
-    return {replica.id for replica in core.state.replicas}
-
-
 def is_changed(pump: ReplicaCluster, new: int) -> bool:
     """The cluster has a leader that grants tokens, and the new replica votes."""
     leader = pump.granting()
     return leader is not None and new in members(pump.core(leader)) and pump.core(new).paxos.votes
-
-
-def check_agreement(pump: ReplicaCluster) -> None:
-    """Replicas that applied the same slots have equal states."""
-    states: dict[int, int] = {}
-    for _, core in pump.cores():
-        digest = states.setdefault(core.paxos.applied, core.state.digest())
-        assert digest == core.state.digest()
 
 
 def test_votes_of_a_new_replica_count_towards_a_majority() -> None:

@@ -9,10 +9,9 @@ from corfu.messages import Accept, Accepted, Catchup, Chosen, Heartbeat, Prepare
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.state.model import ApplyResult, Command, RegisterUnit, ReplaceReplica
 from corfu.types import Ballot, ReplicaId, Slot
-from tests.unit.sequencer.paxos.test_membership import check_agreement, members
-from tests.unit.sequencer.paxos.test_node import spoil_last_record
+from tests.unit.sequencer.paxos.cluster_checks import check_agreement, members, spoil_last_record
 from tests.unit.sequencer.replica_bench import ReplicaCluster, incarnation, replica_address
-from tests.unit.sequencer.state.test_machine import unit
+from tests.unit.sequencer.state.states import unit
 
 
 def elected() -> tuple[ReplicaCluster, int]:

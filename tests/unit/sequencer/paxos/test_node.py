@@ -26,6 +26,7 @@ from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.state.model import RegisterUnit, encode
 from corfu.types import Epoch, Incarnation, Slot
 from tests.size import some
+from tests.unit.sequencer.paxos.cluster_checks import spoil_last_record
 from tests.unit.sequencer.replica_bench import (
     SETTINGS,
     ReplicaCluster,
@@ -334,14 +335,6 @@ def test_notice_at_another_ballot_than_the_vote_is_fetched_not_applied() -> None
     )  # fmt: skip
     pump.deliver(other, beat)
     assert group.applied == slot - 1
-
-
-def spoil_last_record(pump: ReplicaCluster, number: int) -> None:
-    """Flip a bit of the last thing that a killed replica wrote."""
-    disk = pump.nodes[number].disk
-    name = max(name for name in disk.names() if name.startswith("journal-"))
-    data = disk.read(name, 0, disk.size(name))
-    disk.flip(name, len(data.rstrip(b"\0")) - 1, 1)
 
 
 @pytest.mark.sized

@@ -8,7 +8,7 @@ from corfu.messages import Accept, Accepted, Message, Nack, OpenSlot, Promise
 from corfu.sequencer.paxos.context import ALARMS_MAX
 from corfu.sequencer.paxos.node import ROUNDS_AHEAD_MAX, SLOTS_AHEAD_MAX
 from corfu.types import Ballot, ReplicaId, Slot
-from tests.unit.sequencer.paxos.test_voting import NOOP, SingleReplica, candidate, kinds
+from tests.unit.sequencer.paxos.single_replica import NOOP, SingleReplica, candidate, kinds
 from tests.unit.sequencer.replica_bench import incarnation
 
 FRESH = Ballot(1 << 20, ReplicaId(3))

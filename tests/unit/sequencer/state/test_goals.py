@@ -5,25 +5,22 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from corfu.goals import Goal, GoalKind, GoalStatus
+from corfu.goals import GoalKind, GoalStatus
 from corfu.sequencer.state.machine import ENDED_KEPT, apply, goal_record
-from corfu.sequencer.state.model import AddGoal, EndGoal, LeftUnit, ReplicaState
+from corfu.sequencer.state.model import AddGoal, LeftUnit, ReplicaState
 from corfu.sequencer.units.planner import plan
-from corfu.types import GoalId, UnitId
-from tests.unit.sequencer.state.test_machine import LEADER, activated, bad, fresh, good
-from tests.unit.sequencer.units.test_planner import registered, survey
-
-
-def goal(number: int, kind: GoalKind, *units: int) -> Goal:
-    return Goal(GoalId(number.to_bytes(16)), kind, tuple(UnitId(id_) for id_ in units))
-
-
-def stated(state: ReplicaState, number: int, kind: GoalKind, *units: int) -> ReplicaState:
-    return good(state, AddGoal(goal(number, kind, *units)))
-
-
-def ended(number: int, *, done: bool) -> EndGoal:
-    return EndGoal(GoalId(number.to_bytes(16)), done, "why")
+from corfu.types import GoalId
+from tests.unit.sequencer.state.states import (
+    LEADER,
+    activated,
+    bad,
+    ended,
+    fresh,
+    goal,
+    good,
+    stated,
+)
+from tests.unit.sequencer.units.planning import registered, survey
 
 
 def status(state: ReplicaState, number: int) -> GoalStatus:

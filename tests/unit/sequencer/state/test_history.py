@@ -17,7 +17,7 @@ from corfu.sequencer.state.model import (
     past_layouts,
 )
 from corfu.types import Epoch, Incarnation, Offset, RequestId, UnitId
-from tests.unit.sequencer.state.test_machine import activated, fresh, good, proposal, unit
+from tests.unit.sequencer.state.states import activated, fresh, good, proposal, unit
 
 REQUEST = RequestId(Incarnation(bytes(16)), 1)
 

@@ -11,14 +11,12 @@ from corfu import schema
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
 from corfu.goals import Goal, GoalKind
-from corfu.layout import Layout, Leader, Replica, Unit, problems
+from corfu.layout import Layout, Leader, Replica, problems
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.model import (
     ActivateLayout,
     AddGoal,
-    ApplyResult,
     CloseUntil,
-    Command,
     DeclareLost,
     EndGoal,
     ProposeLayout,
@@ -31,70 +29,25 @@ from corfu.sequencer.state.model import (
     ReserveOffsets,
     SealedUnit,
     decode,
-    first_state,
 )
 from corfu.types import Address, Ballot, Epoch, GoalId, Offset, Range, ReplicaId, UnitId
 from tests.size import some
-from tests.unit.sequencer.replica_bench import bootstrap, incarnation, replica_address
-
-LEADER = Leader(ReplicaId(1), Ballot(4, ReplicaId(1)))
-
-
-def fresh(chains: tuple[tuple[int, ...], ...] = ((1, 2, 3), (4, 5, 6))) -> ReplicaState:
-    return first_state(bootstrap(chains=chains).layout())
-
-
-def unit(number: int) -> Unit:
-    return Unit(UnitId(number), incarnation(100 + number), Address(f"10.0.2.{number}", 9800))
+from tests.unit.sequencer.replica_bench import incarnation, replica_address
+from tests.unit.sequencer.state.states import (
+    LEADER,
+    activated,
+    bad,
+    chains,
+    fresh,
+    good,
+    proposal,
+    sealing,
+    unit,
+)
 
 
 def member(number: int) -> Replica:
     return Replica(ReplicaId(number), incarnation(number), replica_address(number))
-
-
-def proposal(state: ReplicaState, **changes: object) -> ProposeLayout:
-    command = ProposeLayout(
-        based_on=state.active.epoch,
-        last_epoch=state.last_epoch,
-        leader=LEADER,
-        units=state.active.units,
-        chains_below=tuple(segment.chains for segment in state.active.segments),
-        open_chains=state.active.open_segment.chains,
-        abandoned=(),
-        conflicted=(),
-    )
-    return replace(command, **changes)
-
-
-def good(state: ReplicaState, command: Command) -> ReplicaState:
-    after, outcome = apply(state, command)
-    assert outcome == ApplyResult(accepted=True), outcome.reason
-    return after
-
-
-def bad(state: ReplicaState, command: Command, reason: str) -> None:
-    after, outcome = apply(state, command)
-    assert not outcome.accepted
-    assert reason in outcome.reason
-    assert after is state
-
-
-def sealing(layout: Layout) -> tuple[SealedUnit, ...]:
-    return tuple(SealedUnit(each.id, each.incarnation) for each in layout.units)
-
-
-def activated(
-    state: ReplicaState, command: ProposeLayout | None = None, window: int = 100
-) -> ReplicaState:
-    state = good(state, command if command is not None else proposal(state))
-    assert state.intent is not None
-    layout = state.intent.layout
-    end = layout.first_offset + (window if layout.open_segment.chains else 0)
-    return good(state, ActivateLayout(layout.epoch, sealing(layout), Offset(end)))
-
-
-def chains(*members: tuple[int, ...]) -> tuple[tuple[UnitId, ...], ...]:
-    return tuple(tuple(UnitId(id_) for id_ in chain) for chain in members)
 
 
 # Windows.

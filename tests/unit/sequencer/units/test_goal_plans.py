@@ -14,36 +14,23 @@ from corfu.sequencer.state.model import CloseUntil, RegisterUnit, ReplicaState
 from corfu.sequencer.units.planner import UnitSurvey, changes, plan, rebuilds
 from corfu.types import UnitId
 from tests.size import some
-from tests.unit.sequencer.replica_bench import incarnation
-from tests.unit.sequencer.state.test_goals import ended, stated
-from tests.unit.sequencer.state.test_machine import (
+from tests.unit.sequencer.state.states import (
     LEADER,
-    activated,
     bad,
     chains,
-    fresh,
+    ended,
     good,
-    unit,
+    stated,
 )
-from tests.unit.sequencer.units.test_planner import (
+from tests.unit.sequencer.units.planning import (
+    begun,
     chains_of,
+    reborn,
     rebuild_all,
     registered,
     step,
     survey,
 )
-
-
-def begun(members: tuple[tuple[int, ...], ...], *spares: int) -> ReplicaState:
-    state = fresh(members)
-    shortest = min(2, *(len(chain) for chain in members))
-    state = replace(state, active=replace(state.active, min_replicas=shortest))
-    return registered(activated(state), *spares)
-
-
-def reborn(number: int) -> Unit:
-    """Return the unit with this id after its folder was reformatted."""
-    return replace(unit(number), incarnation=incarnation(200 + number))
 
 
 def settled(state: ReplicaState, found: UnitSurvey) -> tuple[ReplicaState, int]:

@@ -8,10 +8,8 @@ from corfu.goals import GoalKind
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
 from corfu.sequencer.units.planner import UnitSurvey, preview_goal, steps_left
 from corfu.types import Offset, UnitId
-from tests.unit.sequencer.state.test_goals import goal, stated
-from tests.unit.sequencer.state.test_machine import LEADER, good, unit
-from tests.unit.sequencer.units.test_goal_plans import begun, reborn
-from tests.unit.sequencer.units.test_planner import step, survey
+from tests.unit.sequencer.state.states import LEADER, goal, good, stated, unit
+from tests.unit.sequencer.units.planning import begun, reborn, step, survey
 
 
 def ids(*numbers: int) -> frozenset[UnitId]:

@@ -23,15 +23,8 @@ from corfu.sequencer.units.pins import pinned_units
 from corfu.sequencer.units.planner import UnitSurvey, changes, plan, preview_goal, rebuilds
 from corfu.types import Incarnation, Offset
 from tests.size import some
-from tests.unit.sequencer.state.test_goals import goal
-from tests.unit.sequencer.state.test_machine import LEADER, activated, chains, fresh, good
-from tests.unit.sequencer.units.test_planner import (
-    chains_of,
-    rebuild_all,
-    registered,
-    step,
-    survey,
-)
+from tests.unit.sequencer.state.states import LEADER, activated, chains, fresh, goal, good
+from tests.unit.sequencer.units.planning import chains_of, rebuild_all, registered, step, survey
 
 EXCHANGE = (Replacement(0, 3, 6), Replacement(1, 6, 3))
 

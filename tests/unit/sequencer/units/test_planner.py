@@ -7,51 +7,13 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.layout import Layout, Unit
-from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
+from corfu.layout import Unit
+from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit
 from corfu.sequencer.units.planner import UnitSurvey, changes, plan, rebuilds
 from corfu.types import Address, Offset, UnitId
 from tests.size import some
-from tests.unit.sequencer.state.test_machine import (
-    LEADER,
-    activated,
-    chains,
-    fresh,
-    good,
-    unit,
-)
-
-
-def survey(
-    dead: tuple[int, ...] = (), spares: tuple[int, ...] = (), keep: tuple[int, ...] = ()
-) -> UnitSurvey:
-    gone = frozenset(UnitId(id_) for id_ in dead)
-    drop = gone - {UnitId(id_) for id_ in keep}
-    return UnitSurvey(gone, drop, tuple(unit(id_) for id_ in spares))
-
-
-def registered(state: ReplicaState, *numbers: int) -> ReplicaState:
-    for number in numbers:
-        state = good(state, RegisterUnit(unit(number)))
-    return state
-
-
-def step(state: ReplicaState, found: UnitSurvey, window: int = 100) -> ReplicaState:
-    return activated(state, plan(state, found, LEADER), window)
-
-
-def chains_of(layout: Layout) -> list[tuple[tuple[UnitId, ...], ...]]:
-    return [segment.chains for segment in layout.segments]
-
-
-def rebuild_all(state: ReplicaState) -> ReplicaState:
-    state = good(state, CloseUntil(state.active.epoch, state.active.first_offset))
-    for goal in rebuilds(state):
-        place = (goal.unit.id, goal.unit.incarnation, goal.reached, goal.end)
-        done = RecordRebuilt(state.active.epoch, *place, goal.chains, goal.chain)
-        if goal.reached < goal.end:
-            state = good(state, done)
-    return state
+from tests.unit.sequencer.state.states import LEADER, activated, chains, fresh, good, unit
+from tests.unit.sequencer.units.planning import chains_of, rebuild_all, registered, step, survey
 
 
 def test_plan_with_all_alive_changes_nothing() -> None:

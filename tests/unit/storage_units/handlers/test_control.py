@@ -23,11 +23,13 @@ from corfu.messages import (
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.storage import store
 from corfu.storage_units.storage.index import held_digest
-from corfu.types import JUNK_ID, Digest, Epoch, Incarnation, Offset, State, SyncMode, UnitId
+from corfu.types import JUNK_ID, Digest, Epoch, Offset, State, SyncMode, UnitId
 from tests.unit.storage_units.unit_bench import (
     CLUSTER,
     LEADER,
+    OTHER,
     Bench,
+    control_refusal,
     entry_id,
     fill,
     layout,
@@ -37,16 +39,11 @@ from tests.unit.storage_units.unit_bench import (
 )
 
 ONE = layout(1, [1])
-OTHER = Incarnation(b"another-incarnat")
 
 
 @pytest.fixture
 def bench() -> Bench:
     return Bench.serving(1, ONE)
-
-
-def refused(message: Message, reason: Reason, epoch: int) -> Refused:
-    return Refused(message.request, Epoch(epoch), Offset(0), reason)
 
 
 def test_seal_is_journalled_and_reports_the_stored_offsets(bench: Bench) -> None:
@@ -85,7 +82,7 @@ def test_blocks_begin_at_closed_until_and_count_junk(bench: Bench) -> None:
 def test_lower_seal_is_stale(bench: Bench) -> None:
     bench.seal(4)
     message = bench.seal_message(3)
-    assert bench.reply(message, LEADER) == refused(message, Reason.STALE_EPOCH, 4)
+    assert bench.reply(message, LEADER) == control_refusal(message, Reason.STALE_EPOCH, 4)
 
 
 def test_repeated_seal_reports_the_same_previous_epoch(bench: Bench) -> None:
@@ -109,7 +106,7 @@ def test_orders_for_another_incarnation_are_refused(bench: Bench) -> None:
     ]
     for message in orders:
         answer = bench.reply(message, LEADER)
-        assert answer == refused(message, Reason.WRONG_INCARNATION, 1)
+        assert answer == control_refusal(message, Reason.WRONG_INCARNATION, 1)
     assert bench.unit.store.unit_state.sealed == 1
 
 
@@ -117,7 +114,7 @@ def test_install_is_for_exactly_the_sealed_epoch(bench: Bench) -> None:
     bench.seal(4)
     for epoch in (3, 5):
         message = bench.install_message(layout(epoch, [1]))
-        assert bench.reply(message, LEADER) == refused(message, Reason.STALE_EPOCH, 4)
+        assert bench.reply(message, LEADER) == control_refusal(message, Reason.STALE_EPOCH, 4)
     message = bench.install_message(layout(4, [1]))
     own = unit_value(1)
     assert bench.effects(message, LEADER) == [
@@ -133,7 +130,7 @@ def test_second_install_of_the_same_layout_is_answered_again(bench: Bench) -> No
 
 def test_second_layout_of_one_epoch_is_refused_and_alarms(bench: Bench) -> None:
     message = bench.install_message(layout(1, [1, 2]))
-    assert bench.reply(message, LEADER) == refused(message, Reason.OTHER_LAYOUT, 1)
+    assert bench.reply(message, LEADER) == control_refusal(message, Reason.OTHER_LAYOUT, 1)
     assert bench.alarms
 
 
@@ -151,7 +148,7 @@ def test_install_that_requires_a_stronger_sync_mode_is_refused() -> None:
     bench.start()
     bench.seal(1)
     message = bench.install_message(ONE)
-    assert bench.reply(message, LEADER) == refused(message, Reason.SYNC_MODE, 1)
+    assert bench.reply(message, LEADER) == control_refusal(message, Reason.SYNC_MODE, 1)
     assert isinstance(bench.install(layout(1, [1], sync=SyncMode.OS)), Installed)
 
 

@@ -8,10 +8,10 @@ from corfu.effects import Persist, Send
 from corfu.messages import Copy, Entries, Entry, Reason, Resolution, Resolve, Resolved, WrongEpoch
 from corfu.storage_units.storage.index import entry_digest
 from corfu.types import JUNK_ID, Digest, EntryId, Epoch, Offset, State
-from tests.unit.storage_units.handlers.test_control import refused
 from tests.unit.storage_units.unit_bench import (
     LEADER,
     Bench,
+    control_refusal,
     entry_id,
     layout,
     request,
@@ -101,5 +101,5 @@ def test_resolve_that_contradicts_an_intact_value_is_a_conflict() -> None:
         Offset(3), State.DATA, EntryId(bytes(15) + b"x"), Digest(5), unit_value(2).address
     )
     message = resolve(other)
-    assert bench.reply(message, LEADER) == refused(message, Reason.CONFLICT, 1)
+    assert bench.reply(message, LEADER) == control_refusal(message, Reason.CONFLICT, 1)
     assert bench.unit.store.unit_state.frozen

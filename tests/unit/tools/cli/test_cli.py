@@ -13,16 +13,8 @@ import pytest
 
 from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
-from corfu.tools.cli.main import COMMANDS, cli, main
-
-
-def _run(
-    arguments: list[str], capsys: pytest.CaptureFixture[str]
-) -> tuple[int | str | None, str, str]:
-    with pytest.raises(SystemExit) as ended:
-        main(arguments)
-    captured = capsys.readouterr()
-    return ended.value.code, captured.out, captured.err
+from corfu.tools.cli.main import COMMANDS, cli
+from tests.unit.tools.cli.commands import every_command, run_command
 
 
 @pytest.fixture(autouse=True)
@@ -81,7 +73,7 @@ def _elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 def test_invalid_arguments_print_one_line(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    status, out, err = _run(arguments, capsys)
+    status, out, err = run_command(arguments, capsys)
     assert status == 2
     assert out == ""
     assert len(err.splitlines()) == 1
@@ -111,7 +103,7 @@ def test_invalid_arguments_print_one_line(
 def test_command_with_a_wrong_cluster_string_names_it(
     command: str, cluster: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    status, out, err = _run([*command.split(), "--cluster", cluster], capsys)
+    status, out, err = run_command([*command.split(), "--cluster", cluster], capsys)
     assert status == 2
     assert out == ""
     assert len(err.splitlines()) == 1
@@ -121,13 +113,13 @@ def test_missing_cluster_error_names_the_variable(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.delenv("CORFU_CLUSTER")
-    status, _, err = _run(["tail"], capsys)
+    status, _, err = run_command(["tail"], capsys)
     assert status == 2
     assert "CORFU_CLUSTER" in err
 
 
 def test_command_alone_shows_its_help(capsys: pytest.CaptureFixture[str]) -> None:
-    status, out, err = _run([], capsys)
+    status, out, err = run_command([], capsys)
     assert (status, out) == (2, "")
     assert all(f"  {command}" in err or f" {command}" in err for command in COMMANDS)
 
@@ -136,13 +128,13 @@ def test_command_alone_shows_its_help(capsys: pytest.CaptureFixture[str]) -> Non
 def test_negative_offset_is_reported_as_invalid(
     command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    status, _, err = _run([command, "-1"], capsys)
+    status, _, err = run_command([command, "-1"], capsys)
     assert status == 2
     assert "'-1' is not an offset" in err
 
 
 def test_append_of_a_missing_file_is_a_local_failure(capsys: pytest.CaptureFixture[str]) -> None:
-    status, out, err = _run(["append", "/no/such/file"], capsys)
+    status, out, err = run_command(["append", "/no/such/file"], capsys)
     assert (status, out) == (5, "")
     assert err == "corfu: cannot read '/no/such/file': No such file or directory\n"
 
@@ -151,30 +143,18 @@ def test_append_explains_that_key_is_no_record_key(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("CORFU_KEY", "/no/such.key")
-    assert "--record-key" not in _run(["append"], capsys)[2]
-    status, _, err = _run(["append", "--stream", "s", "--key", "user-9"], capsys)
+    assert "--record-key" not in run_command(["append"], capsys)[2]
+    status, _, err = run_command(["append", "--stream", "s", "--key", "user-9"], capsys)
     assert status == 2
     assert "--key names the file of an access key" in err
     assert "--record-key" in err
 
 
-def _every_command() -> list[str]:
-    """Return all commands, those of groups too."""
-    found: list[str] = []
-    context = click.Context(cli)
-    for name in COMMANDS:
-        command = cli.get_command(context, name)
-        found.append(name)
-        if isinstance(command, click.Group):
-            found += [f"{name} {each}" for each in command.list_commands(context)]
-    return found
-
-
-@pytest.mark.parametrize("command", _every_command())
+@pytest.mark.parametrize("command", every_command())
 def test_help_of_every_command_has_examples(
     command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    status, out, _ = _run([*command.split(), "--help"], capsys)
+    status, out, _ = run_command([*command.split(), "--help"], capsys)
     assert status == 0
     assert "Example" in out
     assert f"corfu {command}" in out
@@ -213,7 +193,7 @@ WRITES_WHAT_O_NAMES = {"deploy init", "dict train", "debug bundle"}
 def test_every_other_command_prints_json_for_programs() -> None:
     context = click.Context(cli)
     lacking, with_flag = set(), set()
-    for words in map(str.split, _every_command()):
+    for words in map(str.split, every_command()):
         command = cli.get_command(context, words[0])
         if len(words) > 1:
             assert isinstance(command, click.Group)
@@ -232,12 +212,12 @@ def test_every_other_command_prints_json_for_programs() -> None:
 
 
 def test_help_lists_commands_and_exit_statuses(capsys: pytest.CaptureFixture[str]) -> None:
-    status, out, _ = _run(["--help"], capsys)
+    status, out, _ = run_command(["--help"], capsys)
     assert status == 0
     assert "Exit statuses" in out
     assert "..." not in out.partition("Records:")[2]
     assert all(command in out for command in COMMANDS)
-    assert _run(["--version"], capsys)[1].startswith("corfu-log ")
+    assert run_command(["--version"], capsys)[1].startswith("corfu-log ")
 
 
 def test_dev_on_a_file_or_a_foreign_folder_touches_nothing(
@@ -245,10 +225,10 @@ def test_dev_on_a_file_or_a_foreign_folder_touches_nothing(
 ) -> None:
     file = tmp_path / "file"
     file.write_text("mine")
-    status, _, err = _run(["dev", "--data", str(file)], capsys)
+    status, _, err = run_command(["dev", "--data", str(file)], capsys)
     assert status == 5
     assert f"{file}: it is not a folder" in err
-    status, _, err = _run(["dev", "--data", str(tmp_path)], capsys)
+    status, _, err = run_command(["dev", "--data", str(tmp_path)], capsys)
     assert status == 5
     assert "holds no development cluster" in err
     assert os.listdir(tmp_path) == ["file"]
@@ -258,6 +238,6 @@ def test_dev_on_a_newer_folder_reports_its_format(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "dev.json").write_text('{"format": 99}')
-    status, _, err = _run(["dev", "--data", str(tmp_path)], capsys)
+    status, _, err = run_command(["dev", "--data", str(tmp_path)], capsys)
     assert status == 5
     assert "format 99" in err

@@ -13,7 +13,7 @@ from corfu.messages import Message, StatusIs
 from corfu.runtime.driver import Driver
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.types import NO_INCARNATION, Address, ClusterId, RequestId
-from tests.unit.tools.test_health import ASKED, HEALTHY
+from tests.unit.tools.statuses import ASKED, HEALTHY
 
 
 class TwoClusters:

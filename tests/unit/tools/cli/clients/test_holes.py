@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from corfu.config import BLOCK_OFFSETS
-from corfu.layout import Layout, Segment, Unit
-from corfu.messages import HolesAre, Inspect, Inspected, InspectedOffset, Message, TailSample
-from corfu.tools.cli.clients.admin_client import AdminClient
+from corfu.layout import Layout, Segment
+from corfu.messages import HolesAre, TailSample
 from corfu.tools.cli.clients.hole_search import (
     Age,
     Diagnosis,
@@ -23,10 +21,7 @@ from corfu.tools.cli.clients.hole_search import (
 from corfu.tools.cli.cluster.holes import advice, wanted_span
 from corfu.tools.cli.reports.hole_text import age_text
 from corfu.types import (
-    JUNK_ID,
     NO_INCARNATION,
-    Address,
-    Digest,
     Epoch,
     Incarnation,
     Offset,
@@ -35,7 +30,7 @@ from corfu.types import (
     State,
     UnitId,
 )
-from tests.unit.tools.test_health import LAYOUT
+from tests.unit.tools.cli.clients.fake_units import UNITS, Units, units_layout
 
 A, B, C = UnitId(1), UnitId(2), UnitId(3)
 EMPTY, DATA, JUNK, TRIMMED, DAMAGED, LOST = (
@@ -96,48 +91,8 @@ def test_span_is_what_is_asked_for_between_closed_until_and_tail() -> None:
     assert wanted_span(result, None, Offset(7)) == (100, 100)
 
 
-class Units(AdminClient):
-    """Fake units that reply from a table. A unit without a table does not respond."""
-
-    def __init__(self, held: dict[UnitId, dict[int, State]], trim_mark: int = 0) -> None:
-        self.held = held
-        self.trim_mark = Offset(trim_mark)
-        self.asked: list[Address] = []
-        self.answer_max = BLOCK_OFFSETS
-        self.incarnation = NO_INCARNATION
-
-    def new_request(self) -> RequestId:
-        return RequestId(NO_INCARNATION, 1)
-
-    async def ask(self, to: Address, message: Message, budget_s: float) -> Message | None:
-        assert isinstance(message, Inspect)
-        self.asked.append(to)
-        unit = next(unit for unit in UNITS if unit.address == to)
-        if unit.id not in self.held:
-            return None
-        end = Offset(min(message.end, message.start + self.answer_max))
-        offsets = tuple(
-            InspectedOffset(Offset(offset), state, JUNK_ID, Digest(0), 0)
-            for offset, state in sorted(self.held[unit.id].items())
-            if message.start <= offset < end and offset >= self.trim_mark
-        )
-        return Inspected(
-            message.request, unit.id, self.incarnation, Epoch(4), message.start, end,
-            self.trim_mark, offsets,
-        )  # fmt: skip
-
-
-UNITS = tuple(
-    Unit(UnitId(id_), NO_INCARNATION, Address("127.0.0.1", 9100 + id_)) for id_ in range(1, 7)
-)
-
-
-def _layout(*segments: Segment) -> Layout:
-    return replace(LAYOUT, units=UNITS, segments=segments)
-
-
-ONE = _layout(Segment(Offset(0), None, ((A, B),)))
-TWO = _layout(Segment(Offset(0), None, ((A, B), (C, UnitId(4)))))
+ONE = units_layout(Segment(Offset(0), None, ((A, B),)))
+TWO = units_layout(Segment(Offset(0), None, ((A, B), (C, UnitId(4)))))
 
 
 def _search(
@@ -216,7 +171,7 @@ def test_search_ignores_replies_from_another_incarnation() -> None:
 
 
 def test_search_uses_each_segments_chains_and_leaves_out_what_is_lost_or_trimmed() -> None:
-    layout = _layout(
+    layout = units_layout(
         Segment(Offset(0), Offset(10), ((A, B), ())),
         Segment(Offset(10), None, ((C,),)),
     )

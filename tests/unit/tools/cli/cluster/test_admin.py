@@ -19,7 +19,7 @@ from corfu.types import (
     Slot,
     UnitId,
 )
-from tests.unit.tools.test_health import ASKED, HEALTHY, LAYOUT, REPLICAS, UNITS
+from tests.unit.tools.statuses import ASKED, HEALTHY, LAYOUT, REPLICAS, UNITS
 
 NEW = Incarnation(bytes(15) + b"\x07")
 

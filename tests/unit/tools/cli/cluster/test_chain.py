@@ -13,8 +13,8 @@ from corfu.tools.cli.clients.chain_compare import Difference, compare, differenc
 from corfu.tools.cli.cluster.chain import rebuild_text
 from corfu.tools.cli.reports.unit_status import rebuilds_of
 from corfu.types import JUNK_ID, Digest, EntryId, Offset, Range, State, UnitId
-from tests.unit.tools.cli.clients.test_holes import Units, _layout
-from tests.unit.tools.test_health import HEALTHY
+from tests.unit.tools.cli.clients.fake_units import Units, units_layout
+from tests.unit.tools.statuses import HEALTHY
 
 A, B, C = UnitId(1), UnitId(2), UnitId(3)
 
@@ -62,7 +62,7 @@ def test_difference_names_what_each_unit_that_answers_holds() -> None:
 
 
 def test_all_chains_are_compared_segment_by_segment_and_silent_units_named() -> None:
-    layout = _layout(
+    layout = units_layout(
         Segment(Offset(0), Offset(6), ((A, B),)), Segment(Offset(6), None, ((A, B), (C, UnitId(4))))
     )
     same = dict.fromkeys(range(12), State.JUNK)

@@ -10,40 +10,16 @@ from msgspec import structs
 from rich.console import Console
 
 from corfu.health import assess
-from corfu.messages import TailIs
 from corfu.tools.cli.cluster.top import View, Viewport, keys_of, screen
 from corfu.tools.cli.reports.polling import (
-    ClusterSnapshot,
     Latency,
-    ServerSample,
     entries_rate,
     rate,
     response_latency,
 )
-from corfu.types import NO_INCARNATION, Address, Epoch, Offset, RequestId
-from tests.unit.tools.test_health import ASKED, HEALTHY
-
-HERE = Address("127.0.0.1", 9700)
-
-
-def server(counts: Mapping[str, int] | None) -> ServerSample:
-    return ServerSample("unit 1", HERE, counts, 0.002)
-
-
-def snapshot_at(at: float, tail: int | None, counts: Mapping[str, int] | None) -> ClusterSnapshot:
-    health = assess(ASKED, HEALTHY)
-    tail_reply = None
-    if tail is not None:
-        request = RequestId(NO_INCARNATION, 1)
-        tail_reply = TailIs(request, Epoch(4), Offset(tail), Offset(0), Offset(tail - 3), 1500, 0)
-    return ClusterSnapshot(at, health, tail_reply, (server(counts),))
-
-
-def shown(before: ClusterSnapshot, after: ClusterSnapshot, *sections: str) -> str:
-    console = Console(width=80)
-    with console.capture() as captured:
-        console.print(screen([before, after], View(set(sections))))
-    return captured.get()
+from corfu.types import Address, Epoch
+from tests.unit.tools.cli.cluster.snapshots import HERE, server, shown, snapshot_at
+from tests.unit.tools.statuses import ASKED, HEALTHY
 
 
 def test_rates_are_counter_deltas_between_two_snapshots() -> None:

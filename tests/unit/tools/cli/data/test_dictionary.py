@@ -15,7 +15,7 @@ from corfu.formats.entry import packed_bytes
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.data.dictionary_training import entries_of, train
 from tests.unit.corfu.compressing import clicks, without_libraries
-from tests.unit.tools.cli.test_cli import _run
+from tests.unit.tools.cli.commands import run_command
 
 
 @pytest.fixture(autouse=True)
@@ -94,25 +94,27 @@ def test_training_without_the_library_names_the_extra(monkeypatch: pytest.Monkey
 def test_train_command_writes_a_new_file_and_reports_the_gain(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    status, out, _ = _run(["dict", "train", "--input", "clicks", "-o", "out"], capsys)
+    status, out, _ = run_command(["dict", "train", "--input", "clicks", "-o", "out"], capsys)
     assert status == 0
     data = Path("out").read_bytes()
     assert f"dictionary {dictionary_id(data):016x}, {len(data):,} bytes: written to out" in out
     assert "trained on 1,600 records" in out
     assert "one record" in out
-    assert _run(["dict", "show", "out"], capsys)[1].startswith(f"{dictionary_id(data):016x} ")
+    assert run_command(["dict", "show", "out"], capsys)[1].startswith(
+        f"{dictionary_id(data):016x} "
+    )
 
 
 def test_train_command_never_overwrites(capsys: pytest.CaptureFixture[str]) -> None:
     Path("out").write_bytes(b"precious")
-    status, out, err = _run(["dict", "train", "--input", "clicks", "-o", "out"], capsys)
+    status, out, err = run_command(["dict", "train", "--input", "clicks", "-o", "out"], capsys)
     assert (status, out) == (5, "")
     assert err == "corfu: out already exists and entries may depend on it: choose another file\n"
     assert Path("out").read_bytes() == b"precious"
 
 
 def test_train_command_without_a_file_only_reports(capsys: pytest.CaptureFixture[str]) -> None:
-    status, out, _ = _run(["dict", "train", "--input", "clicks", "-n", "500"], capsys)
+    status, out, _ = run_command(["dict", "train", "--input", "clicks", "-n", "500"], capsys)
     assert status == 0
     assert "trained on 400 records" in out
     assert "not written" in out
@@ -138,7 +140,7 @@ def test_train_command_without_a_file_only_reports(capsys: pytest.CaptureFixture
 def test_wrong_arguments_are_one_line(
     arguments: list[str], status: int, why: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ended, out, err = _run(["dict", *arguments], capsys)
+    ended, out, err = run_command(["dict", *arguments], capsys)
     assert (ended, out) == (status, "")
     assert len(err.splitlines()) == 1
     assert re.search(why, err)
@@ -165,7 +167,7 @@ def test_invalid_options_print_one_line(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("CORFU_CLUSTER", "127.0.0.1:9")
-    ended, out, err = _run(arguments, capsys)
+    ended, out, err = run_command(arguments, capsys)
     assert (ended, out) == (status, "")
     assert len(err.splitlines()) == 1
     assert why in err
@@ -177,7 +179,7 @@ def test_append_without_the_library_names_the_extra(
 ) -> None:
     without_libraries(monkeypatch, "zstandard", "lz4")
     arguments = ["append", "--cluster", "127.0.0.1:9", "--compression", codec, "clicks"]
-    ended, _, err = _run(arguments, capsys)
+    ended, _, err = run_command(arguments, capsys)
     assert ended == 2
     assert "pip install 'corfu-log[compression]'" in err
     assert len(err.splitlines()) == 1

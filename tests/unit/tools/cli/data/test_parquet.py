@@ -13,7 +13,7 @@ from corfu.scans import columns
 from corfu.tools.cli.data import parquet
 from corfu.tools.cli.data.parquet import ParquetTarget, write_parquet
 from corfu.tools.cli.main import main
-from tests.unit.corfu.scans.test_arrow import varied
+from tests.unit.corfu.scans.arrow_rows import varied
 
 
 @pytest.fixture

@@ -7,16 +7,14 @@ from pathlib import Path
 
 import pytest
 import yaml
-from click.testing import CliRunner
 
-from corfu.tools.cli.deployment.deploy import init
 from corfu.tools.cli.deployment.deploy_machines import check_for_systemd
 from corfu.tools.cli.deployment.deploy_plan import archive_warnings, parse_plan, place
 from corfu.tools.cli.deployment.deploy_toml import PlanError
 from corfu.tools.cli.lifecycle.archive import archive
 from corfu.tools.cli.lifecycle.archive_serve import serve
+from tests.unit.tools.cli.deployment.generated_files import ROOT, generate, service_command
 
-ROOT = Path(__file__).parents[5]
 STORE = 'archive_store = "s3://bucket/shop"\n'
 MACHINES = """
 keys = true
@@ -28,24 +26,11 @@ copies = 2
 """
 
 
-def generate(tmp_path, text, how, *options):
-    (tmp_path / "shop.toml").write_text(text)
-    result = CliRunner().invoke(init, [str(tmp_path / "shop.toml"), "--for", how, *options])
-    assert result.exit_code == 0, result.output
-    return tmp_path / "shop", result.stdout
-
-
 def served(command):
     """Parse an archiver's command line as `corfu archive serve` does."""
     assert [Path(command[0]).name, *command[1:3]] == ["corfu", "archive", "serve"]
     options = serve.make_context("serve", [*command[3:], "--cluster", "a:1"]).params
     return str(options["folder"]), options["listen"], options["advertise"]
-
-
-def service_command(service, environment, name):
-    start = re.findall(r"^ExecStart=(.+)", service.read_text(), re.MULTILINE)[-1]
-    options = re.search(r"^CORFU_OPTIONS=(.*)", environment.read_text(), re.MULTILINE)[1]
-    return start.replace("%i", name).replace("$CORFU_OPTIONS", options).split()
 
 
 def test_systemd_starts_each_archiver_with_its_folder_address_and_key(tmp_path):

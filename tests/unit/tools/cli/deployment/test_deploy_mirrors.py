@@ -11,7 +11,7 @@ from corfu.tools.cli.deployment.deploy_plan import parse_plan
 from corfu.tools.cli.deployment.deploy_toml import PlanError
 from corfu.tools.cli.keys.key import key
 from corfu.tools.cli.streams.mirror import SOURCE_CREDENTIAL, run_mirror
-from tests.unit.tools.cli.deployment.test_deploy_archivers import ROOT, generate, service_command
+from tests.unit.tools.cli.deployment.generated_files import ROOT, generate, service_command
 
 PLAN = """
 keys = true

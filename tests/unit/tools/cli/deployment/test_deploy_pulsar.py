@@ -8,7 +8,7 @@ import yaml
 from corfu.tools.cli.deployment.deploy_plan import parse_plan
 from corfu.tools.cli.deployment.deploy_toml import PlanError
 from corfu.tools.cli.gateways.gateway_pulsar import pulsar
-from tests.unit.tools.cli.deployment.test_deploy_archivers import ROOT, generate, service_command
+from tests.unit.tools.cli.deployment.generated_files import ROOT, generate, service_command
 
 PLAN = """
 keys = true

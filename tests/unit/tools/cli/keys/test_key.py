@@ -11,7 +11,7 @@ from corfu.runtime.key_files import find_cluster_keys, find_key
 from corfu.tools.cli.main import cli
 from corfu.tools.cli.reports.key_status import key_lines
 from corfu.types import Address
-from tests.unit.tools.cli.test_cli import _every_command, _run
+from tests.unit.tools.cli.commands import every_command, run_command
 
 OLD, NEW = b"\xaa" * 4, b"\xbb" * 4
 
@@ -22,7 +22,7 @@ def key(tmp_path, monkeypatch, capsys):
     monkeypatch.delenv("CORFU_CLUSTER", raising=False)
 
     def run(line):
-        status, out, err = _run(["key", *line.split()], capsys)
+        status, out, err = run_command(["key", *line.split()], capsys)
         assert "corfu-key-" not in out + err
         return status, out + err
 
@@ -60,7 +60,7 @@ def test_rotate_adds_keys_until_the_file_is_full(key):
 
 def test_every_command_that_reaches_a_cluster_takes_a_key():
     lacking = []
-    for words in _every_command():
+    for words in every_command():
         command = cli
         for word in words.split():
             command = command.get_command(click.Context(cli), word)

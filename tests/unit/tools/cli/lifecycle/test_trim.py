@@ -15,7 +15,7 @@ from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.lifecycle.trim import as_json, confirm, planned
 from corfu.tools.cli.reports.trim_text import plan_sentence, prefix_sentence, reached_sentence
 from corfu.types import NO_INCARNATION, Epoch, Offset, RequestId
-from tests.unit.tools.test_health import HEALTHY
+from tests.unit.tools.statuses import HEALTHY
 
 REACHED = TrimReached(
     RequestId(NO_INCARNATION, 1),

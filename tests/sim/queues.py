@@ -1,0 +1,34 @@
+"""Test helpers: jobs and workers of a queue in a simulated cluster."""
+
+import asyncio
+
+from corfu.queues.table import SlotsLostError
+
+
+async def with_jobs(scenario, count, **options):
+    log = await scenario.log()
+    jobs = log.stream("jobs")
+    await jobs.create()
+    await jobs.append_many([jobs.record(b"%d" % n, key="hot", **options) for n in range(count)])
+    return log
+
+
+def worker(log, **options):
+    return log.queue("q", **{"streams": ["jobs"], "idle_timeout": 3} | options)
+
+
+async def ack_all(queue):
+    return [int(job.data) async for job in queue if job.ack() is None]
+
+
+async def ack_one_half(log):
+    """Finish the jobs of half the slots. The owner of the others leaves without claiming them."""
+
+    async def fail_to_claim(*_):
+        await asyncio.sleep(0.1)
+        raise SlotsLostError
+
+    other = worker(log)
+    other._context.table.claim = fail_to_claim
+    async with other, worker(log) as queue:
+        return await ack_all(queue)
