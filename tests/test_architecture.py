@@ -8,11 +8,13 @@ import graphlib
 import importlib
 import itertools
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tomllib
 import zipfile
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -97,12 +99,21 @@ LAYERS = {
 PARTLY_LAYERED = {"corfu", "corfu.gateway.pulsar", "corfu.storage_units"}
 """Packages whose other modules lie both below and above their layers."""
 
-HANDLES = {
-    *("corfu.log", "corfu.streams", "corfu.member", "corfu.client.log_client", "corfu.guarded"),
-    *("corfu.tables", "corfu.table_follower", "corfu.transactions", "corfu.processing"),
-    *(f"corfu.queues.{name}" for name in ("work_queue", "context", "session", "reading", "table")),
+PRIVATE_ACCESS = {
+    # This type exists only in the stub file of the compiled module.
+    "corfu.client.appends": "_Call",
+    # The blocking handles run the steps of `Member` and `WorkQueue` in the program's threads.
+    "corfu.sync": """
+        _begin_process _begin_run _create_stream _exit _loop_with _release_slots _running
+        _buffer _check_entered _is_stopped _options _wait_for_job
+    """,
+    # The simulator audits the state of the code under test, and injects faults into it.
+    "corfu.tools.lab.sim": """
+        _COMPACTED _control_sessions _datagrams _events _fast_path _fence _learner _lock
+        _read_bytes _read_varint _routes
+    """,
 }
-"""The public handles and their parts. Theirs is the only import cycle allowed."""
+"""The only private names of other packages that a package may use."""
 
 
 class Module:
@@ -120,12 +131,36 @@ class Module:
         return ast.parse((ROOT / self.path).read_text(), filename=self.path)
 
     @functools.cached_property
+    def nodes(self):
+        """All nodes of the tree."""
+        return list(ast.walk(self.tree))
+
+    @functools.cached_property
     def imported(self):
         """The dotted names of everything imported (`from a import b` gives a.b)."""
         return tuple(self._imports())
 
+    @functools.cached_property
+    def private_names(self):
+        """The private names that the module defines, and those that it uses on other objects."""
+        defined, used = set(), {name.rpartition(".")[2] for name in self.imported}
+        for node in self.nodes:
+            match node:
+                case ast.Attribute(value=ast.Name("self" | "cls") | ast.Call(ast.Name("super"))):
+                    if isinstance(node.ctx, ast.Store):
+                        defined.add(node.attr)
+                case ast.Attribute(value=ast.Name(owner)) if owner in ("os", "sys", "asyncio"):
+                    pass
+                case ast.Attribute():
+                    used.add(node.attr)
+                case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                    defined.add(node.name)
+                case ast.Name(ctx=ast.Store()):
+                    defined.add(node.id)
+        return set(filter(_is_private, defined)), set(filter(_is_private, used))
+
     def _imports(self):
-        for node in ast.walk(self.tree):
+        for node in self.nodes:
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
@@ -135,6 +170,12 @@ class Module:
                     kept = parents[: len(parents) - node.level + 1]
                     base = ".".join([*kept, *([base] if base else [])])
                 yield from (f"{base}.{alias.name}" for alias in node.names)
+
+
+def _is_private(name):
+    """The methods of named tuples and the compiled module only look private."""
+    public = ("_asdict", "_fields", "_make", "_replace", "_native")
+    return name.startswith("_") and not name.endswith("__") and name not in public
 
 
 def _modules() -> list[Module]:
@@ -232,16 +273,36 @@ def _import_graph() -> dict[str, set[str]]:
     return {m.name: set(map(module_of, m.imported)) - {"", m.name} for m in MODULES}
 
 
-def test_only_the_public_handles_form_an_import_cycle() -> None:
-    graph: dict[str, set[str]] = {}
-    for name, targets in _import_graph().items():
-        # Merge the handles into one node, so that a module that joins their cycle is reported.
-        source, *merged = ("handles" if n in HANDLES else n for n in (name, *targets))
-        graph.setdefault(source, set()).update(set(merged) - {source})
+def test_imports_have_no_cycle() -> None:
     try:
-        graphlib.TopologicalSorter(graph).prepare()
+        graphlib.TopologicalSorter(_import_graph()).prepare()
     except graphlib.CycleError as error:
         pytest.fail(" <- ".join(error.args[1]))
+
+
+def test_private_names_are_used_only_in_their_package():
+    """Without types, a name counts as a package's own if any of its modules defines it."""
+    defined, used = defaultdict(set), defaultdict(set)
+    for module in MODULES:
+        defined[module.package] |= module.private_names[0]
+        used[module.package] |= module.private_names[1]
+    ours = set().union(*defined.values())
+    foreign = {
+        (package, name) for package in used for name in used[package] & ours - defined[package]
+    }
+    allowed = {
+        (package, name) for package in PRIVATE_ACCESS for name in PRIVATE_ACCESS[package].split()
+    }
+    assert foreign == allowed
+
+
+def test_servers_and_tools_use_no_private_member_of_a_log():
+    """This also covers names that their own packages define, such as `_backend`."""
+    logs = ("corfu.log", "corfu.log_context", "corfu.log_internals", "corfu.client.log_client")
+    private = set().union(*(m.private_names[0] for m in MODULES if m.name in logs))
+    assert "_backend" in private
+    used = {m.path: m.private_names[1] & private for m in MODULES if m.path.startswith(FOLDERS)}
+    assert {path: names for path, names in used.items() if names} == {}
 
 
 @pytest.mark.parametrize("package", LAYERS)
@@ -282,6 +343,46 @@ def test_gateway_imports_no_other_protocol(one, other):
     )
 
 
+def test_console_imports_no_command():
+    shared = _inside(*(f"corfu.tools.cli.{name}" for name in ("common", "clients", "reports")))
+    commands = _inside("corfu.tools.cli") - shared
+    assert _imports_between(_inside("corfu.tools.console"), commands) == []
+
+
+def test_kafka_state_and_monitor_import_without_the_kafka_extra():
+    wanted = {"corfu.gateway.kafka.broker.monitor", *_inside("corfu.gateway.kafka.state")}
+    missing = dict.fromkeys(("kio", "crc32c", "re2", "cramjam", "lz4", "zstandard"))
+    script = f"import sys; sys.modules.update({missing}); import {', '.join(sorted(wanted))}"
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
+
+
+def test_names_that_rust_imports_exist():
+    """The fast path imports by string, and some names only when they are first used."""
+    found = set()
+    for path in (ROOT / "corfu/fastpath/src").rglob("*.rs"):
+        source = path.read_text()
+        for constant, text in re.findall(r'const (\w+): &str = ("corfu[\w.]*");', source):
+            source = source.replace(f"py, {constant},", f"py, {text},")
+        pattern = r'import\((?:py,\s*)?"(corfu[\w.]*)"(?:(?:,\s*|\)\?\s*\.getattr\()"(\w+)")?'
+        found.update(re.findall(pattern, source))
+    assert ("corfu.client.appends.packing", "awaited") in found
+    for module, name in found:
+        assert hasattr(importlib.import_module(module), name or "__name__"), (module, name)
+
+
+def test_helpers_are_not_imported_from_test_files():
+    """Planted bugs import whole test modules, to run those tests against the changed code."""
+    of_names = re.compile(r"^\s*from [\w.]*\.test_\w+ import", re.MULTILINE)
+    of_module = re.compile(r"^\s*(from \S+ )?import (\(\s*|.*\W)?test_\w+", re.MULTILINE)
+    importers = [
+        str(path.relative_to(ROOT))
+        for path in (ROOT / "tests").rglob("*.py")
+        if of_names.search(source := path.read_text())
+        or (path.parent.name != "planted" and of_module.search(source))
+    ]
+    assert importers == []
+
+
 @pytest.mark.parametrize(
     ("package", "path"),
     [("asyncio_dgram", "corfu/runtime/udp.py"), ("kio", "gateway/kafka/wire.py")],
@@ -306,7 +407,7 @@ def test_logic_imports_nothing_of_the_outside_world(module: Module) -> None:
     # `random.Random` as a type is fine, the module's shared generator is not.
     drawn = {
         ast.unparse(node)
-        for node in ast.walk(module.tree)
+        for node in module.nodes
         if isinstance(node, ast.Attribute)
         and isinstance(node.value, ast.Name)
         and node.value.id == "random"
@@ -315,7 +416,7 @@ def test_logic_imports_nothing_of_the_outside_world(module: Module) -> None:
     assert drawn == set()
     made = {
         ast.unparse(node)
-        for node in ast.walk(module.tree)
+        for node in module.nodes
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "random.Random"
     }
     assert made == set(), f"{module.path} is logic: its generator is passed in"

@@ -39,7 +39,7 @@ plugins:
           paths: [../..]
           options:
             extensions: [../../docs/site/docstring_links.py]
-            filters: ["!^_"]
+            filters: ["!^_", "!^internals$"]
             members_order: source
             separate_signature: true
             show_if_no_docstring: true
