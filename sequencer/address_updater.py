@@ -87,8 +87,11 @@ class AddressUpdater:
             if is_new:
                 # Announce to the new leader immediately.
                 ballot, again_s = core.ballot, _AGAIN_S_MIN
-            if own is not None and core.leads:
-                if len(core.state.replicas) == 1 or is_name(own.address):
+            if own is not None and len(core.state.replicas) == 1:
+                # It cannot become leader while it sends its own votes to its old address.
+                await self.verify_move(own)
+            elif own is not None and core.leads:
+                if is_name(own.address):
                     await self.verify_move(own)
                 elif is_new:
                     # Only another replica can check whether the old address still works, so hand
