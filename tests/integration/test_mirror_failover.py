@@ -10,14 +10,22 @@ import pytest
 
 import corfu
 from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
-from corfu.tools.lab.bench.mirror_workload import distant_cluster, running_mirror
+from corfu.tools.lab.bench.mirror_workload import distant_cluster
 from corfu.types import SyncMode
-from tests.integration.running import DEADLINE_S, attempt, local_cluster
+from tests.integration.running import (
+    DEADLINE_S,
+    attempt,
+    background,
+    command,
+    environment,
+    local_cluster,
+)
 
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.more,
-    pytest.mark.timeout(300),
+    # The other tests of this group check that no emulated host is left.
+    pytest.mark.xdist_group("hosts"),
     pytest.mark.skipif(unavailable_reason() is not None, reason=str(unavailable_reason())),
 ]
 
@@ -61,8 +69,10 @@ async def kill_under_load(source, west, copy):
     tasks = [asyncio.create_task(order(log))]
     tasks += [asyncio.create_task(sell(log, "", b"east", 0.02)) for _ in range(2)]
     options = "--streams", "carts,sold,counts", "--groups", "seller"
+    argv = command("mirror", "run", "east", "--from", source.cluster, *options)
+    output = west.folder / "mirror.log"
     try:
-        async with running_mirror("east", source.cluster, west.cluster, *options):
+        with background(argv, output, env=environment(west)) as mirror:
             outputs = copy.stream("east.sold").follow(0, idle_timeout=DEADLINE_S)
             for _ in range(OUTPUTS_BEFORE_THE_KILL):
                 await anext(outputs)
@@ -71,7 +81,11 @@ async def kill_under_load(source, west, copy):
             for pid in source.pids:
                 os.kill(pid, signal.SIGKILL)
             # The mirror still runs, and may have records to commit.
-            return await attempt(west, "mirror", "promote", "east")
+            assert mirror.poll() is None, output.read_text()
+            promoted = await attempt(west, "mirror", "promote", "east")
+            # It exits when it notices the promotion, which can be before the command returns.
+            assert mirror.poll() is None or "mirror east was promoted" in output.read_text()
+            return promoted
     finally:
         for task in tasks:
             task.cancel()
