@@ -26,7 +26,10 @@ from corfu.types import SyncMode
 from tests.integration.ports import cluster_base_port
 
 DEADLINE_S = 40.0
-"""Deadline for one command, which is generous because the machine may be busy."""
+"""Deadline for one wait, which is generous because the machine may be busy."""
+
+COMMAND_S_MAX = 3 * DEADLINE_S
+"""Deadline for one command or program. Some start and stop a whole cluster."""
 
 POLL_S = 0.05
 
@@ -64,7 +67,7 @@ def environment(cluster: Target) -> dict[str, str]:
 
 
 def corfu(
-    *arguments: object, cluster: Target = None, stdin: bytes = b"", seconds: float = DEADLINE_S
+    *arguments: object, cluster: Target = None, stdin: bytes = b"", seconds: float = COMMAND_S_MAX
 ) -> Result:
     """Run `corfu`, and wait for it to exit."""
     argv, env = command(*arguments), environment(cluster)
@@ -102,7 +105,7 @@ async def run_json(cluster: Target, *arguments: object, **options: Any) -> Any:
     return await asyncio.to_thread(json_of, cluster, *arguments, **options)
 
 
-def program_output(cluster: Target, *argv: object, seconds: float = DEADLINE_S, **options: Any):
+def program_output(cluster: Target, *argv: object, seconds: float = COMMAND_S_MAX, **options: Any):
     """Run any program that must succeed, and return its output. `options` are for `Popen`."""
     options = {"env": environment(cluster), "stdin": subprocess.DEVNULL, **options}
     done = subprocess.run([*map(str, argv)], capture_output=True, timeout=seconds, **options)

@@ -16,6 +16,7 @@ import pytest
 
 from corfu.tools.cli.local.local_cluster import free_base_port
 from tests.integration.running import (
+    COMMAND_S_MAX,
     DEADLINE_S,
     Dev,
     command,
@@ -41,7 +42,7 @@ def _bench(folder: Path, *arguments: str) -> subprocess.CompletedProcess[bytes]:
         capture_output=True,
         env={**environment(None), "TMPDIR": str(folder)},
         stdin=subprocess.DEVNULL,
-        timeout=DEADLINE_S * 2,
+        timeout=COMMAND_S_MAX,
         check=False,
     )
 

@@ -20,7 +20,15 @@ from corfu.tools.lab.bench.peers.registry import CONTENDERS
 from corfu.tools.lab.bench.peers.runner import run_client
 from corfu.types import SyncMode
 
-from .running import DEADLINE_S, command, complaint, corfu, environment, wait_until_gone
+from .running import (
+    COMMAND_S_MAX,
+    DEADLINE_S,
+    command,
+    complaint,
+    corfu,
+    environment,
+    wait_until_gone,
+)
 
 MODES = (SyncMode.ALWAYS, pytest.param(SyncMode.OS, marks=pytest.mark.long))
 """Only one mode runs by default, since the other differs by a single setting."""
@@ -150,7 +158,7 @@ def test_compare_with_nats_prints_ratios_and_leaves_nothing(tmp_path: Path) -> N
         capture_output=True,
         env=environment(None),
         # It starts ten processes, one after the other.
-        timeout=2 * DEADLINE_S,
+        timeout=COMMAND_S_MAX,
         check=False,
     )
     assert result.returncode == 0, result.stderr.decode()

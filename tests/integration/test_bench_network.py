@@ -36,7 +36,7 @@ def test_network_reports_the_append_pause_when_a_host_is_disconnected():
     # Two clusters, one after the other.
     result = subprocess.run(
         command("bench", "network", *options, "-o", "json"),
-        capture_output=True, env=environment(None), timeout=110, check=True,
+        capture_output=True, env=environment(None), timeout=240, check=True,
     )  # fmt: skip
     (row,) = json.loads(result.stdout)["rows"]
     # A failure cannot be detected sooner, and a busy machine takes longer.

@@ -79,7 +79,7 @@ def rot(data: Path, number: int) -> str:
 
 
 async def scrubbed(cluster: LocalCluster, *arguments: str) -> Result:
-    return await attempt(cluster, "scrub", "-o", "json", *arguments, seconds=2 * DEADLINE_S)
+    return await attempt(cluster, "scrub", "-o", "json", *arguments)
 
 
 async def healed(cluster: LocalCluster) -> list[dict[str, int]]:

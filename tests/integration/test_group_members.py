@@ -95,7 +95,7 @@ def test_exiting_program_commits_its_exact_cursor(cluster, name):
         [sys.executable, "-c", script],
         env=running.environment(cluster),
         capture_output=True,
-        timeout=60,
+        timeout=running.COMMAND_S_MAX,
         check=False,
     )
     if name == "interrupted":

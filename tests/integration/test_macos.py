@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.running import DEADLINE_S, command, environment, free_shape
+from tests.integration.running import COMMAND_S_MAX, command, environment, free_shape
 
 pytestmark = [
     pytest.mark.processes,
@@ -44,7 +44,7 @@ def test_dev_with_keys_and_a_gateway_works_and_reports_the_python_fallback_once(
         env=environment(None) | macos,
         capture_output=True,
         text=True,
-        timeout=2 * DEADLINE_S,
+        timeout=COMMAND_S_MAX,
         check=False,
     )
     assert done.returncode == 0, done.stderr

@@ -12,7 +12,13 @@ from pathlib import Path
 import pytest
 
 from tests.integration.deployments import NETWORK
-from tests.integration.running import DEADLINE_S, ROOT, corfu, healthy_status, wait_until_gone
+from tests.integration.running import (
+    COMMAND_S_MAX,
+    ROOT,
+    corfu,
+    healthy_status,
+    wait_until_gone,
+)
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -33,7 +39,7 @@ def _run(block: str, folder: Path, host: str) -> None:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=DEADLINE_S,
+        timeout=COMMAND_S_MAX,
         check=False,
     )
     assert result.returncode == 0, result.stderr

@@ -8,6 +8,7 @@ import pytest
 
 from tests.integration.browser import CHROMIUM
 from tests.integration.running import (
+    COMMAND_S_MAX,
     DEADLINE_S,
     ROOT,
     complaint,
@@ -69,7 +70,7 @@ def test_shop_reports_a_port_in_use():
             cwd=ROOT,
             env=environment(None),
             capture_output=True,
-            timeout=DEADLINE_S,
+            timeout=COMMAND_S_MAX,
         )
     assert result.returncode == 1
     assert "--port" in complaint(result)

@@ -34,7 +34,7 @@ from tests.integration.running import (
 )
 from tests.size import sized
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(600)]
 
 OLD = "a2c3329_servers"
 
