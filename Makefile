@@ -12,7 +12,6 @@ PACKAGING := build/packaging
 DOCS_TOOLS := build/docs-tools
 # Until `make setup` has finished once, the demo has a small environment without the fast path.
 DEMO := build/demo
-DEMO_VENV := $(if $(wildcard $(INSTALLED)),$(VENV),$(DEMO))
 DIST := dist
 SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
 
@@ -49,13 +48,14 @@ $(INSTALLED): pyproject.toml setup.py corfu/fastpath/Cargo.toml $(shell find cor
 	$(BIN)/python -m pip install --disable-pip-version-check --progress-bar off -e '.[dev]'
 	@touch $@
 
-$(DEMO)/.installed: pyproject.toml setup.py
+$(DEMO)/.installed: pyproject.toml
 	@# An interrupted installation may have left incomplete packages.
 	@rm -rf $(DEMO)
 	$(call create-venv,$(DEMO))
-	@echo "Installing corfu-log and its required dependencies, without compiling the Rust fast path."
-	@CORFU_SKIP_FAST_PATH=1 CORFU_REQUIRE_FAST_PATH= \
-		$(DEMO)/bin/python -m pip install -q --disable-pip-version-check --no-compile -e .
+	@echo "Installing the required dependencies of corfu-log. The demo needs no Rust build."
+	@"$(PYTHON)" -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
+		< $< > $(DEMO)/requirements.txt
+	@$(DEMO)/bin/python -m pip install -q --disable-pip-version-check --no-compile -r $(DEMO)/requirements.txt
 	@touch $@
 
 $(PACKAGING)/.installed: deploy/packaging/requirements.txt
@@ -122,12 +122,17 @@ test-all: check ## Run all tests; some need system packages, which are installed
 rules: ## List the tests that cover each rule of docs/reference/protocol.md
 	@"$(PYTHON)" -m tests.rules
 
-# A compiled module in the checkout may be outdated, because only `make setup` rebuilds it.
-ifeq ($(DEMO_VENV),$(DEMO))
-demo: export CORFU_FAST_PATH := off
+ifneq ($(wildcard $(INSTALLED)),)
+demo: $(INSTALLED) ## Append the standard library's sources to a cluster, kill its leader and verify the log
+	@$(BIN)/python -m corfu.tools.lab.demo
+else
+# Links give the sources their installed layout without a build. The fast path is off because a compiled module in the
+# checkout may be outdated: only `make setup` rebuilds it.
+demo: $(DEMO)/.installed
+	@rm -rf $(DEMO)/view && mkdir -p $(DEMO)/view/corfu
+	@ln -s $(addprefix ../../../../,$(wildcard corfu/*) archiver deploy gateway sequencer storage_units tools) $(DEMO)/view/corfu
+	@CORFU_FAST_PATH=off PYTHONSAFEPATH=1 PYTHONPATH="$(CURDIR)/$(DEMO)/view" $(DEMO)/bin/python -m corfu.tools.lab.demo
 endif
-demo: $(DEMO_VENV)/.installed ## Append the standard library's sources to a cluster, kill its leader and verify the log
-	@$(DEMO_VENV)/bin/python -m corfu.tools.lab.demo
 
 recommender: $(INSTALLED) ## Run the example shop with live recommendations (docs/recommender.md)
 	@data=$$(mktemp -d) && trap 'rm -rf "$$data"' EXIT && trap : INT TERM HUP && \
