@@ -1,5 +1,8 @@
-"""The public module of `Compression`, which programs import and pickles name."""
+"""The public module of `Compression`, which programs import and pickles name.
 
-from corfu.formats.compression import Compression
+Older pickles of a `Batch` also name `EntryCodec` here.
+"""
 
-__all__ = ["Compression"]
+from corfu.formats.compression import Compression, EntryCodec
+
+__all__ = ["Compression", "EntryCodec"]
