@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import re
 import secrets
 import sys
@@ -14,6 +15,9 @@ from corfu.types import Address
 from tests.integration.running import DEADLINE_S, environment, healthy_status, program_output
 
 RELEASED = Path(__file__).parent / "released"
+
+RELEASES = ("3368f5f5",)
+"""The commits whose folders and pickles store_release.py has written."""
 
 OLD_GATEWAY = sys.executable, "-c", "from corfu.tools.kafka.command import gateway; gateway()"
 """`corfu gateway` in the sources `038a95d_gateway`."""
@@ -29,6 +33,16 @@ def unpacked(commit, folder):
         # Python 3.11.2 has no filters yet, and takes no argument for one.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
+    return folder
+
+
+def on_free_ports(folder):
+    """Make `corfu dev` start a stored cluster with one replica on free ports."""
+    file = folder / "dev.json"
+    stored = json.loads(file.read_text())
+    shape = stored["shape"]
+    shape["base_port"] = free_base_port(1 + shape["chains"] * shape["replicas"] + shape["spares"])
+    file.write_text(json.dumps(stored))
     return folder
 
 

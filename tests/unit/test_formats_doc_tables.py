@@ -232,9 +232,9 @@ def test_codecs_are_listed_with_their_numbers() -> None:
 def test_every_format_version_has_a_sample_folder_that_a_test_opens() -> None:
     tests = Path(__file__).parents[1] / "integration"
     stored = {path.name.removesuffix(".tar.xz") for path in (tests / "released").iterdir()}
-    folders = {name for name in stored if re.fullmatch(r"[0-9a-f]{7}(_retention)?", name)}
-    assert {name for row in rows_of("Common to all") for name in row[2].split(", ")} == folders
-    sources = "".join(path.read_text() for path in tests.glob("test_*.py"))
+    folders = {name for name in stored if re.fullmatch(r"[0-9a-f]{7,8}(_retention)?", name)}
+    assert {name for row in rows_of("Common to all") for name in row[3].split(", ")} == folders
+    sources = "".join(path.read_text() for path in tests.glob("*.py"))
     assert [name for name in folders if f'"{name}"' not in sources] == []
 
 
