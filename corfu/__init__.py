@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from corfu import sync
     from corfu.client.connecting import connect
     from corfu.client.settings import ClientSettings
+    from corfu.config import LinkSettings
     from corfu.embedded.opening import local
     from corfu.errors import (
         AccessError,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from corfu.formats.compression import Compression
     from corfu.formats.labels import NewRecord
     from corfu.guarded import GuardedStream
+    from corfu.keys import AccessKey
     from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, Place
     from corfu.member import Member
     from corfu.queues.jobs import Job
@@ -66,6 +68,7 @@ __all__ = [
     "EARLIEST",
     "LATEST",
     "AccessError",
+    "AccessKey",
     "AppendError",
     "AppendUnknownError",
     "ArchiveFileError",
@@ -82,6 +85,7 @@ __all__ = [
     "Job",
     "JunkError",
     "LimitError",
+    "LinkSettings",
     "Log",
     "LogStateError",
     "LogStats",
@@ -117,6 +121,8 @@ _HOMES = {
     "Batch": "corfu.read_batch",
     "connect": "corfu.client.connecting",
     "ClientSettings": "corfu.client.settings",
+    "LinkSettings": "corfu.config",
+    "AccessKey": "corfu.keys",
     "Compression": "corfu.formats.compression",
     "local": "corfu.embedded.opening",
     "AccessError": "corfu.errors",
