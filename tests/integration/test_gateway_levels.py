@@ -24,7 +24,12 @@ from tests.sim.gateways import Scenario
 from tests.sim.harness import passing_run
 from tests.sim.kafka_partitions import batch, numbered, produce
 from tests.unit.gateway.kafka import command_harness
-from tests.unit.gateway.kafka.command_harness import arbitrary, batch_entry, command_entry, state  # noqa: F401
+from tests.unit.gateway.kafka.command_harness import (
+    arbitrary,
+    batch_entry,
+    command_entry,
+    new_state,
+)
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -82,11 +87,11 @@ def check_steps(old, monkeypatch):
     return check
 
 
-def test_random_commands_of_level_1_have_the_effect_that_they_had_in_038a95d(state, check_steps):  # noqa: F811
+def test_random_commands_of_level_1_have_the_effect_that_they_had_in_038a95d(check_steps):
     rng = random.Random(1)
     types = [each for each, level in COMMAND_LEVELS.items() if level == 1]
     kinds = [inspect.type_info(each) for each in types if each is not RaiseLevel]
-    packed = state.pack()
+    packed = new_state().pack()
     for _ in range(10):
         gateway_state = GatewayState.unpack(packed)
         for _ in range(150):

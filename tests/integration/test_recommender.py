@@ -9,7 +9,6 @@ import pytest
 from tests.integration.browser import CHROMIUM
 from tests.integration.running import (
     COMMAND_S_MAX,
-    DEADLINE_S,
     ROOT,
     complaint,
     environment,

@@ -1,6 +1,5 @@
 """Test helpers: builds commands and batches, and applies them to a gateway state."""
 
-import pytest
 from msgspec import inspect
 
 from corfu.formats.compression import Compression, EntryCodec
@@ -46,8 +45,7 @@ def batch_entry(fence, partition=0, **more):
     return encode_entry([b"x"], 0, encode_batch_headers([label]))
 
 
-@pytest.fixture
-def state():
+def new_state():
     made = GatewayState(streams=InternalStreams(1, 2, 3))
     for node in (1, 2):
         assert write(made, RegisterNode(node, "host", 9090 + node, 10 + node, made.at, ()))

@@ -35,8 +35,14 @@ from tests.unit.gateway.kafka.command_harness import (
     arbitrary,
     batch_entry,
     command_entry,
+    new_state,
     write,
 )
+
+
+@pytest.fixture
+def state():
+    return new_state()
 
 
 def test_claim_fences_older_claims_commands_and_batches(state):
