@@ -61,10 +61,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if isinstance(item, pytest.Function) and _shares_with_its_file(item):
             item.add_marker(pytest.mark.xdist_group(item.path.name))
     waits = [item for item in items if item.get_closest_marker("processes")]
+    waits.sort(key=_own_timeout_s, reverse=True)
     computes = [item for item in items if item.path.parent.name in _COMPUTES]
     first = _merged(waits, computes)
     early = set(first)
     items[:] = [*first, *(item for item in items if item not in early)]
+
+
+def _own_timeout_s(item: pytest.Item) -> float:
+    marker = item.get_closest_marker("timeout")
+    return marker.args[0] if marker else 0
 
 
 def _shares_with_its_file(item: pytest.Function) -> bool:
