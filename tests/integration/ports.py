@@ -13,7 +13,7 @@ _CLUSTER_PORTS_MAX = 20
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
 
-_base_ports = deque(range(10_000, 19_000, _CLUSTER_PORTS_MAX)[_WORKER::_WORKERS])
+_base_ports = deque(range(10_000, 17_000, _CLUSTER_PORTS_MAX)[_WORKER::_WORKERS])
 # Concurrent test runs start at different ports.
 _base_ports.rotate(secrets.randbelow(len(_base_ports)))
 
