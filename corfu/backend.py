@@ -11,10 +11,7 @@ from typing import NamedTuple, Protocol
 from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.client.reads.cache import ValueCache
-from corfu.errors import (
-    UnwrittenError,
-    UsageError,
-)
+from corfu.errors import UnwrittenError, UsageError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition
 from corfu.formats.filters import Filter

@@ -17,11 +17,7 @@ from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
 from corfu.client.appends.packing import Submitted
 from corfu.client.directory import checked_name, checked_streams
-from corfu.errors import (
-    DeletedRecordError,
-    UnwrittenError,
-    UsageError,
-)
+from corfu.errors import DeletedRecordError, UnwrittenError, UsageError
 from corfu.formats.entry import ENTRY_HEAD_BYTES
 from corfu.formats.entry_ids import ClientId
 from corfu.formats.labels import NewRecord
@@ -719,36 +715,38 @@ class Log(abc.ABC):
         Appends that are still unresolved raise AppendUnknownError where they are awaited. Iterators
         and other calls raise UsageError. Closing a closed log does nothing.
         """
-        if self.internals.is_closed:
+        internals = self.internals
+        if internals.is_closed:
             return
-        if self.internals.is_forked:
+        if internals.is_forked:
             # After a fork, the socket or folder and the pending appends belong to the parent.
-            self.internals.is_closed = True
+            internals.is_closed = True
             return
-        if not self.internals.in_own_loop():
+        if not internals.in_own_loop():
             raise UsageError(OTHER_LOOP)
         seconds = checked_timeout(timeout, at_once=True)
-        seconds = self.internals.close_s if seconds is None else seconds
+        seconds = internals.close_s if seconds is None else seconds
         try:
-            if self.internals.workers:
+            if internals.workers:
                 # Workers append their last outcomes, so the log must still be open.
-                until = self.internals.now() + seconds
-                await asyncio.gather(*(queue.leave(seconds) for queue in self.internals.workers))
-                seconds = until - self.internals.now()
+                until = internals.now() + seconds
+                await asyncio.gather(*(worker.leave(seconds) for worker in internals.workers))
+                seconds = until - internals.now()
         finally:
             await self._close_backend(seconds)
 
     async def _close_backend(self, seconds: float) -> None:
-        if self.internals.is_closed:
+        internals = self.internals
+        if internals.is_closed:
             return
-        self.internals.is_closed = True
+        internals.is_closed = True
         try:
-            if self.internals.members:
-                until = self.internals.now() + seconds
-                await asyncio.gather(*(member.leave(seconds) for member in self.internals.members))
-                seconds = until - self.internals.now()
+            if internals.members:
+                until = internals.now() + seconds
+                await asyncio.gather(*(member.leave(seconds) for member in internals.members))
+                seconds = until - internals.now()
         finally:
-            await self.internals.backend.close(seconds)
+            await internals.backend.close(seconds)
 
     async def __aenter__(self) -> Self:
         return self

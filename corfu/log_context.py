@@ -7,13 +7,8 @@ from copy import copy
 from typing import TypeVar
 
 from corfu.backend import Backend
-from corfu.errors import (
-    CorfuError,
-    UsageError,
-)
-from corfu.places import (
-    checked_timeout,
-)
+from corfu.errors import CorfuError, UsageError
+from corfu.places import checked_timeout
 from corfu.retries import LASTING_ERRORS, retry
 from corfu.stats import ThroughputCounter
 

@@ -13,18 +13,11 @@ from corfu.backend import Backend
 from corfu.client.appends.large_limits import check_large, check_record_size
 from corfu.client.appends.packing import AnyRecord, chunks
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.errors import (
-    AppendError,
-    UsageError,
-)
+from corfu.errors import AppendError, UsageError
 from corfu.formats.labels import NewRecord
 from corfu.log_context import LogContext
 from corfu.messages import SlotMapping
-from corfu.places import (
-    Edge,
-    checked_offset,
-    trim_end,
-)
+from corfu.places import Edge, checked_offset, trim_end
 from corfu.scans.scanner import Scanner
 from corfu.table_follower import TableFollower
 from corfu.types import Offset, Position

@@ -11,12 +11,7 @@ import struct
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import NamedTuple, TypeVar
 
-from corfu.errors import (
-    CorfuError,
-    NotAwaitedError,
-    OldReplicaError,
-    TooLargeError,
-)
+from corfu.errors import CorfuError, NotAwaitedError, OldReplicaError, TooLargeError
 from corfu.formats.labels import NewRecord
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.log_internals import LogInternals

@@ -13,12 +13,7 @@ from copy import copy
 from functools import partial
 
 from corfu.backend import TombstoneCheck
-from corfu.errors import (
-    LostError,
-    MissedTombstoneError,
-    TrimmedError,
-    UnavailableError,
-)
+from corfu.errors import LostError, MissedTombstoneError, TrimmedError, UnavailableError
 from corfu.messages import GuardedInfo
 from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done

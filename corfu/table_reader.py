@@ -10,11 +10,7 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from corfu.backend import ScanRules, TombstoneCheck
-from corfu.errors import (
-    LostError,
-    MissedTombstoneError,
-    TrimmedError,
-)
+from corfu.errors import LostError, MissedTombstoneError, TrimmedError
 from corfu.log_context import LogContext
 from corfu.messages import GuardedInfo
 from corfu.places import EARLIEST, OnLost

@@ -19,13 +19,7 @@ from corfu.messages import GuardedKind
 from corfu.places import OnLost, checked_timeout
 from corfu.scans.iterators import ResumableIterator
 from corfu.streams import checked_bytes
-from corfu.table_reader import (
-    GAP_ERRORS,
-    Rows,
-    TableReader,
-    TableSource,
-    apply_records,
-)
+from corfu.table_reader import GAP_ERRORS, Rows, TableReader, TableSource, apply_records
 from corfu.types import Position
 
 T = TypeVar("T")

@@ -20,9 +20,7 @@ from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import KeyManager
 from corfu.types import Address, Epoch, Incarnation, ReplicaId, Slot
 
-from .address_updater import (
-    AddressUpdater,
-)
+from .address_updater import AddressUpdater
 from .events import (
     Alarm,
     ArchiveRequested,

@@ -21,10 +21,7 @@ from corfu.client.directory import DirectoryClient
 from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.settings import ClientSettings
 from corfu.client.tenants import TenantClient
-from corfu.errors import (
-    UnavailableError,
-    UsageError,
-)
+from corfu.errors import UnavailableError, UsageError
 from corfu.formats.entry_ids import EntryIds, new_client_id
 from corfu.formats.filters import Filter
 from corfu.formats.large import LargeAppend
@@ -34,10 +31,7 @@ from corfu.groups.heartbeat import HeartbeatRunner
 from corfu.keys import Role
 from corfu.log import Log
 from corfu.log_internals import LogInternals
-from corfu.messages import (
-    MemberId,
-    TrimReached,
-)
+from corfu.messages import MemberId, TrimReached
 from corfu.places import checked_offset, trim_end
 from corfu.policy_arguments import Duration
 from corfu.scans.seek import span_times

@@ -7,9 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from copy import copy
 from typing import TypeVar
 
-from corfu.errors import (
-    LostError,
-)
+from corfu.errors import LostError
 from corfu.formats.labels import NewRecord
 from corfu.log_internals import LogInternals
 from corfu.manual_transaction import ManualTransaction

@@ -104,9 +104,10 @@ async def scan_kept(
     only = Filter(frozenset(streams))
     while end is None or start < end:
         try:
-            async with aclosing(
-                log.internals.scanner.joined_scan(start, end, log.internals.timeout_s, only, KEPT)
-            ) as scan:
+            scan = log.internals.scanner.joined_scan(
+                start, end, log.internals.timeout_s, only, KEPT
+            )
+            async with aclosing(scan):
                 async for values in scan:
                     if values:
                         start = Offset(values[-1].offset + 1)

@@ -11,10 +11,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.messages import (
-    GetToken,
-    GetTokenIf,
-)
+from corfu.messages import GetToken, GetTokenIf
 from corfu.sequencer.settings import STEADY_S, SequencerSettings
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 

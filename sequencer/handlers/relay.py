@@ -11,19 +11,10 @@ only get tokens. A client uses the id of a `RelayAppend` for nothing else.
 from __future__ import annotations
 
 from corfu.layout import Layout
-from corfu.messages import (
-    RELAY_OFFSETS_MAX,
-    Deliver,
-    GetToken,
-    Grant,
-    RelayAppend,
-    Relayed,
-)
+from corfu.messages import RELAY_OFFSETS_MAX, Deliver, GetToken, Grant, RelayAppend, Relayed
 from corfu.types import Address
 
-from .grants import (
-    RelayState,
-)
+from .grants import RelayState
 from .tokens import TokenHandler, TokenReply
 
 _REQUEST_BYTES = 120

@@ -29,10 +29,7 @@ from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.types import Address, Epoch, Offset, RequestId
 
 from .conditions import is_well_formed
-from .grants import (
-    GrantFields,
-    Grants,
-)
+from .grants import GrantFields, Grants
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import FastPathHandler

@@ -10,11 +10,7 @@ import math
 
 from msgspec import Struct
 
-from corfu.messages import (
-    GetTail,
-    GetToken,
-    RelayAppend,
-)
+from corfu.messages import GetTail, GetToken, RelayAppend
 from corfu.types import Address, RequestId
 
 

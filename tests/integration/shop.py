@@ -9,14 +9,7 @@ import sys
 from contextlib import asynccontextmanager
 
 from tests.integration.browser import browser
-from tests.integration.running import (
-    DEADLINE_S,
-    ROOT,
-    alive,
-    command,
-    environment,
-    until,
-)
+from tests.integration.running import DEADLINE_S, ROOT, alive, command, environment, until
 
 EXAMPLE = (sys.executable, "-m", "examples.recommender")
 

@@ -12,13 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.deployments import NETWORK
-from tests.integration.running import (
-    COMMAND_S_MAX,
-    ROOT,
-    corfu,
-    healthy_status,
-    wait_until_gone,
-)
+from tests.integration.running import COMMAND_S_MAX, ROOT, corfu, healthy_status, wait_until_gone
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 

@@ -7,13 +7,7 @@ import subprocess
 import pytest
 
 from tests.integration.browser import CHROMIUM
-from tests.integration.running import (
-    COMMAND_S_MAX,
-    ROOT,
-    complaint,
-    environment,
-    free_shape,
-)
+from tests.integration.running import COMMAND_S_MAX, ROOT, complaint, environment, free_shape
 from tests.integration.shop import EXAMPLE, ask, click, look_at, shop, until_answer
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]

@@ -4,11 +4,7 @@ import asyncio
 
 from corfu.gateway.kafka.state.errors import Code
 from corfu.tools.lab.sim.kafka_clients import Client, Observations
-from corfu.tools.lab.sim.kafka_transactions import (
-    TOPIC,
-    Producer,
-    read_committed,
-)
+from corfu.tools.lab.sim.kafka_transactions import TOPIC, Producer, read_committed
 
 
 def client(scenario):

@@ -2,10 +2,7 @@
 
 import asyncio
 
-from corfu.messages import (
-    KeyHash,
-    Shape,
-)
+from corfu.messages import KeyHash, Shape
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from tests.sim.harness import play

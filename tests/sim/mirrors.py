@@ -4,9 +4,7 @@ import asyncio
 import contextlib
 
 from corfu.tools.mirror.copier import Mirror
-from corfu.tools.mirror.state import (
-    MirrorSpec,
-)
+from corfu.tools.mirror.state import MirrorSpec
 from tests.sim.archive import ArchiveScenario
 
 SHOP = MirrorSpec(("carts", "sold", "stock"), ("seller",), "")

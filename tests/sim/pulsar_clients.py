@@ -10,12 +10,7 @@ import pytest
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.message_ids import EARLIEST
 from corfu.gateway.pulsar.protocol.names import parse_topic
-from corfu.gateway.pulsar.protocol.wire import (
-    ACK_CUMULATIVE,
-    POSITION_EARLIEST,
-    Command,
-    SubType,
-)
+from corfu.gateway.pulsar.protocol.wire import ACK_CUMULATIVE, POSITION_EARLIEST, Command, SubType
 from corfu.gateway.pulsar.service import PulsarTopicSettings
 from corfu.tools.lab.sim.pulsar_clients import payloads_of
 from corfu.tools.lab.sim.pulsar_hosts import PulsarHost

@@ -6,9 +6,7 @@ import pytest
 
 from corfu.client.trim_holds import release_trim_limit
 from corfu.errors import UsageError
-from corfu.formats.batches import (
-    Codec,
-)
+from corfu.formats.batches import Codec
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.state.errors import Code

@@ -10,12 +10,7 @@ from msgspec.structs import replace
 
 from corfu.formats.labels import slot_of
 from corfu.groups.heartbeat import HeartbeatLoop
-from corfu.messages import (
-    EXTENDED_NUMBER_MIN,
-    GroupHeartbeatReply,
-    KeyHash,
-    SlotMapping,
-)
+from corfu.messages import EXTENDED_NUMBER_MIN, GroupHeartbeatReply, KeyHash, SlotMapping
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.streams.group import _skipped

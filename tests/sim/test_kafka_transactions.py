@@ -13,12 +13,7 @@ from corfu.gateway.kafka.broker.commit_copier import CommitCopier
 from corfu.gateway.kafka.handlers import transactions as transaction_handler
 from corfu.gateway.kafka.state import transactions
 from corfu.gateway.kafka.state.errors import Code
-from corfu.tools.lab.sim.kafka_transactions import (
-    TOPIC,
-    FencedError,
-    Producer,
-    stable_offset,
-)
+from corfu.tools.lab.sim.kafka_transactions import TOPIC, FencedError, Producer, stable_offset
 from tests.sim.forced_trim import release_and_trim
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_transactions import client, consumed, native, started

@@ -22,16 +22,7 @@ from corfu.messages import (
 )
 from corfu.rights import Operation, QuotaChange, QuotaKind, ResourceType, RightsChange, Rule
 from corfu.tools.console.gateway_metrics import kinesis_counters
-from tests.sim.kinesis import (
-    HALF,
-    Client,
-    Exchange,
-    arn,
-    data_of,
-    error_of,
-    kinesis_test,
-    shard,
-)
+from tests.sim.kinesis import HALF, Client, Exchange, arn, data_of, error_of, kinesis_test, shard
 
 DENIED, THROTTLED = "AccessDeniedException", "ProvisionedThroughputExceededException"
 OWN = Rule(ResourceType.TOPIC, "shop.", True, Operation.ALL)

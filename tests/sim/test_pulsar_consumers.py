@@ -13,23 +13,13 @@ from corfu.gateway.pulsar.protocol.compression import CompressionType
 from corfu.gateway.pulsar.protocol.errors import ServerError
 from corfu.gateway.pulsar.protocol.message_ids import EARLIEST, LATEST
 from corfu.gateway.pulsar.protocol.names import parse_topic
-from corfu.gateway.pulsar.protocol.wire import (
-    Command,
-    SingleMessageMetadata,
-    SubType,
-    decode_body,
-)
+from corfu.gateway.pulsar.protocol.wire import Command, SingleMessageMetadata, SubType, decode_body
 from corfu.gateway.pulsar.topics import batch_cache, batches
 from corfu.gateway.pulsar.topics.entries import rows_bytes
 from corfu.gateway.pulsar.topics.key_shared import HASHES, key_hash
 from corfu.queues import state as queue_state
 from corfu.queues.rows import due_header, load_queues
-from tests.sim.pulsar_clients import (
-    TOPIC,
-    gateway_test,
-    id_fields,
-    refusal,
-)
+from tests.sim.pulsar_clients import TOPIC, gateway_test, id_fields, refusal
 
 
 def batch(letters):

@@ -11,12 +11,7 @@ from functools import partial
 
 from corfu.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
-from corfu.table_reader import (
-    Rows,
-    TableReader,
-    TableSource,
-    apply_records,
-)
+from corfu.table_reader import Rows, TableReader, TableSource, apply_records
 from corfu.types import Offset
 
 from .catalog import StateRange

@@ -8,14 +8,8 @@ from dataclasses import dataclass, field
 
 from corfu.config import LinkSettings
 from corfu.link import Link
-from corfu.messages import (
-    Message,
-)
-from corfu.types import (
-    Address,
-    ClusterId,
-    Incarnation,
-)
+from corfu.messages import Message
+from corfu.types import Address, ClusterId, Incarnation
 
 OWN = Address("10.0.0.1", 1)
 

@@ -9,17 +9,7 @@ from dataclasses import dataclass, field
 
 from corfu.config import LinkSettings
 from corfu.link import Link
-from corfu.messages import (
-    Entries,
-    Entry,
-    Forward,
-    Message,
-    Ping,
-    Pong,
-    Read,
-    Write,
-    Written,
-)
+from corfu.messages import Entries, Entry, Forward, Message, Ping, Pong, Read, Write, Written
 from corfu.types import (
     Address,
     ClusterId,

@@ -14,16 +14,7 @@ import pytest
 from corfu.config import LinkSettings
 from corfu.effects import Effect, Fetch, Persist, Send
 from corfu.fastpath import native
-from corfu.messages import (
-    Entries,
-    Entry,
-    GetSpace,
-    GetStatus,
-    Message,
-    Ping,
-    Pong,
-    SpaceIs,
-)
+from corfu.messages import Entries, Entry, GetSpace, GetStatus, Message, Ping, Pong, SpaceIs
 from corfu.ports import UnansweredError
 from corfu.runtime.committer import MARK_IDLE_S, SPARE_RETRY_S
 from corfu.runtime.driver import Driver

@@ -5,11 +5,7 @@ from hypothesis import strategies as st
 
 from corfu import schema
 from corfu.layout import Layout, Segment, merged, overlap, problems
-from corfu.types import (
-    Offset,
-    Range,
-    UnitId,
-)
+from corfu.types import Offset, Range, UnitId
 from tests.unit.corfu.layouts import layout
 
 TWO_CHAINS = ((UnitId(1), UnitId(2), UnitId(3)), (UnitId(4), UnitId(5), UnitId(6)))

@@ -15,16 +15,7 @@ from corfu.link.control import FLAG_TRANSFER
 from corfu.link.counters import LinkCounters
 from corfu.link.reassembly import Reassembly
 from corfu.storage_units.storage.state import chain_positions_of
-from corfu.types import (
-    Address,
-    ClusterId,
-    Epoch,
-    Incarnation,
-    Offset,
-    Range,
-    RequestId,
-    UnitId,
-)
+from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, Range, RequestId, UnitId
 from tests.size import some
 from tests.unit.corfu.layouts import UNITS, layout
 

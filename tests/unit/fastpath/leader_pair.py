@@ -6,12 +6,7 @@ import random
 import struct
 from collections import Counter
 
-from corfu.messages import (
-    CONDITION_HASHES_MAX,
-    GetToken,
-    GetTokenIf,
-    Rejected,
-)
+from corfu.messages import CONDITION_HASHES_MAX, GetToken, GetTokenIf, Rejected
 from corfu.sequencer.handlers import grants as fallback
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings

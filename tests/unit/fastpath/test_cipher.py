@@ -8,13 +8,7 @@ import pytest
 
 from corfu.link import cipher
 from corfu.messages import KIND_OF, Read
-from tests.unit.fastpath.cipher_pair import (
-    ADDRESSES,
-    KEYS,
-    BothCiphers,
-    frame,
-    run_calls,
-)
+from tests.unit.fastpath.cipher_pair import ADDRESSES, KEYS, BothCiphers, frame, run_calls
 
 
 @pytest.mark.more

@@ -12,11 +12,7 @@ from corfu.formats.entry import decode_entry, headers_of
 from corfu.formats.labels import summary_of
 from corfu.messages import GetToken, Grant, Write
 from corfu.types import Epoch, Offset, Position, RequestId
-from tests.unit.fastpath.client_bench import (
-    SESSION,
-    SETTINGS,
-    World,
-)
+from tests.unit.fastpath.client_bench import SESSION, SETTINGS, World
 
 
 @pytest.fixture

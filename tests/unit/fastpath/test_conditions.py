@@ -9,19 +9,10 @@ import pytest
 
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import encode_entry
-from corfu.messages import (
-    GetToken,
-    GetTokenIf,
-    Grant,
-    MayHaveChanged,
-    Write,
-    Written,
-)
+from corfu.messages import GetToken, GetTokenIf, Grant, MayHaveChanged, Write, Written
 from corfu.types import Position
 from tests.unit.fastpath.client_bench import HEAD, LEADER, World
-from tests.unit.fastpath.leader_pair import (
-    compare_leaders,
-)
+from tests.unit.fastpath.leader_pair import compare_leaders
 
 
 @pytest.mark.rule("checked-at-grant")

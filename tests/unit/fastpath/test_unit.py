@@ -10,12 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from corfu.messages import (
-    READ_HEADS,
-    Entries,
-    Message,
-    ReadFiltered,
-)
+from corfu.messages import READ_HEADS, Entries, Message, ReadFiltered
 from corfu.types import OFFSET_MAX, Address
 from tests.filtering import entry_of
 from tests.size import some

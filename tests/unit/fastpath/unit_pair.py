@@ -11,15 +11,7 @@ from msgspec.structs import replace
 from corfu.effects import Effect, Fetch, Send
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
-from corfu.messages import (
-    Deliver,
-    Durable,
-    FanOutWrite,
-    Message,
-    Offer,
-    Read,
-    Write,
-)
+from corfu.messages import Deliver, Durable, FanOutWrite, Message, Offer, Read, Write
 from corfu.ports import DiskOperation
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 from tests.unit.storage_units.unit_bench import (

@@ -17,13 +17,7 @@ from corfu.layout import Segment, Unit
 from corfu.messages import RebuildStatus
 from corfu.placement import location_counters
 from corfu.tools.cli.reports.placement_status import with_placement, zone_lines
-from corfu.types import (
-    NO_INCARNATION,
-    Address,
-    Epoch,
-    Offset,
-    UnitId,
-)
+from corfu.types import NO_INCARNATION, Address, Epoch, Offset, UnitId
 from tests.unit.tools.statuses import (
     ASKED,
     HEALTHY,

@@ -32,12 +32,7 @@ from corfu.tools.cli.common.tables import (
     table_console,
 )
 from corfu.tools.cli.reports.status_archive import find_archive
-from corfu.tools.cli.reports.unit_status import (
-    ChainUnit,
-    Rebuilds,
-    chain_units,
-    rebuilds_of,
-)
+from corfu.tools.cli.reports.unit_status import ChainUnit, Rebuilds, chain_units, rebuilds_of
 from corfu.types import Offset, Range, UnitId
 
 from .goals import GOAL_HELP, goal_options, run_goal, wanted_replicas

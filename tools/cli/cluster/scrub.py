@@ -17,12 +17,7 @@ from corfu.addresses import parse_addresses
 from corfu.health import assess
 from corfu.messages import ScrubIs
 from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
-from corfu.tools.cli.clients.scrub_client import (
-    ScrubProgress,
-    best_status,
-    scrub_text,
-    start_scrub,
-)
+from corfu.tools.cli.clients.scrub_client import ScrubProgress, best_status, scrub_text, start_scrub
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import Status
 from corfu.tools.cli.common.runner import run

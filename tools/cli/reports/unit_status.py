@@ -5,11 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from corfu.departures import Departure, departures
-from corfu.health import (
-    Health,
-    is_up,
-    percent,
-)
+from corfu.health import Health, is_up, percent
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.types import Offset, UnitId

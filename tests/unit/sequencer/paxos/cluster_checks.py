@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from corfu.sequencer.replica import ReplicaCore as Core
-from tests.unit.sequencer.replica_bench import (
-    ReplicaCluster,
-)
+from tests.unit.sequencer.replica_bench import ReplicaCluster
 
 
 def members(core: Core) -> set[int]:

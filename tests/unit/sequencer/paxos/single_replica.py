@@ -26,20 +26,10 @@ from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.storage import read_identity, restore
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.replica import ReplicaCore
-from corfu.sequencer.state.model import (
-    Noop,
-    RegisterUnit,
-    encode,
-    first_state,
-)
+from corfu.sequencer.state.model import Noop, RegisterUnit, encode, first_state
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Ballot, ReplicaId, RequestId, Slot
-from tests.unit.sequencer.replica_bench import (
-    SETTINGS,
-    bootstrap,
-    incarnation,
-    replica_address,
-)
+from tests.unit.sequencer.replica_bench import SETTINGS, bootstrap, incarnation, replica_address
 from tests.unit.sequencer.state.states import unit
 
 FORMATTED = first_state(bootstrap().layout()).formatted

@@ -25,12 +25,7 @@ from corfu.messages import (
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.context import PaxosPhase
 from corfu.sequencer.paxos.storage import snapshot_operations
-from corfu.sequencer.state.model import (
-    ActivateLayout,
-    Command,
-    Noop,
-    SealedUnit,
-)
+from corfu.sequencer.state.model import ActivateLayout, Command, Noop, SealedUnit
 from corfu.types import Ballot, Offset, ReplicaId, RequestId, Slot
 from tests.unit.sequencer.paxos.single_replica import (
     FORMATTED,

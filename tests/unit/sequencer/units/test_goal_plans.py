@@ -14,14 +14,7 @@ from corfu.sequencer.state.model import CloseUntil, RegisterUnit, ReplicaState
 from corfu.sequencer.units.planner import UnitSurvey, changes, plan, rebuilds
 from corfu.types import UnitId
 from tests.size import some
-from tests.unit.sequencer.state.states import (
-    LEADER,
-    bad,
-    chains,
-    ended,
-    good,
-    stated,
-)
+from tests.unit.sequencer.state.states import LEADER, bad, chains, ended, good, stated
 from tests.unit.sequencer.units.planning import (
     begun,
     chains_of,

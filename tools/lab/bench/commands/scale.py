@@ -14,9 +14,7 @@ from corfu.tools.cli.common.options import output_option
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import counted, plain_table
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side
-from corfu.tools.lab.bench.comparison_command import (
-    run_comparison,
-)
+from corfu.tools.lab.bench.comparison_command import run_comparison
 from corfu.tools.lab.bench.comparison_report import summarize
 from corfu.tools.lab.bench.emulated_hosts import Network, can_shape_traffic, unavailable_reason
 from corfu.tools.lab.bench.network_emulator import LinkProperties

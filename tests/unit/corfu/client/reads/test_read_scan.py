@@ -9,26 +9,10 @@ from msgspec.structs import replace
 
 import corfu.log
 from corfu.client.log_client import LogClient
-from corfu.errors import (
-    LostError,
-    TrimmedError,
-    UnavailableError,
-    UnwrittenError,
-    UsageError,
-)
+from corfu.errors import LostError, TrimmedError, UnavailableError, UnwrittenError, UsageError
 from corfu.layout import Segment
-from corfu.messages import (
-    Entries,
-    Fill,
-    Message,
-    Read,
-)
-from corfu.types import (
-    Address,
-    Offset,
-    Position,
-    State,
-)
+from corfu.messages import Entries, Fill, Message, Read
+from corfu.types import Address, Offset, Position, State
 from tests.unit.corfu.client_world import (
     CHAINS,
     DROP,

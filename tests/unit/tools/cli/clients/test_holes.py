@@ -20,16 +20,7 @@ from corfu.tools.cli.clients.hole_search import (
 )
 from corfu.tools.cli.cluster.holes import advice, wanted_span
 from corfu.tools.cli.reports.hole_text import age_text
-from corfu.types import (
-    NO_INCARNATION,
-    Epoch,
-    Incarnation,
-    Offset,
-    Range,
-    RequestId,
-    State,
-    UnitId,
-)
+from corfu.types import NO_INCARNATION, Epoch, Incarnation, Offset, Range, RequestId, State, UnitId
 from tests.unit.tools.cli.clients.fake_units import UNITS, Units, units_layout
 
 A, B, C = UnitId(1), UnitId(2), UnitId(3)

@@ -9,10 +9,7 @@ from rich.console import Console
 from corfu.health import assess
 from corfu.messages import TailIs
 from corfu.tools.cli.cluster.top import View, screen
-from corfu.tools.cli.reports.polling import (
-    ClusterSnapshot,
-    ServerSample,
-)
+from corfu.tools.cli.reports.polling import ClusterSnapshot, ServerSample
 from corfu.types import NO_INCARNATION, Address, Epoch, Offset, RequestId
 from tests.unit.tools.statuses import ASKED, HEALTHY
 

@@ -9,16 +9,7 @@ from corfu.layout import Layout, Leader, Segment, Unit
 from corfu.messages import RebuildStatus, ReplicaRole, ReplicaStatus, StatusIs, UnitStatus
 from corfu.tools.cli.cluster import sequencer, unit
 from corfu.tools.cli.reports.layout_changes import changes
-from corfu.types import (
-    Address,
-    Ballot,
-    Epoch,
-    Incarnation,
-    Offset,
-    ReplicaId,
-    Slot,
-    UnitId,
-)
+from corfu.types import Address, Ballot, Epoch, Incarnation, Offset, ReplicaId, Slot, UnitId
 from tests.unit.tools.statuses import ASKED, HEALTHY, LAYOUT, REPLICAS, UNITS
 
 NEW = Incarnation(bytes(15) + b"\x07")

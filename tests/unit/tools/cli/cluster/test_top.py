@@ -11,12 +11,7 @@ from rich.console import Console
 
 from corfu.health import assess
 from corfu.tools.cli.cluster.top import View, Viewport, keys_of, screen
-from corfu.tools.cli.reports.polling import (
-    Latency,
-    entries_rate,
-    rate,
-    response_latency,
-)
+from corfu.tools.cli.reports.polling import Latency, entries_rate, rate, response_latency
 from corfu.types import Address, Epoch
 from tests.unit.tools.cli.cluster.snapshots import HERE, server, shown, snapshot_at
 from tests.unit.tools.statuses import ASKED, HEALTHY

@@ -5,16 +5,8 @@ from dataclasses import replace
 from msgspec import structs
 
 from corfu.formats.archive_results import ArchiveUsage, StreamUsage
-from corfu.messages import (
-    ArchiveConfig,
-    ArchiverInfo,
-    ArchiveRun,
-    ArchiveStatus,
-)
-from corfu.tools.cli.reports.status_archive import (
-    ArchiveReport,
-    sizes_of,
-)
+from corfu.messages import ArchiveConfig, ArchiverInfo, ArchiveRun, ArchiveStatus
+from corfu.tools.cli.reports.status_archive import ArchiveReport, sizes_of
 from corfu.types import Address
 from tests.unit.tools.cli.cluster.snapshots import snapshot_at
 

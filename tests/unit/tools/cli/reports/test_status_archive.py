@@ -9,10 +9,7 @@ from msgspec import structs
 
 from corfu.health import assess
 from corfu.layout import Segment
-from corfu.messages import (
-    UNKNOWN_STREAM,
-    ArchiveIs,
-)
+from corfu.messages import UNKNOWN_STREAM, ArchiveIs
 from corfu.messages.keys import Presence, ServerKeys
 from corfu.tools.cli.reports.key_status import key_lines
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
