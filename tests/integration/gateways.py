@@ -10,7 +10,7 @@ import sys
 import boto3
 import pytest
 from botocore.config import Config
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.integration.running import (
@@ -68,6 +68,19 @@ def certify(stem):
 def by_key(records):
     """Sort (key, data) pairs by key, and keep the order within each key."""
     return sorted(records, key=lambda record: record[0])
+
+
+def produce_reporting(producer, outcomes, topic, value, **options):
+    """Produce a record, and add its error code or None to `outcomes` when that is known.
+
+    librdkafka raises a topic's error at once if the metadata arrives before the record is queued.
+    """
+    try:
+        producer.produce(
+            topic, value, on_delivery=lambda e, _: outcomes.append(e and e.code()), **options
+        )
+    except KafkaException as error:
+        outcomes.append(error.args[0].code())
 
 
 def kafka_login(address, user, password, mechanism="SCRAM-SHA-256"):

@@ -13,7 +13,13 @@ import pulsar
 from confluent_kafka import KafkaError, Producer
 
 import corfu.sync
-from tests.integration.gateways import kafka_login, kinesis_client, pulsar_client, read_shards
+from tests.integration.gateways import (
+    kafka_login,
+    kinesis_client,
+    produce_reporting,
+    pulsar_client,
+    read_shards,
+)
 from tests.integration.running import DEADLINE_S
 
 ORDERS = [b"mug", b"tent", b"lamp"]
@@ -61,7 +67,7 @@ def tenant(gateways):
     """Produce to the tenant's own topic, and try that of the old Kafka clients."""
     producer, errors = Producer(kafka_login(gateways, *login())), []
     for topic in ("ads.clicks", "kafka"):
-        producer.produce(topic, b"click", on_delivery=lambda e, _: errors.append(e and e.code()))
+        produce_reporting(producer, errors, topic, b"click")
         assert producer.flush(DEADLINE_S) == 0
     assert errors == [None, KafkaError.TOPIC_AUTHORIZATION_FAILED]
 

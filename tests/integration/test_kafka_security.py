@@ -20,7 +20,14 @@ from corfu.gateway.kafka import wire
 from corfu.tools.cli.gateways.gateway import MECHANISMS, _authentication
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import MARKUP, console, get
-from tests.integration.gateways import ANY_PORT, certify, gateway, kafka_login, needs_openssl
+from tests.integration.gateways import (
+    ANY_PORT,
+    certify,
+    gateway,
+    kafka_login,
+    needs_openssl,
+    produce_reporting,
+)
 from tests.integration.running import DEADLINE_S, complaint, corfu, small_cluster, until
 from tests.kafka.downloads import JAVA, kafka_jars
 
@@ -58,9 +65,9 @@ def produce(config, topic, values):
     """Return the codes of the errors."""
     producer, errors = Producer(config), []
     for value in values:
-        producer.produce(topic, value, partition=0, on_delivery=lambda e, _: errors.append(e))
+        produce_reporting(producer, errors, topic, value, partition=0)
     assert producer.flush(DEADLINE_S) == 0
-    return [each.code() for each in errors if each]
+    return list(filter(None, errors))
 
 
 @contextlib.contextmanager

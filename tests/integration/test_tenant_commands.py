@@ -9,7 +9,7 @@ from confluent_kafka import KafkaError, Producer
 
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import console, get
-from tests.integration.gateways import ANY_PORT, gateway, kafka_login
+from tests.integration.gateways import ANY_PORT, gateway, kafka_login, produce_reporting
 from tests.integration.manual import blocks
 from tests.integration.releases import OLD_GATEWAY, old_environment
 from tests.integration.running import (
@@ -54,7 +54,7 @@ def produce(site, address, user, topic, mechanism="SCRAM-SHA-256"):
 
     login = kafka_login(address, user, site.secret(user), mechanism)
     producer = Producer(login | {"log_level": 0, "error_cb": on_error})
-    producer.produce(topic, b"x" * 100, on_delivery=lambda e, _: outcomes.append(e and e.code()))
+    produce_reporting(producer, outcomes, topic, b"x" * 100)
     eventually(lambda: (producer.poll(0.05), outcomes)[1])
     producer.purge()
     return outcomes[0]

@@ -610,10 +610,13 @@ def check_keys(log, rounds):
 
 def produce_as_tenant(topic, data):
     """Return the name of the error, or None."""
-    from confluent_kafka import Producer
+    from confluent_kafka import KafkaException, Producer
 
     producer, errors = Producer(kafka("ads") | {"compression.type": "lz4"}), []
-    producer.produce(topic, data, partition=0, on_delivery=lambda error, _: errors.append(error))
+    try:
+        producer.produce(topic, data, partition=0, on_delivery=lambda e, _: errors.append(e))
+    except KafkaException as error:  # the topic's metadata has arrived first
+        return error.args[0].name()
     expect(producer.flush(WAIT_S), 0)
     return errors[0] and errors[0].name()
 
