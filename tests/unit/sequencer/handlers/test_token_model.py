@@ -5,7 +5,6 @@ from __future__ import annotations
 from types import ModuleType
 
 import pytest
-from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from corfu.sequencer.handlers.grants import Grants, _Client
@@ -13,8 +12,6 @@ from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.types import Offset
 from tests.unit.machines import Plant, explore
 from tests.unit.sequencer.handlers.token_model import TokenModel, model
-
-BACK = st.sampled_from([0, 0, 0, 1])
 
 
 @pytest.mark.sized

@@ -79,6 +79,15 @@ class TokenModel(RuleBasedStateMachine):
             self._ask(self.old[data.draw(st.sampled_from(choices))])
 
     @precondition(lambda self: not self.closed)
+    @rule(client=CLIENTS, oldest=st.booleans())
+    def deliver_late_duplicate(self, client: int, oldest: bool) -> None:
+        """Send a request, and repeat it after the client's next one."""
+        self.ask(client, 1, 0, oldest=False)
+        first = self.old[RequestId(incarnation(client), self.sequences[client])]
+        self.ask(client, 1, 0, oldest)
+        self._ask(first)
+
+    @precondition(lambda self: not self.closed)
     @rule(accepted=st.booleans())
     def reserve(self, accepted: bool) -> None:
         """Reserve the window that the handler asks for, which may fail."""
