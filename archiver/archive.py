@@ -74,6 +74,7 @@ class Archive:
         self.catalog = Catalog(copies.store, settings.cache_bytes, copies.on_damage)
         self.publisher = Publisher(log, follower, copies, own)
         self.is_worker = False
+        self._usage_checkpoints = CheckpointReader(log, codec, problems.warn)
         self._totals: tuple[object, tuple[int, int]] = None, (0, 0)
         """Cached, because each read sends a heartbeat that reports them."""
         self._listed_at = log.endpoint.now()
@@ -145,9 +146,9 @@ class Archive:
                 view.status, view.manifest, {**view.states, own.stream: own}, view.revision
             )
         inventory = await Inventory.of(self.catalog, self._codec, view)
-        cutoffs = await inventory.cutoffs(ages, view.status.archived)
-        if trial is not None and trial.stream in cutoffs:
-            cutoffs[trial.stream] = max(cutoffs[trial.stream], trial.start)
+        cutoffs = await inventory.cutoffs(ages, view.status.archived, self._usage_checkpoints)
+        if trial is not None and trial.stream in cutoffs.streams:
+            cutoffs.streams[trial.stream] = max(cutoffs.streams[trial.stream], trial.start)
         return await inventory.usage(cutoffs)
 
     # The tasks of every archiver.

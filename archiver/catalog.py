@@ -15,8 +15,16 @@ from msgspec import Struct
 
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
-from .data_file import BlockRows, Contents, DataBlock, RowRun, StreamRange, decode_footer
-from .manifest import DataFile
+from .data_file import (
+    BlockRows,
+    Contents,
+    DataBlock,
+    PartitionBytes,
+    RowRun,
+    StreamRange,
+    decode_footer,
+)
+from .manifest import DataFile, PartitionKey
 from .pacer import Pacer
 from .store import ArchiveStore, BadFileError
 
@@ -95,6 +103,10 @@ class Catalog:
         self._index = StreamIndex((), {}, {})
         self._indexing = asyncio.Lock()
         self.bytes_read = 0
+        self.measured = _LruCache[tuple[str, StreamId], dict[PartitionKey, PartitionBytes]](
+            cache_bytes
+        )
+        """The sizes of a topic's partitions in each file whose footer lacks them."""
 
     def keep_only(self, files: Iterable[DataFile]) -> None:
         """Forget the summaries of all other files."""

@@ -211,7 +211,7 @@ class Compaction:
             return
         try:
             for group in OpenEntry(row, self._codec).groups():
-                if group.stream in covered:
+                if group.stream in covered and not self._view.is_deleted(group):
                     self._note_group(group, only_tombstones=group.stream not in new)
         except UnreadableError as error:
             self._hold_tombstones(row, covered, str(error))
@@ -258,7 +258,7 @@ class Compaction:
         stamps: defaultdict[StreamId, list[int]] = defaultdict(list)
 
         def keep(group: RecordGroup) -> Sequence[int]:
-            if group.stream not in streams:
+            if group.stream not in streams or self._view.is_deleted(group):
                 return range(len(group.indexes))
             return self._kept(group, old.get(group.stream, 0), stamps[group.stream])
 

@@ -28,6 +28,7 @@ from .follower import request_deadline
 from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
 from .manifest import PartitionKey
 from .pacer import Pacer
+from .partition_sizes import partition_sizes
 from .publisher import ManifestEdit, OutdatedError, Publisher
 from .rewriter import without_deleted
 from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
@@ -201,9 +202,10 @@ class Cutter:
     ) -> tuple[list[NewFile], int]:
         """Return the files of the rows below `end`, and the size of their deleted records."""
         block_bytes = self._settings.block_bytes
+        measure = partial(partition_sizes, codec=self._codec)
         general, compacted = (
-            FileWriter(block_bytes),
-            FileWriter(block_bytes, is_for_compaction=True),
+            FileWriter(block_bytes, measure),
+            FileWriter(block_bytes, measure, is_for_compaction=True),
         )
         compacts = {stream for stream, each in view.states.items() if each.policy.compacts}
         internal = () if state is None else (state.streams.notes, state.streams.checkpoints)

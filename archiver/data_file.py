@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import io
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -46,6 +47,23 @@ class StreamRange(Struct, array_like=True, gc=False):
     last: Offset
     size: int
 
+    def share(self, start: int, end: int) -> int:
+        """Estimate the bytes in `[start, end)`. It is 0 only if the ranges do not overlap."""
+        overlap = min(end, self.last + 1) - max(start, self.first)
+        return max(0, -(-self.size * overlap // (self.last + 1 - self.first)))
+
+
+class PartitionBytes(StreamRange, array_like=True, gc=False):
+    """A Kafka partition's part of a `StreamRange`.
+
+    Attributes:
+        counted: The size of the batches that Kafka's consumers get.
+        copied: The part of `size` that the copies of transactions for native readers take.
+    """
+
+    counted: int
+    copied: int
+
 
 class PartitionRange(Struct, array_like=True, gc=False):
     """The Kafka offsets `[offset, end)` of a partition, and a bound on their timestamps."""
@@ -64,6 +82,8 @@ class Contents(Struct, array_like=True, gc=False):
     has_tombstones: bool = False
     streams: dict[StreamId, StreamRange] = field(default_factory=dict)
     partitions: dict[PartitionKey, PartitionRange] = field(default_factory=dict)
+    partition_bytes: dict[PartitionKey, PartitionBytes] | None = None
+    """None if the file's writer has not measured them."""
 
     def add(self, other: Contents) -> None:
         """Account for everything that a block holds."""
@@ -74,6 +94,21 @@ class Contents(Struct, array_like=True, gc=False):
             self.add_stream(stream, found.first, found.last, found.size)
         for key, offsets in other.partitions.items():
             self.add_partition(key, offsets.offset, offsets.end, offsets.newest_ms)
+        if other.partition_bytes is not None:
+            self.add_sizes(other.partition_bytes.items())
+
+    def add_sizes(self, sizes: Iterable[tuple[PartitionKey, PartitionBytes]]) -> None:
+        """Account for bytes of partitions."""
+        if self.partition_bytes is None:
+            self.partition_bytes = {}
+        for key, new in sizes:
+            if (known := self.partition_bytes.get(key)) is None:
+                self.partition_bytes[key] = copy(new)
+            else:
+                known.first, known.last = min(known.first, new.first), max(known.last, new.last)
+                known.size += new.size
+                known.counted += new.counted
+                known.copied += new.copied
 
     def add_stream(self, stream: StreamId, first: Offset, last: Offset, size: int) -> None:
         """Account for records of a stream."""
@@ -213,10 +248,20 @@ class _OpenBlock:
         self.size = 0
 
 
+MeasurePartitions = Callable[[Row, StreamSizes], Iterable[tuple[PartitionKey, PartitionBytes]]]
+
+
 class FileWriter:
     """Builds a data file in memory, from rows in log order."""
 
-    def __init__(self, block_bytes: int, *, is_for_compaction: bool = False) -> None:
+    def __init__(
+        self,
+        block_bytes: int,
+        measure: MeasurePartitions | None = None,
+        *,
+        is_for_compaction: bool = False,
+    ) -> None:
+        self._measure = measure
         self._block_bytes = block_bytes
         self._is_for_compaction = is_for_compaction
         self._blocks: dict[tuple[tuple[int, ...], PartitionKey], list[_OpenBlock]] = {}
@@ -244,6 +289,8 @@ class FileWriter:
         for span in spans:
             key = span.generation, span.partition
             contents.add_partition(key, span.offset, span.end, span.newest_ms)
+        if self._measure is not None:
+            contents.add_sizes(self._measure(row, sizes))
         self._rows += 1
         self._offsets += offset
         self._size += row_bytes

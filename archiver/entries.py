@@ -38,6 +38,7 @@ from corfu.formats.entry import (
     timestamp_us_of,
 )
 from corfu.formats.labels import (
+    BATCH_COPY,
     HEADERS_BYTES_MAX,
     NO_STREAM,
     BatchLabel,
@@ -158,6 +159,7 @@ class RecordGroup:
         indexes: Their indexes in the entry as it is stored now.
         span: Their Kafka offsets; None if Kafka's consumers do not get them.
         is_native: Whether native readers get them.
+        partition: Their Kafka partition or, for a transaction's copy, that of the original.
     """
 
     def __init__(
@@ -174,6 +176,7 @@ class RecordGroup:
         self.indexes = indexes
         self.span = span
         self.is_native = is_native
+        self.partition = None if span is None else (span.generation, span.partition)
 
     @property
     def keys(self) -> Sequence[bytes | None]:
@@ -235,6 +238,8 @@ class BatchGroup(RecordGroup):
         super().__init__(entry, label.topic, indexes, span, is_native=label.stream == label.topic)
         self.number = number
         self.label = label
+        if label.flags & BATCH_COPY:
+            self.partition = label.generation, label.partition
 
     @cached_property
     def _decoded(self) -> tuple[batches.Fields, int | None]:

@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import aclosing
 from operator import itemgetter
+from typing import NamedTuple
 
 from corfu.formats.archive_results import ArchiveUsage, StreamUsage
 from corfu.formats.compression import EntryCodec
@@ -19,10 +20,12 @@ from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
 from .catalog import Catalog, StreamIndex
-from .data_file import RowRun, StreamRange
+from .data_file import Contents, RowRun, StreamRange
 from .entries import describe
-from .manifest import DataFile
+from .kafka_offsets import CheckpointReader
+from .manifest import DataFile, PartitionKey
 from .pacer import Pacer
+from .partition_retention import PartitionRetention, limits_partitions
 from .view import ArchiveView
 
 
@@ -32,10 +35,18 @@ def older_than(ages: AgesAre, age_s: int) -> Offset:
     return ages.samples[at - 1][1] if at else Offset(0)
 
 
-def _share(found: StreamRange, start: int, end: int) -> int:
-    """Estimate the bytes in `[start, end)`. The result is 0 only if the ranges do not overlap."""
-    overlap = min(end, found.last + 1) - max(start, found.first)
-    return max(0, -(-found.size * overlap // (found.last + 1 - found.first)))
+class Cutoffs(NamedTuple):
+    """The log offsets below which retention deletes each stream, and partitions of some topics."""
+
+    streams: dict[StreamId, Offset]
+    partitions: dict[StreamId, dict[PartitionKey, Offset]]
+
+
+def _without_copies(contents: Contents, stream: StreamId) -> StreamRange:
+    """Return a stream's range, with a size that counts each record of a transaction once."""
+    found, sizes = contents.streams[stream], contents.partition_bytes or {}
+    copied = sum(e.copied for key, e in sizes.items() if e.copied and stream_of(key[0]) == stream)
+    return StreamRange(found.first, found.last, max(1, found.size - copied))
 
 
 class Inventory:
@@ -53,6 +64,7 @@ class Inventory:
         self._catalog = catalog
         self._codec = codec
         self._pacer = Pacer()
+        self._partitions = PartitionRetention(catalog, codec, view)
         self.summaries, self.ranges = index.summaries, index.ranges
 
     @classmethod
@@ -80,14 +92,28 @@ class Inventory:
                 size += found.size
             elif start <= found.last and found.first < end:
                 blocks = await self._block_ranges(file, stream)
-                size += sum(_share(each, start, end) for each in blocks)
+                size += sum(each.share(start, end) for each in blocks)
         return size
 
     async def kept_bytes(self, stream: StreamId, start: int = 0, end: int = OFFSET_MAX) -> int:
         """Return the size of a stream's records in `[start, end)` that are not deleted."""
         start, ranges = max(start, self.view.start_of(stream)), self.ranges.get(stream, ())
         await self._pace(len(ranges))
-        return await self._bytes_of(stream, ranges, start, end) if start < end else 0
+        if start >= end:
+            return 0
+        size = await self._bytes_of(stream, ranges, start, end)
+        if cutoffs := self.view.partition_cutoffs.get(stream):
+            below_end = {key: min(end, cutoff) for key, cutoff in cutoffs.items()}
+            # The difference of two estimates does not prove that nothing is kept.
+            size = max(min(size, 1), size - await self._bytes_below(stream, below_end, start))
+        return size
+
+    async def _bytes_below(
+        self, stream: StreamId, cutoffs: Mapping[PartitionKey, int], start: int
+    ) -> int:
+        """Return the size of a topic's records from `start` up to these cutoffs."""
+        files = [file for file, _ in self.ranges.get(stream, ())]
+        return sum([await self._partitions.bytes_below(f, stream, cutoffs, start) for f in files])
 
     async def dead_bytes(self, file: DataFile) -> int:
         """Return the size of a file's deleted records."""
@@ -97,24 +123,33 @@ class Inventory:
             for stream, found in streams.items():
                 if found.first < (start := self.view.start_of(stream)):
                     size += await self._bytes_of(stream, [(file, found)], 0, start)
+                if cutoffs := self.view.partition_cutoffs.get(stream):
+                    size += await self._partitions.bytes_below(file, stream, cutoffs, start)
         return size
 
-    async def usage(self, cutoffs: Mapping[StreamId, Offset]) -> ArchiveUsage:
+    async def usage(self, cutoffs: Cutoffs) -> ArchiveUsage:
         """Return the size of each stream, and what these cutoffs would delete."""
         files, streams = self.view.manifest.files, []
         keys = {key for summary in self.summaries.values() for key in summary.partitions}
         generations = {stream_of(generation): generation for generation, _ in sorted(keys)}
         for stream in sorted(self.ranges):
-            start = max(self.view.start_of(stream), cutoffs.get(stream, Offset(0)))
+            start = max(self.view.start_of(stream), cutoffs.streams.get(stream, Offset(0)))
             kept, due = await self.kept_bytes(stream), await self.kept_bytes(stream, 0, start)
+            if new := cutoffs.partitions.get(stream):
+                old = {key: self.view.cutoff_of(key) for key in new}
+                due += await self._bytes_below(stream, new, start)
+                due -= await self._bytes_below(stream, old, start)
             streams.append(StreamUsage(stream, kept, due, start, generations.get(stream, 0)))
         dead = sum([await self.dead_bytes(file) for file in files])
-        return ArchiveUsage(len(files), sum(f.stored.size for f in files), dead, tuple(streams))
+        sizes = await self._partitions.kept_sizes(files)
+        partitions = tuple((*key, size) for key, size in sizes.items() if size)
+        stored, end = sum(file.stored.size for file in files), self.view.status.archived
+        return ArchiveUsage(len(files), stored, dead, tuple(streams), end, partitions)
 
     # Retention.
 
-    async def cutoffs(self, ages: AgesAre, limit: Offset) -> dict[StreamId, Offset]:
-        """Return the offset below which each stream's retention deletes, at most `limit`."""
+    async def cutoffs(self, ages: AgesAre, limit: Offset, checkpoints: CheckpointReader) -> Cutoffs:
+        """Return the offsets below which retention deletes, at most `limit`."""
         view, retention = self.view, ages.retention
         states = [view.state_of(stream) for stream in self.ranges if stream != UNKNOWN_STREAM]
         sharing = [state.stream for state in states if state.policy.inherits]
@@ -123,19 +158,28 @@ class Inventory:
             by_size = min(by_size, older_than(ages, ages.protected_s))
         shared = max(by_size, older_than(ages, retention.time_s) if retention.time_s else Offset(0))
         found: dict[StreamId, Offset] = {}
+        partitions: dict[StreamId, dict[PartitionKey, Offset]] = {}
+        checkpoint = await checkpoints.refresh() if any(map(limits_partitions, states)) else None
         for state in states:
             policy, cutoff = state.policy, shared
             if not policy.inherits:
                 by_time = older_than(ages, policy.time_s) if policy.time_s else Offset(0)
-                cutoff = max(
-                    by_time, await self._start_of_newest([state.stream], policy.size_bytes)
+                by_size = await self._start_of_newest(
+                    [state.stream], policy.size_bytes, _without_copies
                 )
+                if limits_partitions(state):
+                    files = [file for file, _ in self.ranges[state.stream]]
+                    bound = limit if state.owner is PolicyOwner.TOPIC else min(limit, shared)
+                    by_size, partitions[state.stream] = await self._partitions.cutoffs(
+                        state, files, checkpoint, by_total=by_size, limit=bound
+                    )
+                cutoff = max(by_time, by_size)
             if state.owner is PolicyOwner.UNADOPTED:
                 cutoff = min(cutoff, shared)
             found[state.stream] = min(cutoff, limit)
         if UNKNOWN_STREAM in self.ranges:
             found[UNKNOWN_STREAM] = min(shared, limit, self._lowest_own_cutoff(ages))
-        return found
+        return Cutoffs(found, partitions)
 
     def _lowest_own_cutoff(self, ages: AgesAre) -> Offset:
         """Return an offset below which every stream with its own policy would keep nothing."""
@@ -143,7 +187,12 @@ class Inventory:
         cutoffs = (older_than(ages, each.time_s) if each.time_s else Offset(0) for each in own)
         return min(cutoffs, default=OFFSET_MAX)
 
-    async def _start_of_newest(self, streams: Collection[StreamId], wanted: int) -> Offset:
+    async def _start_of_newest(
+        self,
+        streams: Collection[StreamId],
+        wanted: int,
+        range_of: Callable[[Contents, StreamId], StreamRange] = lambda each, s: each.streams[s],
+    ) -> Offset:
         """Return an offset from which these streams have at least `wanted` bytes; else 0."""
         if not wanted:
             return Offset(0)
@@ -157,13 +206,14 @@ class Inventory:
         lowest = OFFSET_MAX
         for file in sorted(by_file, key=lambda file: -file.start):
             await self._pace(len(by_file[file]))
-            ranges = [(s, self.summaries[file.name].streams[s]) for s in by_file[file]]
+            ranges = [(s, range_of(self.summaries[file.name], s)) for s in by_file[file]]
             if self._intact_bytes(ranges) < wanted and all(self._intact_bytes([r]) for r in ranges):
                 wanted, lowest = wanted - self._intact_bytes(ranges), file.start
                 continue
-            ranges = [
-                (s, each) for s in by_file[file] for each in await self._block_ranges(file, s)
-            ]
+            blocks, ranges = [block.contents for block in await self._catalog.blocks(file)], []
+            for stream in by_file[file]:
+                ranges += [(stream, range_of(b, stream)) for b in blocks if stream in b.streams]
+                await self._pace(len(blocks))
             for stream, found in sorted(ranges, key=lambda each: -each[1].first):
                 wanted -= self._intact_bytes([(stream, found)])
                 lowest = min(lowest, found.first)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import aclosing
+from collections.abc import Callable, Mapping
+from contextlib import aclosing, suppress
 
 from msgspec.structs import replace
 
@@ -26,9 +26,11 @@ from .data_file import Contents
 from .follower import StateFollower, request_deadline
 from .inventory import Inventory
 from .kafka_offsets import CheckpointReader
-from .publisher import ManifestEdit, Publisher
+from .manifest import PartitionCutoff, PartitionKey
+from .publisher import ManifestEdit, OutdatedError, Publisher
 from .rewriter import Rewriter, mergeable
 from .settings import ArchiverSettings
+from .view import ArchiveView
 
 _DEAD_SHARE, _DEAD_SHARE_IF_FULL = 0.5, 0.1
 """A file is rewritten when this share of it is dead. At a half, no more is written than freed."""
@@ -78,6 +80,7 @@ class Maintenance:
         run, is_paused = pending_run(view.status), view.status.config.is_paused
         if not is_paused:
             await self._raise_starts(await self._inventory())
+        await self._assign_revisions()
         await self._remove_deleted(run)
         if not is_paused:
             await self._compact(is_forced=run is not None)
@@ -96,7 +99,9 @@ class Maintenance:
     async def _raise_starts(self, inventory: Inventory) -> None:
         view = inventory.view
         ages = await self._log.archive.ages(request_deadline(self._log))
-        cutoffs = await inventory.cutoffs(ages, view.status.trim_mark)
+        cutoffs, partitions = await inventory.cutoffs(
+            ages, view.status.trim_mark, self._checkpoints
+        )
         for topic in await self._topics_with_deleted_records(inventory):
             cutoffs[topic.stream] = max(
                 cutoffs[topic.stream], await self._first_kept(inventory, topic)
@@ -112,6 +117,44 @@ class Maintenance:
             versions = tuple((stream, view.state_of(stream).version) for stream, _ in part)
             based_on = PolicyVersions(ages.retention.revision, versions)
             await self._publisher.update_streams(StreamUpdates(based_on, part))
+        above_start = {
+            stream: {key: at for key, at in own.items() if at > cutoffs[stream]}
+            for stream, own in partitions.items()
+        }
+        await self._raise_cutoffs(view, ages.retention.revision, above_start)
+
+    async def _raise_cutoffs(
+        self,
+        view: ArchiveView,
+        retention: int,
+        new: Mapping[StreamId, Mapping[PartitionKey, Offset]],
+    ) -> None:
+        """Commit new cutoffs of partitions, given the revision of the log's retention."""
+        streams = [stream for stream, own in new.items() if own]
+        for at in range(0, len(streams), STATES_PER_MESSAGE_MAX):
+            part = streams[at : at + STATES_PER_MESSAGE_MAX]
+            based_on = PolicyVersions(retention, tuple((s, view.state_of(s).version) for s in part))
+            cutoffs = {key: PartitionCutoff(to) for s in part for key, to in new[s].items()}
+            await self._publisher.publish(
+                ManifestEdit(partition_cutoffs=cutoffs, based_on=based_on)
+            )
+
+    async def _assign_revisions(self) -> None:
+        """Give new cutoffs a revision, so that native readers can accept the deletion.
+
+        The revision is created after the cutoffs' commit. A reader that began before the deletion
+        has therefore accepted only lower ones, and gets an error (rule `size-by-partition`).
+        """
+        view = self._follower.latest or await self._follower.current()
+        cutoffs, assigned = view.manifest.partition_cutoffs, {}
+        for stream, own in view.partition_cutoffs.items():
+            if keys := [key for key in own if cutoffs[key].revision > view.revision]:
+                # If the policy has just changed, the next pass tries again.
+                with suppress(OutdatedError):
+                    revision = await self._publisher.next_revision(view.state_of(stream))
+                    assigned |= {key: PartitionCutoff(own[key], revision) for key in keys}
+        if assigned:
+            await self._publisher.publish(ManifestEdit(partition_cutoffs=assigned))
 
     async def _topics_with_deleted_records(self, inventory: Inventory) -> list[Topic]:
         """Return the topics on which Kafka's DeleteRecords was used, if their configs decide."""
@@ -226,4 +269,6 @@ class Maintenance:
 
 def _has_deleted(inventory: Inventory, summary: Contents, stream: StreamId | None) -> bool:
     found = None if stream is None else summary.streams.get(stream)
-    return stream is None or (found is not None and found.first < inventory.view.start_of(stream))
+    return stream is None or (
+        found is not None and found.first < inventory.view.complete_from(stream)
+    )

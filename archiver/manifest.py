@@ -12,7 +12,7 @@ from msgspec import DecodeError, Struct, field, msgpack
 from xxhash import xxh3_64_intdigest
 
 from corfu.errors import UsageError
-from corfu.messages import StoredFile
+from corfu.messages import EVERY_START, StoredFile
 from corfu.types import ClusterId, Offset, StreamId
 
 from .store import BadFileError
@@ -65,6 +65,19 @@ class CompactionProgress(Struct, frozen=True):
     dropped_in: int = 0
 
 
+class PartitionCutoff(Struct, frozen=True, array_like=True):
+    """The log offset below which `retention.bytes` has deleted a partition's records.
+
+    Attributes:
+        offset: The offset after the last deleted record.
+        revision: Like `StreamState.start_revision`. It is `EVERY_START` until the worker has
+            obtained a revision that no reader can have accepted before the deletion.
+    """
+
+    offset: Offset
+    revision: int = EVERY_START
+
+
 class Manifest(Struct, frozen=True):
     """One immutable version of the archive.
 
@@ -75,6 +88,7 @@ class Manifest(Struct, frozen=True):
         partition_starts: The Kafka offset after the last record of each partition that retention
             or a trim has removed from the files.
         compactions: The progress of each stream that was ever compacted.
+        partition_cutoffs: The cutoffs that are above the start of their topic's stream.
     """
 
     number: int = 0
@@ -82,6 +96,7 @@ class Manifest(Struct, frozen=True):
     files: tuple[DataFile, ...] = ()
     partition_starts: dict[PartitionKey, int] = field(default_factory=dict)
     compactions: dict[StreamId, CompactionProgress] = field(default_factory=dict)
+    partition_cutoffs: dict[PartitionKey, PartitionCutoff] = field(default_factory=dict)
 
     def encode(self) -> bytes:
         """Return the bytes of the manifest's file."""

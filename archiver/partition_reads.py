@@ -9,7 +9,6 @@ from corfu.formats.archive_results import FoundOffset, PartitionPage
 from corfu.formats.archived_entry import KafkaSpan, Row
 from corfu.formats.batches import at_offset
 from corfu.formats.compression import EntryCodec
-from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import ReadPartition, SeekPartition
 from corfu.types import OFFSET_MAX, Offset
 
@@ -36,7 +35,7 @@ class PartitionReader:
         self._view = view
         self._key = key
         self._ahead_bytes = READ_BYTES
-        self._stream_start = view.start_of(stream_of(key[0]))
+        self._stream_start = view.cutoff_of(key)
 
     async def start(self) -> int:
         """Return the Kafka offset after the partition's last deleted record; 0 if there is none."""

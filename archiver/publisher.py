@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, CorfuError, UsageError
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import (
     CommitManifest,
     ManifestCommit,
     Message,
     PolicyVersions,
+    StreamChange,
+    StreamState,
     StreamUpdates,
     UpdateStreams,
 )
@@ -23,7 +27,15 @@ from corfu.types import Address, Offset, StreamId
 from .copies import CHUNK_BYTES, Copies
 from .data_file import NewFile
 from .follower import StateFollower, request_deadline
-from .manifest import MANIFEST, CompactionProgress, DataFile, Manifest, PartitionKey, stored_file
+from .manifest import (
+    MANIFEST,
+    CompactionProgress,
+    DataFile,
+    Manifest,
+    PartitionCutoff,
+    PartitionKey,
+    stored_file,
+)
 from .store import BadFileError, StoreError
 from .view import ArchiveView
 
@@ -43,6 +55,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         frees_space: Whether the step frees more than it writes, and so may use a disk's reserve.
         is_uncounted: See `ManifestCommit`.
         partition_starts: Starts of partitions that the manifest must have at least.
+        partition_cutoffs: New cutoffs of partitions. A cutoff never decreases.
         compactions: The new progress of streams.
         dropped_tombstones: For some of them, the offset after the highest one that this step drops.
         is_topic: Returns False for the generation of a deleted topic, whose starts are dropped.
@@ -58,6 +71,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     frees_space: bool = True
     is_uncounted: bool = False
     partition_starts: Mapping[PartitionKey, int] = field(default_factory=dict)
+    partition_cutoffs: Mapping[PartitionKey, PartitionCutoff] = field(default_factory=dict)
     compactions: Mapping[StreamId, CompactionProgress] = field(default_factory=dict)
     dropped_tombstones: Mapping[StreamId, Offset] = field(default_factory=dict)
     is_topic: Callable[[int], bool] | None = None
@@ -86,12 +100,18 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
                 dropped_until=max(dropped_until, before.dropped_until),
                 dropped_in=old.number + 1 if dropped_until else before.dropped_in,
             )
+        cutoffs = old.partition_cutoffs | {
+            key: new
+            for key, new in self.partition_cutoffs.items()
+            if new.offset >= view.cutoff_of(key)
+        }
         return Manifest(
             old.number + 1,
             old.end if self.cut is None else self.cut[1],
             tuple(sorted(files, key=lambda file: (file.start, file.name))),
             {k: v for k, v in starts.items() if self.is_topic is None or self.is_topic(k[0])},
             {each: p for each, p in compactions.items() if p.passed > view.start_of(each)},
+            {k: c for k, c in cutoffs.items() if c.offset > view.start_of(stream_of(k[0]))},
         )
 
 
@@ -154,10 +174,23 @@ class Publisher:
         """Raise the starts of streams, or change their states otherwise."""
         await self._ask(UpdateStreams(self._log.endpoint.new_request(), updates))
 
+    async def next_revision(self, state: StreamState) -> int:
+        """Store a stream's policy again, and return the new revision that its state then has."""
+        change = StreamChange(state.stream, state.version, state.owner, state.policy)
+        with _outdated_if_refused():
+            new = await self._log.archive.change_stream(change, request_deadline(self._log))
+        return new.revision
+
     async def _ask(self, message: Message) -> None:
-        try:
+        with _outdated_if_refused():
             await self._log.archive.expect_report(message, request_deadline(self._log), "commit")
-        except AccessError:
-            raise
-        except UsageError as error:
-            raise OutdatedError(str(error)) from error
+
+
+@contextmanager
+def _outdated_if_refused() -> Iterator[None]:
+    try:
+        yield
+    except AccessError:
+        raise
+    except UsageError as error:
+        raise OutdatedError(str(error)) from error

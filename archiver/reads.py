@@ -121,6 +121,10 @@ def _passed_start(view: ArchiveView, query: ReadArchive) -> StartPassed | None:
     for state in map(view.state_of, streams):
         if query.start < state.start and state.start_revision > query.accepted:
             return StartPassed(state.stream, state.start)
+        for key in view.partition_cutoffs.get(state.stream, ()):
+            cutoff = view.manifest.partition_cutoffs[key]
+            if query.start < cutoff.offset and cutoff.revision > query.accepted:
+                return StartPassed(state.stream, view.complete_from(state.stream))
     return None
 
 

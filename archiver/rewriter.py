@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
+from functools import partial
 
 from corfu.formats.archived_entry import NO_DETAILS, EntryDetails, Row
 from corfu.formats.compression import EntryCodec
-from corfu.gateway.kafka.state.topics import stream_of
 from corfu.types import Offset
 
 from .catalog import Catalog
@@ -16,6 +16,7 @@ from .data_file import FileWriter
 from .entries import describe
 from .inventory import Inventory
 from .manifest import DataFile, PartitionKey
+from .partition_sizes import partition_sizes
 from .publisher import ManifestEdit
 from .settings import ArchiverSettings
 from .view import ArchiveView
@@ -65,7 +66,10 @@ class Rewriter:
         Returns None if that would change nothing.
         """
         is_for_compaction = files[0].is_for_compaction
-        writer = FileWriter(self._settings.block_bytes, is_for_compaction=is_for_compaction)
+        measure = partial(partition_sizes, codec=self._codec)
+        writer = FileWriter(
+            self._settings.block_bytes, measure, is_for_compaction=is_for_compaction
+        )
         starts: dict[PartitionKey, int] = {}
         has_changed = len(files) > 1
         async with aclosing(self._catalog.runs(files, lambda _: True)) as runs:
@@ -90,8 +94,7 @@ def without_deleted(
 ) -> Row | None:
     """Like `ArchiveView.without_deleted`, but also raise the `starts` of Kafka partitions."""
     for span in row.details.spans:
-        if row.offset < view.start_of(stream_of(span.generation)):
-            key = span.generation, span.partition
+        if row.offset < view.cutoff_of(key := (span.generation, span.partition)):
             starts[key] = max(starts.get(key, 0), span.end)
     return view.without_deleted(row, codec)
 

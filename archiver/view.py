@@ -7,12 +7,13 @@ from functools import cached_property
 
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import ArchiveStatus, StreamState
 from corfu.types import Offset, StreamId
 
 from .data_file import Contents
 from .entries import OpenEntry, RecordGroup, UnreadableError, describe
-from .manifest import Manifest
+from .manifest import Manifest, PartitionKey
 
 
 class ArchiveView:
@@ -39,18 +40,46 @@ class ArchiveView:
         state, log_start = self.states.get(stream), self.status.log_start
         return log_start if state is None else max(log_start, state.start)
 
+    def cutoff_of(self, key: PartitionKey) -> Offset:
+        """Return the log offset below which a partition's records are deleted."""
+        own, start = self.manifest.partition_cutoffs.get(key), self.start_of(stream_of(key[0]))
+        return start if own is None else max(start, own.offset)
+
+    @cached_property
+    def partition_cutoffs(self) -> Mapping[StreamId, Mapping[PartitionKey, Offset]]:
+        """The cutoffs of partitions that are above the start of their stream, by stream."""
+        found: dict[StreamId, dict[PartitionKey, Offset]] = {}
+        for key, cutoff in self.manifest.partition_cutoffs.items():
+            if cutoff.offset > self.start_of(stream := stream_of(key[0])):
+                found.setdefault(stream, {})[key] = cutoff.offset
+        return found
+
+    @cached_property
+    def _highest_cutoffs(self) -> Mapping[StreamId, Offset]:
+        return {stream: max(own.values()) for stream, own in self.partition_cutoffs.items()}
+
+    def complete_from(self, stream: StreamId) -> Offset:
+        """Return the offset from which retention and trims have deleted nothing of a stream."""
+        return self._highest_cutoffs.get(stream) or self.start_of(stream)
+
+    def is_deleted(self, group: RecordGroup) -> bool:
+        """Return True if records are below their stream's start or their partition's cutoff."""
+        own = self.partition_cutoffs.get(group.stream, {})
+        cutoff = 0 if group.partition is None else own.get(group.partition, 0)
+        return group.entry.row.offset < max(cutoff, self.start_of(group.stream))
+
     @cached_property
     def deleted_until(self) -> Offset:
         """No record from this offset on was deleted."""
         starts = [state.start for state in self.states.values()]
         passed = [each.passed for each in self.manifest.compactions.values()]
-        return max([self.status.log_start, *starts, *passed])
+        return max([self.status.log_start, *starts, *passed, *self._highest_cutoffs.values()])
 
     def has_deleted(self, contents: Contents) -> bool:
-        """Return True if a block or file has records below the start of their stream."""
+        """Return True if a block or file may have deleted records."""
         if contents.first >= self.deleted_until:
             return False
-        return any(found.first < self.start_of(each) for each, found in contents.streams.items())
+        return any(r.first < self.complete_from(each) for each, r in contents.streams.items())
 
     def has_kept(self, contents: Contents) -> bool:
         """Return True if a block or file has records from the start of their stream on."""
@@ -59,13 +88,15 @@ class ArchiveView:
         return any(found.last >= self.start_of(each) for each, found in contents.streams.items())
 
     def without_deleted(self, row: Row, codec: EntryCodec) -> Row | None:
-        """Return a row without the records below their stream's start; None if none is left."""
-        is_kept = [row.offset >= self.start_of(stream) for stream, _ in describe(row, codec)[0]]
-        if all(is_kept) or not any(is_kept):
-            return row if is_kept[0] else None
+        """Return a row without its deleted records; None if none is left."""
+        streams = [stream for stream, _ in describe(row, codec)[0]]
+        if all(row.offset >= self.complete_from(stream) for stream in streams):
+            return row
+        if all(row.offset < self.start_of(stream) for stream in streams):
+            return None
 
         def keep(group: RecordGroup) -> range:
-            return range(len(group.indexes) if row.offset >= self.start_of(group.stream) else 0)
+            return range(0 if self.is_deleted(group) else len(group.indexes))
 
         try:
             return OpenEntry(row, codec).with_only(keep)

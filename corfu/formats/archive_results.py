@@ -93,12 +93,18 @@ class StreamUsage(Struct, frozen=True, array_like=True):
 
 
 class ArchiveUsage(_Result, frozen=True, tag=6):
-    """The size of the archive. `dead_bytes` are deleted, but still in files."""
+    """The size of the archive. `dead_bytes` are deleted, but still in files.
+
+    `partitions` has the generation, number and size of each Kafka partition, for its records below
+    the log offset `end`.
+    """
 
     files: int
     stored_bytes: int
     dead_bytes: int
     streams: tuple[StreamUsage, ...]
+    end: Offset = Offset(0)
+    partitions: tuple[tuple[int, int, int], ...] = ()
 
 
 class FileChunk(_Result, frozen=True, tag=7):

@@ -16,6 +16,7 @@ from corfu.gateway.core.access import Principal
 from corfu.gateway.kafka.authorization import require
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.partition_quota import PartitionAllowance, partition_allowance
+from corfu.gateway.kafka.broker.partition_sizes import PartitionSizes
 from corfu.gateway.kafka.broker.topic_retention import check_retention
 from corfu.gateway.kafka.broker.topics import (
     RESERVED_TOPICS,
@@ -49,7 +50,6 @@ from corfu.gateway.kafka.messages import (
 )
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.model import GatewayNode, slot_of_name
-from corfu.gateway.kafka.state.partitions import SIZED_EXTENTS, Partition
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.keys import Role
 from corfu.messages import KeyHash
@@ -458,6 +458,10 @@ class MetadataHandler:
         broker, reply = self._broker, DescribeLogDirsResponse
         with report_errors():
             await broker.catch_up()
+        try:
+            sizes = await PartitionSizes.read(broker)
+        except UnavailableError:
+            return reply(results=[reply.Result(Code.KAFKA_STORAGE_ERROR, "corfu")])
         requested = {
             (each.topic, index) for each in request.topics or () for index in each.partitions
         }
@@ -465,7 +469,7 @@ class MetadataHandler:
         for topic in list(broker.state.topics.values()):
             await context.budget.spend(_TOPIC_US * len(topic.partitions))
             partitions = [
-                reply.Partition(index, _size(partition, broker.trim_mark))
+                reply.Partition(index, sizes.size_of((topic.generation, index), partition))
                 for index, partition in enumerate(topic.partitions)
                 if (request.topics is None or (topic.name, index) in requested)
                 and broker.leads((topic.generation, index))
@@ -531,14 +535,6 @@ def _missing(key: str | bytes, errors: Code | None) -> MetadataResponse.Topic:
     except RefusedError as error:
         errors = error.code
     return MetadataResponse.Topic(errors or _unknown(key), name=key)
-
-
-def _size(partition: Partition, trim_mark: int) -> int:
-    """Return a partition's size in bytes. An index page counts in full until it is all trimmed."""
-    extents = partition.extents()
-    return sum(
-        each.size for each in extents if isinstance(each, SIZED_EXTENTS) and each.at >= trim_mark
-    )
 
 
 def _check_not_duplicate(times: int) -> None:

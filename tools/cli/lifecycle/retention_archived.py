@@ -114,7 +114,11 @@ async def plan_stream(
 
 async def apply_stream_plan(log: LogClient, plan: StreamPlan) -> None:
     """Store a plan's policy. Raises UsageError if the policy has changed since it was planned."""
-    change = StreamChange(plan.old.stream, plan.old.version, plan.new.owner, plan.new.policy)
+    # The archiver raises a topic's version whenever it applies `retention.bytes`.
+    now = await log.archive.state_of(plan.old.stream, request_deadline(log))
+    is_same = (now.owner, now.policy) == (plan.old.owner, plan.old.policy)
+    version = now.version if is_same else plan.old.version
+    change = StreamChange(plan.old.stream, version, plan.new.owner, plan.new.policy)
     await log.archive.change_stream(change, request_deadline(log))
 
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable
 from operator import itemgetter
 
-from corfu.archiver.manifest import Manifest
+from corfu.archiver.manifest import Manifest, PartitionKey
 from corfu.formats.labels import NO_STREAM
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM, PolicyOwner, Retention, StoredFile, StreamState
 from corfu.sequencer.state.archive import config_of, progress_of
 from corfu.sequencer.state.directory import STREAMS_REVISION, Directory, Kind
@@ -28,6 +29,9 @@ from .invariants import RuleBroken
 from .world import World
 
 _COPY_DESTROYING_FAULTS = "archiver_wiped", "file_damaged", "file_missing"
+
+RETENTION_BYTES = 1000
+"""The only `retention.bytes` that simulated topics get."""
 
 _TOMBSTONE_SLACK_S = 1.0
 """How much the cluster clock may differ between two leaders, given frequent samples."""
@@ -98,6 +102,13 @@ class ArchiveAuditor:
         self._contents: dict[str, FileContents] = {}
         self._sizes: dict[tuple[StreamId, int], int] = {}
         """The largest stored size that each stream has had at each offset."""
+        self._partition_sizes = Counter[tuple[PartitionKey, int]]()
+        self._cutoffs: defaultdict[PartitionKey | None, Timeline] = defaultdict(Timeline)
+
+    def is_deleted(self, record: StoredRecord, time: float = math.inf) -> bool:
+        """Return True if a record was below its stream's start or its partition's cutoff."""
+        cutoff = self._cutoffs[record.partition].at(time)
+        return record.position.offset < max(cutoff, self.start_of(record.stream, time))
 
     def start_of(self, stream: StreamId, time: float = math.inf) -> int:
         """Return the offset below which a stream's records were deleted at a time."""
@@ -169,11 +180,29 @@ class ArchiveAuditor:
         is_allowed = by_log
         if not policy.inherits:
             is_allowed = self._exceeds({new.stream}, new.start, policy.time_s, policy.size_bytes)
+        if policy.size_bytes and new.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED):
+            going = (r for r in self.records.values() if r.position.offset < new.start)
+            kept = (r for r in going if r.stream == new.stream and not self.is_deleted(r))
+            keys = {record.partition for record in kept if record.partition is not None}
+            is_allowed = all(self._is_partition_full(key, new.start) for key in keys)
         if not is_allowed or (new.owner is PolicyOwner.UNADOPTED and not by_log):
             raise RuleBroken(f"deletion: {what}, under {new.owner.name} {policy} and {retention}")
         if (new.stream, new.start - 1) not in self._sizes:
             raise RuleBroken(f"start: {what}, but has no record just below that")
         self._world.count("deletions by retention")
+
+    def _is_partition_full(self, key: PartitionKey, start: int) -> bool:
+        """Return True if a partition has the simulated `retention.bytes` from `start` on."""
+        sizes = self._partition_sizes.items()
+        return sum(n for (each, at), n in sizes if each == key and at >= start) >= RETENTION_BYTES
+
+    def _on_cutoff(self, key: PartitionKey, offset: int) -> None:
+        state = self.state_of(stream_of(key[0]))
+        is_allowed = state.policy.size_bytes and self._is_partition_full(key, offset)
+        if not is_allowed or offset > self.trim_mark.last:
+            raise RuleBroken(f"deletion: partition {key} was deleted below {offset}, under {state}")
+        self._cutoffs[key].raise_to(self._world.loop.now, offset)
+        self._world.count("deletions by partition size")
 
     def _exceeds(self, streams: set[StreamId], start: int, time_s: int, size_bytes: int) -> bool:
         """Return True if a limit allows the deletion of these streams' records below `start`."""
@@ -211,6 +240,10 @@ class ArchiveAuditor:
         for contents in self._contents.values():
             for place, size in contents.sizes.items():
                 self._sizes[place] = max(size, self._sizes.get(place, 0))
+            self._partition_sizes |= contents.partition_sizes
+        for key, cutoff in manifest.partition_cutoffs.items():
+            if cutoff.offset > self._cutoffs[key].last:
+                self._on_cutoff(key, cutoff.offset)
         for position, record in self.records.items():
             if position.offset < self._manifest_end and old.get(position) != record:
                 raise RuleBroken(f"manifest: {old.get(position)} has become {record}")
@@ -231,7 +264,7 @@ class ArchiveAuditor:
         for record in removed:
             state = self.state_of(record.stream)
             is_allowed = state.policy.compacts and state.owner is not PolicyOwner.UNADOPTED
-            if record.position.offset < self.start_of(record.stream):
+            if self.is_deleted(record):
                 # A compaction may have begun before the start rose.
                 is_replaced = all(staying[view, record.key] for view in record.views)
                 if is_allowed and (is_replaced or record.data is None):
@@ -265,7 +298,7 @@ class ArchiveAuditor:
         """Return the positions of the records that are not below their start, by view and key."""
         found: defaultdict[tuple[Hashable, bytes | None], list[Position]] = defaultdict(list)
         for record in records:
-            if record.key is not None and record.position.offset >= self.start_of(record.stream):
+            if record.key is not None and not self.is_deleted(record):
                 for view in record.views:
                     found[view, record.key].append(record.position)
         return found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Hashable, Iterator
 from typing import NamedTuple
 
@@ -9,7 +10,8 @@ from xxhash import xxh3_64_intdigest
 
 from corfu.archiver.data_file import decode_footer
 from corfu.archiver.entries import OpenEntry, describe
-from corfu.archiver.manifest import DataFile, number_in
+from corfu.archiver.manifest import DataFile, PartitionKey, number_in
+from corfu.archiver.partition_sizes import partition_sizes
 from corfu.formats.archived_entry import Row, decode_rows
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.labels import NO_STREAM
@@ -34,6 +36,7 @@ class StoredRecord(NamedTuple):
         name: The value of its `NAME_HEADER`, if any.
         views: Who reads it: its stream's id for native readers, and its partition for Kafka's.
         kafka_offset: Its offset in that partition.
+        partition: That partition or, for a transaction's copy, the partition of the original.
     """
 
     position: Position
@@ -43,13 +46,15 @@ class StoredRecord(NamedTuple):
     name: bytes | None
     views: tuple[Hashable, ...]
     kafka_offset: int | None
+    partition: PartitionKey | None = None
 
 
 class FileContents(NamedTuple):
-    """The records of a data file, and the stored size of each stream in each of its entries."""
+    """The records of a data file, and the size of each stream and partition in each entry."""
 
     records: list[StoredRecord]
     sizes: dict[tuple[StreamId, int], int]
+    partition_sizes: Counter[tuple[PartitionKey, int]]
 
 
 class ArchiveFiles:
@@ -101,13 +106,15 @@ class ArchiveFiles:
 
     def decode(self, file: DataFile, data: bytes) -> FileContents:
         """Decode a whole data file."""
-        contents = FileContents([], {})
+        contents = FileContents([], {}, Counter())
         for block in decode_footer(file, data[file.footer_at :]):
             for row in decode_rows(data[block.position : block.position + block.length]):
                 if row.entry:
                     contents.records.extend(self._records_of(row))
                     sizes = describe(row, self._codec)[0]
                     contents.sizes.update(((each, row.offset), size) for each, size in sizes)
+                    for key, found in partition_sizes(row, sizes, self._codec):
+                        contents.partition_sizes[key, row.offset] += found.counted
         return contents
 
     def _records_of(self, row: Row) -> Iterator[StoredRecord]:
@@ -131,4 +138,5 @@ class ArchiveFiles:
                     dict(headers).get(NAME_HEADER),
                     views,
                     None if span is None else span.offset + delta,
+                    group.partition,
                 )

@@ -29,7 +29,7 @@ from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamChange
 from corfu.types import StreamId
 
 from . import kafka_clients, kafka_transactions
-from .archive_audit import ArchiveAuditor
+from .archive_audit import RETENTION_BYTES, ArchiveAuditor
 from .archive_clients import KEYS
 from .archive_files import NAME_HEADER, StoredRecord
 from .client_processes import open_log
@@ -47,7 +47,7 @@ _CONFIGS = (
     {"cleanup.policy": "compact", "max.compaction.lag.ms": "1000"},
     {"cleanup.policy": "compact,delete", "retention.ms": "3000", "delete.retention.ms": "1000"},
     {"retention.ms": "1000"},
-    {"retention.bytes": "1000"},
+    {"retention.bytes": str(RETENTION_BYTES)},
     {"retention.ms": "-1"},
 )
 _PARTITIONS = 2
@@ -255,7 +255,8 @@ class ArchivedTopic:
         return self._is_damaged() or all(
             offset < self._deleted_below[partition]
             for record, partition, offset in self._stored()
-            if self._auditor.start_of(stream) <= record.position.offset < start
+            if record.position.offset < start
+            and not self._auditor.is_deleted(record)
             and record not in self._auditor.compacted_at
         )
 
@@ -347,7 +348,7 @@ class ArchivedTopic:
             if record is not None and removed_at.get(record, float("inf")) <= fetch.time:
                 return
         start = auditor.start_of(self._stream, fetch.time)
-        is_deleted = start > 0 if record is None else record.position.offset < start
+        is_deleted = start > 0 if record is None else auditor.is_deleted(record, fetch.time)
         if not (
             fetch.is_out_of_range and (is_deleted or offset < self._deleted_below[fetch.partition])
         ):

@@ -1,0 +1,208 @@
+"""Kafka's `retention.bytes`, which limits each partition of a topic separately.
+
+A stream has only one start, which stays at the oldest record that any partition keeps. Above it,
+each partition has a *cutoff* in the manifest (rule `size-by-partition`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import aclosing
+from typing import NamedTuple
+
+from corfu.formats.compression import EntryCodec
+from corfu.gateway.kafka.broker.topic_policies import policy_of
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.topics import stream_of
+from corfu.messages import PolicyOwner, StreamState
+from corfu.types import OFFSET_MAX, Offset, StreamId
+
+from .catalog import Catalog
+from .data_file import Contents, PartitionBytes
+from .entries import describe
+from .manifest import DataFile, PartitionKey
+from .pacer import Pacer
+from .partition_sizes import partition_sizes
+from .view import ArchiveView
+
+_MEASURED_BYTES = 300
+"""The memory of one partition's measured size."""
+
+_FileSizes = Sequence[tuple[DataFile, PartitionBytes]]
+
+
+def limits_partitions(state: StreamState) -> bool:
+    """Return True if a stream's size limit is a topic's `retention.bytes`."""
+    is_topic = state.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED)
+    return is_topic and state.policy.size_bytes > 0
+
+
+def _bytes_per_partition(state: StreamState, checkpoint: GatewayState | None, seen: int) -> int:
+    """Return `retention.bytes`, or more if the number of partitions is in doubt.
+
+    The policy has the limit of all partitions together. At least `seen` partitions exist.
+    """
+    if checkpoint is None or (topic := checkpoint.topic_of(state.stream)) is None:
+        return -(-state.policy.size_bytes // seen)
+    share = -(-state.policy.size_bytes // len(topic.partitions))
+    # A gateway may have added partitions, and failed before it stored the larger policy.
+    is_newer = checkpoint.at >= state.topic_revision
+    return max(share, policy_of(topic.configs, 1).size_bytes) if is_newer else share
+
+
+class TopicCutoffs(NamedTuple):
+    """The log offsets below which a size limit deletes a whole topic, and some partitions."""
+
+    stream: Offset
+    partitions: dict[PartitionKey, Offset]
+
+
+class PartitionRetention:
+    """Measures the partitions of topics in one view. Every call may raise StoreError."""
+
+    def __init__(self, catalog: Catalog, codec: EntryCodec, view: ArchiveView) -> None:
+        self._catalog = catalog
+        self._codec = codec
+        self._view = view
+        self._pacer = Pacer()
+
+    async def cutoffs(
+        self,
+        state: StreamState,
+        files: Iterable[DataFile],
+        checkpoint: GatewayState | None,
+        *,
+        by_total: Offset,
+        limit: Offset,
+    ) -> TopicCutoffs:
+        """Return what a topic's `retention.bytes` deletes from its files, below `limit`.
+
+        Records that were archived while no gateway ran are in no partition. They are deleted below
+        `by_total`, from which the stream has the size of all partitions' limits together.
+        """
+        found = defaultdict[PartitionKey, list[tuple[DataFile, PartitionBytes]]](list)
+        for file in files:
+            for key, whole in (await self._file_sizes(file, state.stream)).items():
+                if whole.last >= self._view.cutoff_of(key):
+                    found[key].append((file, whole))
+        if all(whole.last < by_total for sizes in found.values() for _, whole in sizes):
+            return TopicCutoffs(by_total, {})
+        wanted = _bytes_per_partition(state, checkpoint, 1 + max(number for _, number in found))
+        cutoffs, first_kept = {}, OFFSET_MAX
+        for key, sizes in found.items():
+            start = min(limit, await self._start_of_newest(key, sizes, wanted))
+            cutoffs[key], first = await self._split(key, sizes, start)
+            first_kept = min(first_kept, first)
+        stream = min(first_kept, max(by_total, *cutoffs.values()))
+        return TopicCutoffs(
+            stream, {k: at for k, at in cutoffs.items() if at > self._view.cutoff_of(k)}
+        )
+
+    async def _start_of_newest(self, key: PartitionKey, sizes: _FileSizes, wanted: int) -> Offset:
+        """Return an offset from which a partition has at least `wanted` bytes; else 0."""
+        if sum(whole.counted for _, whole in sizes) < wanted:
+            return Offset(0)
+        # Everything that is counted begins at the result or later, even if files overlap.
+        lowest = OFFSET_MAX
+        for file, whole in sorted(sizes, key=lambda each: -each[1].first):
+            parts = [whole] if whole.counted < wanted else await self._block_sizes(file, key, whole)
+            for part in sorted(parts, key=lambda each: -each.first):
+                if part.counted:
+                    wanted, lowest = wanted - part.counted, min(lowest, part.first)
+                if wanted <= 0:
+                    return lowest
+        return Offset(0)
+
+    async def _split(
+        self, key: PartitionKey, sizes: _FileSizes, start: Offset
+    ) -> tuple[Offset, Offset]:
+        """Return the cutoff that deletes the blocks below `start`, and the first kept offset.
+
+        The cutoff follows a deleted record directly, so a reader from there on has missed nothing.
+        """
+        parts = []
+        for file, whole in sizes:
+            is_divided = whole.first < start <= whole.last
+            parts += await self._block_sizes(file, key, whole) if is_divided else [whole]
+        ends = [Offset(part.last + 1) for part in parts if part.last < start]
+        cutoff = max([self._view.cutoff_of(key), *ends])
+        return cutoff, max(cutoff, min(part.first for part in parts if part.last >= cutoff))
+
+    async def bytes_below(
+        self, file: DataFile, stream: StreamId, cutoffs: Mapping[PartitionKey, int], start: int
+    ) -> int:
+        """Return the stored size of a topic's records from `start` up to these cutoffs."""
+        if max(file.start, start) >= max(cutoffs.values(), default=0):
+            return 0
+        size = 0
+        for key, whole in (await self._file_sizes(file, stream)).items():
+            end = cutoffs.get(key, 0)
+            if start <= whole.first and whole.last < end:
+                size += whole.size
+            elif whole.share(start, end):
+                size += sum(e.share(start, end) for e in await self._block_sizes(file, key, whole))
+        return size
+
+    async def kept_sizes(self, files: Iterable[DataFile]) -> dict[PartitionKey, int]:
+        """Return the size of each partition's undeleted records, as Kafka counts it."""
+        sizes = defaultdict[PartitionKey, int](int)
+        for file in files:
+            summary = await self._catalog.summary(file)
+            await self._pace(len(summary.partitions))
+            for key, whole in (summary.partition_bytes or _estimated_sizes(summary)).items():
+                start = self._view.cutoff_of(key)
+                is_divided = whole.first < start <= whole.last
+                for part in await self._block_sizes(file, key, whole) if is_divided else [whole]:
+                    sizes[key] += part.counted * part.share(start, OFFSET_MAX) // part.size
+        return sizes
+
+    async def _file_sizes(
+        self, file: DataFile, stream: StreamId
+    ) -> dict[PartitionKey, PartitionBytes]:
+        sizes = (await self._catalog.summary(file)).partition_bytes
+        if sizes is None:
+            sizes = await self._measure(file, stream)
+        await self._pace(len(sizes))
+        return {key: each for key, each in sizes.items() if stream_of(key[0]) == stream}
+
+    async def _block_sizes(
+        self, file: DataFile, key: PartitionKey, whole: PartitionBytes
+    ) -> list[PartitionBytes]:
+        """Return a partition's size in each block. An older file counts as one block."""
+        blocks = await self._catalog.blocks(file)
+        await self._pace(len(blocks))
+        listed = (block.contents.partition_bytes for block in blocks)
+        return [sizes[key] for sizes in listed if sizes and key in sizes] or [whole]
+
+    async def _measure(
+        self, file: DataFile, stream: StreamId
+    ) -> dict[PartitionKey, PartitionBytes]:
+        """Read a topic's blocks in a file whose footer predates the sizes of partitions."""
+        catalog, codec = self._catalog, self._codec
+        if (sizes := catalog.measured.get((file.name, stream))) is None:
+            found = Contents()
+            async with aclosing(catalog.runs([file], lambda each: stream in each.streams)) as runs:
+                async for run in runs:
+                    for row in run.rows():
+                        found.add_sizes(partition_sizes(row, describe(row, codec)[0], codec))
+            sizes = found.partition_bytes or {}
+            catalog.measured.put((file.name, stream), sizes, _MEASURED_BYTES * (1 + len(sizes)))
+        return sizes
+
+    async def _pace(self, items: int) -> None:
+        if self._pacer.is_due(0, items):
+            await asyncio.sleep(0)
+
+
+def _estimated_sizes(summary: Contents) -> dict[PartitionKey, PartitionBytes]:
+    """Divide the streams of an older file among their partitions by the number of offsets."""
+    totals, sizes = defaultdict[StreamId, int](int), {}
+    for key, offsets in summary.partitions.items():
+        totals[stream_of(key[0])] += offsets.end - offsets.offset
+    for key, offsets in summary.partitions.items():
+        if (whole := summary.streams.get(stream := stream_of(key[0]))) is not None:
+            size = max(1, whole.size * (offsets.end - offsets.offset) // totals[stream])
+            sizes[key] = PartitionBytes(whole.first, whole.last, size, size, 0)
+    return sizes
