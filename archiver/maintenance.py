@@ -12,6 +12,7 @@ from corfu.formats.compression import EntryCodec
 from corfu.gateway.kafka.state.topics import Topic, stream_of
 from corfu.messages import (
     STATES_PER_MESSAGE_MAX,
+    AgesAre,
     ArchiveRun,
     ArchiveStatus,
     PolicyOwner,
@@ -24,7 +25,7 @@ from .catalog import Catalog
 from .compaction import Compaction, due_streams
 from .data_file import Contents
 from .follower import StateFollower, request_deadline
-from .inventory import Inventory
+from .inventory import Inventory, older_than
 from .kafka_offsets import CheckpointReader
 from .manifest import PartitionCutoff, PartitionKey
 from .publisher import ManifestEdit, OutdatedError, Publisher
@@ -78,10 +79,11 @@ class Maintenance:
         if view.status.abandoned:
             view = await self._publisher.publish(await self._rewriter.abandon(view))
         run, is_paused = pending_run(view.status), view.status.config.is_paused
+        ages = await self._log.archive.ages(request_deadline(self._log))
         if not is_paused:
-            await self._raise_starts(await self._inventory())
+            await self._raise_starts(await self._inventory(), ages)
         await self._assign_revisions()
-        await self._remove_deleted(run)
+        await self._remove_deleted(run, ages)
         if not is_paused:
             await self._compact(is_forced=run is not None)
         await self._merge()
@@ -96,9 +98,8 @@ class Maintenance:
 
     # Retention only raises starts. Rewrites then remove what is below them.
 
-    async def _raise_starts(self, inventory: Inventory) -> None:
+    async def _raise_starts(self, inventory: Inventory, ages: AgesAre) -> None:
         view = inventory.view
-        ages = await self._log.archive.ages(request_deadline(self._log))
         cutoffs, partitions = await inventory.cutoffs(
             ages, view.status.trim_mark, self._checkpoints
         )
@@ -191,7 +192,7 @@ class Maintenance:
                         return row.offset
         return end
 
-    async def _remove_deleted(self, run: ArchiveRun | None) -> None:
+    async def _remove_deleted(self, run: ArchiveRun | None, ages: AgesAre) -> None:
         inventory = await self._inventory()
         if (edit := self._rewriter.drop_dead(inventory)) is not None:
             await self._publisher.publish(edit)
@@ -206,7 +207,7 @@ class Maintenance:
             is_purged = (
                 run is not None and run.purges and _has_deleted(inventory, summary, run.stream)
             )
-            is_due = is_purged or dead[file] >= share * total
+            is_due = is_purged or _is_overdue(view, summary, ages) or dead[file] >= share * total
             if is_due and (edit := await self._rewriter.rewrite(view, [file])) is not None:
                 await self._publisher.publish(edit)
 
@@ -271,4 +272,16 @@ def _has_deleted(inventory: Inventory, summary: Contents, stream: StreamId | Non
     found = None if stream is None else summary.streams.get(stream)
     return stream is None or (
         found is not None and found.first < inventory.view.complete_from(stream)
+    )
+
+
+def _is_overdue(view: ArchiveView, summary: Contents, ages: AgesAre) -> bool:
+    """Return True if a file has a deleted record that is older than its maximum compaction lag.
+
+    Compaction ignores deleted records, so retention and trims would otherwise postpone erasure.
+    """
+    return any(
+        (lag_s := view.state_of(stream).policy.lag_s_max)
+        and found.first < min(view.start_of(stream), older_than(ages, lag_s))
+        for stream, found in summary.streams.items()
     )

@@ -25,6 +25,7 @@ def checked_policy(
     *,
     forever: bool,
     compact: bool,
+    max_compaction_lag: Duration | None = None,
 ) -> StreamPolicy:
     """Return the policy that the arguments describe. Raises UsageError if they are invalid."""
     time_s = 0 if time is None else _seconds(time, "time")
@@ -36,8 +37,13 @@ def checked_policy(
     if tombstones is not None and not compact:
         raise UsageError("tombstones applies only together with compact=True")
     tombstones_s = TOMBSTONES_S if tombstones is None else _seconds(tombstones, "tombstones")
+    if max_compaction_lag is not None and not compact:
+        raise UsageError("max_compaction_lag applies only together with compact=True")
+    lag_s = 0 if max_compaction_lag is None else _seconds(max_compaction_lag, "max_compaction_lag")
     inherits = not (forever or compact or time_s or size_bytes)
-    return StreamPolicy(inherits, time_s, size_bytes, bool(compact), tombstones_s if compact else 0)
+    return StreamPolicy(
+        inherits, time_s, size_bytes, bool(compact), tombstones_s if compact else 0, lag_s_max=lag_s
+    )
 
 
 def checked_delay(delay: Duration, name: str) -> float:

@@ -83,6 +83,7 @@ class Stream:
         forever: bool = False,
         compact: bool = False,
         tombstones: Duration | None = None,
+        max_compaction_lag: Duration | None = None,
         timeout: float | None = None,
     ) -> None:
         """Replace what this stream keeps. Without arguments, the log's retention applies again.
@@ -98,13 +99,22 @@ class Stream:
                 the others are kept forever.
             tombstones: How long a null record outlives the records that it has deleted. The
                 default is a day. A reader that is further behind can miss the deletion.
+            max_compaction_lag: Start a compaction at the latest this long after a record was
+                replaced. By default, it waits until the stream has doubled in size.
             timeout: The timeout in seconds.
 
         Raises:
             UsageError: An argument is invalid, the archive is off, or the stream does not exist.
         """
         deadline = self._log.deadline(timeout)
-        policy = checked_policy(time, size, tombstones, forever=forever, compact=compact)
+        policy = checked_policy(
+            time,
+            size,
+            tombstones,
+            forever=forever,
+            compact=compact,
+            max_compaction_lag=max_compaction_lag,
+        )
         await self._log.backend.set_policy(self._name, policy, deadline)
 
     async def trim(self, offset: int | Edge, *, timeout: float | None = None) -> Offset:

@@ -17,6 +17,7 @@ from corfu.guarded import check_one_append, checked_kind, open_guarded
 from corfu.log_internals import LogInternals
 from corfu.messages import GuardedKind
 from corfu.places import OnLost, checked_timeout
+from corfu.policy_arguments import Duration, checked_policy
 from corfu.scans.iterators import ResumableIterator
 from corfu.streams import checked_bytes
 from corfu.table_reader import GAP_ERRORS, Rows, TableReader, TableSource, apply_records
@@ -105,6 +106,31 @@ class Table:
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> Position:
         """Delete a row, if it exists. Raises the errors of `Log.append`."""
         return await self._write(self._record(checked_key(key), None), timeout)
+
+    async def retain(
+        self, *, max_compaction_lag: Duration | None = None, timeout: float | None = None
+    ) -> None:
+        """Set how long the archive may keep replaced and deleted values. Rows are never affected.
+
+        This needs an admin key, and a cluster whose archive is on. It creates the table if
+        necessary.
+
+        Args:
+            max_compaction_lag: Start a compaction at the latest this long after a row was changed,
+                in seconds or as a timedelta. With None, it waits until the table's records have
+                doubled in size.
+            timeout: The timeout in seconds.
+
+        Raises:
+            UsageError: The lag is invalid, the archive is off, or a stream has the table's name.
+            OldReplicaError: A replica must be upgraded first.
+        """
+        deadline = self._log.deadline(timeout)
+        policy = checked_policy(
+            None, None, None, forever=False, compact=True, max_compaction_lag=max_compaction_lag
+        )
+        await self._open(deadline)
+        await self._log.backend.set_policy(self._name, policy, deadline)
 
     def watch(self, *, idle_timeout: float | None = None) -> AsyncGenerator[Change, None]:
         """Iterate over the present rows, and then over their changes, waiting for new ones.

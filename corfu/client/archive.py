@@ -18,6 +18,7 @@ from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_VERSION,
     STATES_PER_MESSAGE_MAX,
+    TABLE_POLICIES_VERSION,
     AbandonArchiveFile,
     AgesAre,
     ArchiveConfig,
@@ -31,6 +32,7 @@ from corfu.messages import (
     GetArchive,
     GetArchiveUsage,
     GetStreamStates,
+    GuardedKind,
     Message,
     Retention,
     RunArchive,
@@ -161,12 +163,14 @@ class ArchiveClient:
             if not await cluster.refresh():
                 await self._endpoint.sleep(cluster.backoff().next_s())
 
-    async def require_support(self) -> None:
-        """Raise OldReplicaError if a replica is too old for the archive."""
-        versions = VersionSurvey(ARCHIVE_VERSION)
+    async def require_support(
+        self, version: int = ARCHIVE_VERSION, feature: str = "the archive"
+    ) -> None:
+        """Raise OldReplicaError if a replica is too old for the archive, or for a later feature."""
+        versions = VersionSurvey(version)
         await versions.survey(self._endpoint, self._cluster.layout.replicas)
         if versions.old:
-            raise OldReplicaError(replica_names(versions.old), "the archive")
+            raise OldReplicaError(replica_names(versions.old), feature)
 
     async def configure(self, config: ArchiveConfig, deadline: float) -> ArchiveIs:
         """Turn the archive on, or change its settings. `config` needs the next revision."""
@@ -238,6 +242,9 @@ class ArchiveClient:
         self, change: StreamChange, deadline: float, *, as_admin: bool = True
     ) -> StreamState:
         """Apply an admin's or a gateway's change, and return the stream's new state."""
+        guarded = self._directory.guarded.get(self._directory.names.get(change.stream, ""))
+        if change.policy.compacts and guarded is not None and guarded.kind is GuardedKind.TABLE:
+            await self.require_support(TABLE_POLICIES_VERSION, "a compaction lag for tables")
         kind = SetStreamPolicy if as_admin else SetGatewayPolicy
         message = kind(self._endpoint.new_request(), change)
         try:

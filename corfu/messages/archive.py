@@ -19,6 +19,9 @@ from corfu.types import Address, Epoch, Incarnation, Offset, StreamId, UnitId
 ARCHIVE_VERSION = 5
 """The version in `DirectoryIs` from which a replica supports the archive."""
 
+TABLE_POLICIES_VERSION = 8
+"""The version from which a replica supports a maximum compaction lag for tables."""
+
 STATES_PER_MESSAGE_MAX = 500
 ARCHIVERS_MAX = 16
 ARCHIVE_TEXT_MAX = 1000

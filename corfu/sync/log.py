@@ -543,6 +543,7 @@ class SyncStream:
         forever: bool = False,
         compact: bool = False,
         tombstones: Duration | None = None,
+        max_compaction_lag: Duration | None = None,
         timeout: float | None = None,
     ) -> None:
         """See `Stream.retain`."""
@@ -553,6 +554,7 @@ class SyncStream:
                 forever=forever,
                 compact=compact,
                 tombstones=tombstones,
+                max_compaction_lag=max_compaction_lag,
                 timeout=timeout,
             )
         )

@@ -82,6 +82,14 @@ class SyncTable:
         """See `Table.delete`."""
         return self._thread.call(self._table.delete(key, timeout=timeout))
 
+    def retain(
+        self, *, max_compaction_lag: Duration | None = None, timeout: float | None = None
+    ) -> None:
+        """See `Table.retain`."""
+        self._thread.call(
+            self._table.retain(max_compaction_lag=max_compaction_lag, timeout=timeout)
+        )
+
     def watch(self, *, idle_timeout: float | None = None) -> Generator[Change, None, None]:
         """See `Table.watch`."""
         self._thread.check()

@@ -14,6 +14,7 @@ from corfu.messages import (
     ARCHIVE_VERSION,
     ARCHIVERS_MAX,
     STATES_PER_MESSAGE_MAX,
+    TABLE_POLICIES_VERSION,
     AbandonArchiveFile,
     AgesAre,
     ArchiveIs,
@@ -26,6 +27,7 @@ from corfu.messages import (
     GetArchive,
     GetStreamStates,
     Message,
+    Rejection,
     RunArchive,
     SetArchive,
     SetGatewayPolicy,
@@ -58,6 +60,8 @@ from corfu.sequencer.state.policies import (
     ChangeStarts,
     ChangeStream,
     ChangeTopicPolicies,
+    OpenTablePolicies,
+    sets_table_lag,
     state_of,
     states_after,
 )
@@ -231,8 +235,16 @@ class ArchiveHandler:
             self._directory.ask_to_retry(message, sender)
 
     def _on_set_policy(self, message: SetStreamPolicy, sender: Address, now: float) -> None:
-        change = message.change
-        if self._is_granted(message, sender, change.start):
+        change, core = message.change, self._core
+        may_open = (
+            core.leads and core.directory.has_archive and not core.directory.supports_table_policies
+        )
+        if may_open and sets_table_lag(core.directory, change):
+            self._directory.poll_replicas(OpenTablePolicies(TABLE_POLICIES_VERSION))
+            core.reject(
+                message.request, sender, Rejection.BUSY, "not every replica has answered it"
+            )
+        elif self._is_granted(message, sender, change.start):
             self._change(ChangeStream(change), message, sender, now, [change.stream])
 
     def _on_create_gateway_stream(

@@ -18,7 +18,7 @@ from corfu.messages import (
     NAMES_PER_MESSAGE_MAX,
     REMOVAL_VERSION,
     SHAPES_PER_COMMAND_MAX,
-    TENANTS_VERSION,
+    TABLE_POLICIES_VERSION,
     CellsAre,
     ChangeRights,
     CreateGuarded,
@@ -227,7 +227,7 @@ class DirectoryHandler:
 
     def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
         own, is_open = self._core.identity.incarnation, self._core.directory.is_open
-        self.send(sender, DirectoryIs(message.request, own, TENANTS_VERSION, is_open))
+        self.send(sender, DirectoryIs(message.request, own, TABLE_POLICIES_VERSION, is_open))
 
     def _on_directory_is(self, message: DirectoryIs, _sender: Address, now: float) -> None:
         replicas = {replica.incarnation for replica in self._core.state.replicas}

@@ -25,6 +25,7 @@ from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, LOG_START, mark_o
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.types import Address, Incarnation, Offset, Range, RequestId
 
+from .compaction_lags import CompactionLags
 from .context import TermContext
 from .group_scanner import prepare_trim
 from .retention import SizeMeasurement
@@ -55,6 +56,7 @@ class ArchiveManager:
         self._wake = asyncio.Event()
         self._sizes: dict[Range, int] = {}
         self._by_size = Offset(0)
+        self._lags = CompactionLags()
         self._measured: tuple[object, ...] = ()
         self._capable: set[Incarnation] = set()
         """The spares that are known to support the archive."""
@@ -175,6 +177,7 @@ class ArchiveManager:
             ages.older_than(config.hot_s),
             self._by_size,
             eviction_target(directory, ages),
+            self._lags.eviction_target(directory, ages),
             mark_of(directory, LOG_START),
         )
 

@@ -67,6 +67,8 @@ WITH_GUARDED_VERSION = 7
 """Format version of a folder whose directory is open to guarded streams."""
 WITH_TENANTS_VERSION = 8
 """Format version of a folder whose directory is open to tenants."""
+WITH_TABLE_POLICIES_VERSION = 9
+"""Format version of a folder whose tables may have a maximum compaction lag."""
 
 _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
@@ -106,10 +108,10 @@ def read_identity(disk: Disk) -> ReplicaIdentity:
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a sequencer replica")
     _, version, digest = _HEADER.unpack_from(data)
-    if not FORMAT_VERSION <= version <= WITH_TENANTS_VERSION:
+    if not FORMAT_VERSION <= version <= WITH_TABLE_POLICIES_VERSION:
         raise CorruptionError(
             IDENTITY_NAME,
-            f"format version {version}; this program knows up to {WITH_TENANTS_VERSION}",
+            f"format version {version}; this program knows up to {WITH_TABLE_POLICIES_VERSION}",
         )
     body = data[_HEADER.size :]
     if digest != xxhash.xxh3_64_intdigest(body):
@@ -464,6 +466,8 @@ def _keep_old_versions_out(
 
 
 def _version_with(directory: Directory) -> int:
+    if directory.supports_table_policies:
+        return WITH_TABLE_POLICIES_VERSION
     if directory.supports_tenants:
         return WITH_TENANTS_VERSION
     if directory.supports_guarded:

@@ -78,6 +78,7 @@ EXEMPT_STREAMS = b"exempt"
 """The row with the number of streams that do not count towards the limit; see `StartRemoval`."""
 
 GUARDED_OPEN, TENANTS_OPEN = b"guarded", b"tenants"
+TABLE_POLICIES_OPEN = b"table-policies"
 
 ARCHIVE_OPEN, ARCHIVE_CONFIG = b"open", b"config"
 STREAMS_REVISION, HIDDEN_STREAMS = b"revision", b"hidden"
@@ -189,6 +190,11 @@ class Directory:
     def supports_tenants(self) -> bool:
         """Whether tenant keys, rules, quotas and gateway marks may be stored."""
         return self.get(Kind.OWN, TENANTS_OPEN) is not None
+
+    @property
+    def supports_table_policies(self) -> bool:
+        """Whether tables may have a maximum compaction lag."""
+        return self.get(Kind.OWN, TABLE_POLICIES_OPEN) is not None
 
     @property
     def has_archive(self) -> bool:

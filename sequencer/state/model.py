@@ -56,6 +56,7 @@ from .policies import (
     ChangeStarts,
     ChangeStream,
     ChangeTopicPolicies,
+    OpenTablePolicies,
 )
 from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
@@ -465,6 +466,7 @@ KINDS: dict[int, type[Command]] = {
     60: CommitCut,
     61: AddGatewayStream,
     62: ChangeGatewayStream,
+    63: OpenTablePolicies,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

@@ -31,10 +31,12 @@ from corfu.types import StreamId
 from .directory import (
     HIDDEN_STREAMS,
     STREAMS_REVISION,
+    TABLE_POLICIES_OPEN,
     CreateStreams,
     Directory,
     DirectoryCommand,
     Kind,
+    OpenDirectory,
 )
 from .guarded_rows import all_tables
 from .marks import ARCHIVED, EVICT_UNTIL, mark_of, raise_mark
@@ -169,6 +171,27 @@ def _streams_of_groups(directory: Directory) -> dict[StreamId, str]:
     }
 
 
+def _is_table(directory: Directory, stream: StreamId) -> bool:
+    return any(table.id == stream for table in all_tables(directory))
+
+
+def sets_table_lag(directory: Directory, change: StreamChange) -> bool:
+    """Return True if a change sets a table's maximum compaction lag, and nothing else."""
+    old = state_of(directory, change.stream)
+    policy = replace(old.policy, lag_s_max=change.policy.lag_s_max)
+    only_lag = StreamChange(change.stream, change.based_on, old.owner, policy)
+    return change == only_lag and _is_table(directory, change.stream)
+
+
+class OpenTablePolicies(OpenDirectory, frozen=True):
+    """Command that lets tables have a maximum compaction lag, once every replica supports that."""
+
+    def apply(self, directory: Directory) -> str | None:
+        """Record that `ChangeStream` accepts such a change."""
+        directory.put(Kind.OWN, TABLE_POLICIES_OPEN, b"")
+        return None
+
+
 class ChangeStream(DirectoryCommand, frozen=True):
     """Command for `SetStreamPolicy`: a compare-and-set on the version of the stream's policy."""
 
@@ -182,7 +205,8 @@ class ChangeStream(DirectoryCommand, frozen=True):
         if not directory.has_streams([change.stream]):
             return "the stream does not exist"
         # Rule `whole-or-error`.
-        if any(table.id == change.stream for table in all_tables(directory)):
+        sets_lag = directory.supports_table_policies and sets_table_lag(directory, change)
+        if _is_table(directory, change.stream) and not sets_lag:
             return "the stream is a table, which keeps each row until that row is deleted"
         if old.version != change.based_on:
             is_done = (old.owner, old.policy) == (change.owner, change.policy)

@@ -41,7 +41,8 @@ async def test_deleted_values_leave_the_files_after_the_lag_despite_a_long_hot_t
     assert scenario.stored_bytes().count(b"secret of") == 4
     await asyncio.sleep(LAG_S + SLACK_S)
     stored = scenario.stored_bytes()
-    assert stored.count(b"secret of") == 1 and b"secret of without-lag" in stored
+    assert stored.count(b"secret of") == 1
+    assert b"secret of without-lag" in stored
     assert await (await scenario.log()).table("users").items() == [(b"other", b"x" * 5000)]
     assert [record.data for record in await read(log, "prices")] == [b"x" * 5000, b"new"]
 

@@ -9,9 +9,11 @@ from corfu.archiver.publisher import Publisher
 from corfu.errors import TrimmedError, UnavailableError
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
+from corfu.tools.cli.clients.stream_stats import ReadBudget
 from corfu.tools.lab.sim.kafka_transactions import TOPIC
 from tests.sim.archive import archive_test, read
 from tests.sim.archived_topics import consume, produce
+from tests.sim.inspection import figures, meter_of, scanned
 from tests.sim.kafka_admin import SET, alter
 from tests.sim.kafka_transactions import started
 
@@ -61,13 +63,16 @@ async def test_busy_partition_is_limited_and_quiet_one_keeps_its_records(scenari
     log = await scenario.archive_on()
     await scenario.create("t", 4, LIMIT)
     quiet, busy = await write(scenario, 1, values(b"quiet", 3)), []
+    meter = meter_of(log)
     for name in (b"first", b"second"):
         busy += await write(scenario, 0, values(name, 50))
+        await meter.measure(ReadBudget())
         await scenario.run_archive(log)
         assert await kept(scenario, 1) == quiet
         check_limited(found := await kept(scenario, 0), busy)
         assert await consume(scenario, 0) == Code.OFFSET_OUT_OF_RANGE
         assert [record.data for record in await read(log, "t")] == quiet + found
+        assert figures(await meter.measure(ReadBudget())) == await scanned(log, "t")
         stored = scenario.stored_bytes()
         assert [data for data in busy if data in stored] == found
         scenario.archivers[0].kill()
@@ -96,7 +101,8 @@ async def test_native_reader_gets_an_error_only_if_it_has_missed_a_record(scenar
     await set_limit(scenario)
     await scenario.run_archive(log, purges=False)
     after = await read(log, "t")
-    assert after[:3] == before[:3] and b"busy-000" in scenario.stored_bytes()
+    assert after[:3] == before[:3]
+    assert b"busy-000" in scenario.stored_bytes()
     check_limited(after[3:], before)
     last_deleted = before[before.index(after[3]) - 1].position.offset
     with pytest.raises(TrimmedError):
@@ -104,15 +110,16 @@ async def test_native_reader_gets_an_error_only_if_it_has_missed_a_record(scenar
     assert await read(log, "t", start=last_deleted + 1) == after[3:]
     with pytest.raises(TrimmedError):
         await group_reads(log, "early", 1)
-    assert await group_reads(log, "late", len(after)) == after
-    assert await group_reads(log, "skipping", len(after), on_trimmed="skip") == after
+    positions = [record.position for record in after]
+    assert await group_reads(log, "late", len(after)) == positions
+    assert await group_reads(log, "skipping", len(after), on_trimmed="skip") == positions
 
 
 async def group_reads(log, name, count, **options):
     async with log.group(name, streams=["t"], **options) as member:
         async with asyncio.timeout(60):
             records = aiter(member)
-            return sorted([await anext(records) for _ in range(count)], key=lambda r: r.position)
+            return sorted([(await anext(records)).position for _ in range(count)])
 
 
 async def commit(producer, partition, records):
@@ -182,7 +189,8 @@ async def test_evicted_partitions_report_their_size(scenario):
     await write(scenario, 0, values(b"busy", 30))
     batch = (await sizes(scenario))[1]
     await scenario.run_archive(log)
-    assert batch > RECORD_BYTES and await sizes(scenario) == [30 * batch, batch, 0]
+    assert batch > RECORD_BYTES
+    assert await sizes(scenario) == [30 * batch, batch, 0]
     await write(scenario, 1, values(b"archived", 1))
     await scenario.run_archive(log, purges=False)
     await write(scenario, 1, values(b"new", 1))

@@ -85,6 +85,8 @@ def configs_in_force(topic: Topic, state: StreamState | None) -> Mapping[str, st
     }
     if policy.compacts:
         in_force["delete.retention.ms"] = str(policy.tombstones_s * 1000)
+    if policy.lag_s_max:
+        in_force["max.compaction.lag.ms"] = str(min(policy.lag_s_max * 1000, _NUMBER_MAX))
     return {**topic.configs, **in_force}
 
 

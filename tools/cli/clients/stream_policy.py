@@ -36,6 +36,9 @@ def policy_text(state: StreamState) -> str:
         tombstones = retention_text(max(1, policy.tombstones_s), 0).removeprefix("the last ")
         limit = "" if text == "everything" else f" within {text}"
         text = f"the last record of each key{limit}, and tombstones for {tombstones}"
+        if policy.lag_s_max:
+            lag = retention_text(policy.lag_s_max, 0).removeprefix("the last ")
+            text += f", with a maximum compaction lag of {lag}"
     return text + _OWNER_TEXTS.get(state.owner, "")
 
 
@@ -49,6 +52,7 @@ def policy_json(state: StreamState) -> dict[str, object]:
         "bytes": policy.size_bytes or None,
         "compact": policy.compacts,
         "tombstones_s": policy.tombstones_s if policy.compacts else None,
+        "max_compaction_lag_s": policy.lag_s_max or None,
         "start": state.start,
     }
 

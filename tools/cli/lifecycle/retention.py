@@ -69,6 +69,7 @@ Examples:
   corfu retention set --stream clicks --time 7d --bytes 100G
   corfu retention set --stream orders --forever
   corfu retention set --stream prices --compact --tombstones 1d
+  corfu retention set --stream users --compact --max-compaction-lag 7d
 
 This replaces the whole setting: an omitted option means no limit. The leader checks once a minute,
 and keeps entries when in doubt. Age counts only while the cluster runs, starting at the first use
@@ -98,6 +99,12 @@ the --hot of `corfu archive on` later. --compact can be combined with --time and
     type=TIME,
     help="Keep a tombstone this long after its key's earlier records are deleted.  [default: 1d]",
 )
+@click.option(
+    "--max-compaction-lag",
+    "lag_s",
+    type=TIME,
+    help="Compact the stream or table at the latest this long after a record was replaced.",
+)
 @click.option("--dry-run", is_flag=True, help="Print what would be deleted, and change nothing.")
 @yes_option
 @common_options
@@ -108,11 +115,14 @@ def set_(
     forever: bool,
     compact: bool,
     tombstones_s: int | None,
+    lag_s: int | None,
     opts: CommonOptions,
 ) -> None:
     """Set how long and how much the log or a stream keeps. The rest is deleted permanently."""
+    if lag_s is not None and not compact:
+        raise click.UsageError("--max-compaction-lag needs --stream NAME and --compact")
     if stream is not None:
-        policy = _policy(time_s, size_bytes, tombstones_s, forever=forever, compact=compact)
+        policy = _policy(time_s, size_bytes, tombstones_s, lag_s, forever=forever, compact=compact)
         change_stream(stream, policy, opts)
         return
     if forever or compact or tombstones_s is not None:
@@ -129,6 +139,7 @@ def _policy(
     time_s: int | None,
     size_bytes: int | None,
     tombstones_s: int | None,
+    lag_s: int | None,
     *,
     forever: bool,
     compact: bool,
@@ -140,7 +151,9 @@ def _policy(
         raise click.UsageError("--tombstones needs --compact")
     if not (has_limit or forever or compact):
         raise click.UsageError("give --time, --bytes, --forever or --compact")
-    return checked_policy(time_s, size_bytes, tombstones_s, forever=forever, compact=compact)
+    return checked_policy(
+        time_s, size_bytes, tombstones_s, forever=forever, compact=compact, max_compaction_lag=lag_s
+    )
 
 
 @retention.command(
