@@ -170,7 +170,12 @@ class StreamMeter:
         # The units show a trimmed stream's records until they have evicted them.
         stale |= {e.stream: e.start for e in states.values() if e.start > self._evicted_until}
         if status.number != self._manifest:
-            stale |= {e.stream: status.trim_mark for e in states.values() if e.policy.compacts}
+            # Compaction and the size limits of partitions delete records above the start.
+            stale |= {
+                e.stream: status.trim_mark
+                for e in states.values()
+                if e.policy.compacts or (e.policy.size_bytes and not e.overrides_topic)
+            }
         self._sample.discard_streams(stale)
         self._manifest, self._evicted_until = status.number, status.trim_mark
         return {each.stream for each in states.values() if each.is_hidden}
