@@ -27,6 +27,12 @@ def timestamp_text(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC).astimezone():%Y-%m-%d %H:%M:%S}"
 
 
+def exact_time_text(seconds: float) -> str:
+    """Format a Unix time as one word of ISO 8601 that selects the same instant in any zone."""
+    moment = datetime.fromtimestamp(seconds, UTC).astimezone()
+    return moment.isoformat("T", "microseconds" if moment.microsecond % 1000 else "milliseconds")
+
+
 def duration_text(seconds: float) -> str:
     """Format a duration, with less precision the longer it is."""
     if seconds < 60:

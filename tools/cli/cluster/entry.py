@@ -12,7 +12,7 @@ import click
 
 from corfu.addresses import parse_addresses
 from corfu.client.stream_listing import StreamListing
-from corfu.display import timestamp_text
+from corfu.display import exact_time_text
 from corfu.errors import WireError
 from corfu.escaping import escape_name
 from corfu.formats.archive_results import ArchiveProblem, EntryPage
@@ -569,7 +569,7 @@ def _print(report: OffsetReport) -> None:
         packed = "" if content.codec == "none" else f", {content.codec}"
         console.print(
             f"{counted(content.records, 'record')} in {content.bytes:,} bytes{packed}, appended "
-            f"{timestamp_text(content.timestamp_us / 1e6)}",
+            f"{exact_time_text(content.timestamp_us / 1e6)}",
             soft_wrap=True,
         )
         if streams := streams_text(content, report.names):

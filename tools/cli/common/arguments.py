@@ -39,13 +39,18 @@ class ParsedType(click.ParamType[Value]):
             self.fail(str(error), param, ctx)
 
 
+def _without_separators(text: str) -> str:
+    """Remove the thousands separators with which commands print offsets."""
+    return text.replace(",", "") if re.fullmatch(r"[1-9][0-9]{0,2}(,[0-9]{3})+", text) else text
+
+
 def parse_place(text: str) -> PlaceArgument:
-    """Parse an offset (`17`) or a position (`17.3`).
+    """Parse an offset (`17`, `1,024`) or a position (`17.3`).
 
     Raises:
         ValueError: The text is neither. Only decimal digits are accepted.
     """
-    found = re.fullmatch(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?", text)
+    found = re.fullmatch(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?", _without_separators(text))
     if found is None or int(found[1]) >= OFFSET_MAX:
         raise ValueError(f"{text!r} is not an offset (such as 17) or position (such as 17.3)")
     offset = Offset(int(found[1]))
@@ -84,6 +89,7 @@ POINT_IN_TIME = ParsedType("time", parse_time)
 
 
 def _parse_offset(text: str) -> Offset:
+    text = _without_separators(text)
     if re.fullmatch(r"[0-9]{1,19}", text) is None or int(text) >= OFFSET_MAX:
         raise ValueError(f"{text!r} is not an offset (0, 1, 2 ...)")
     return Offset(int(text))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import corfu
 from corfu.client.log_client import LogClient, Prefix
 from corfu.client.trim_holds import read_trim_holds
-from corfu.display import timestamp_text
+from corfu.display import exact_time_text
 from corfu.gateway.core.membership import live_gateways
 from corfu.messages import GuardedKind, TrimReached
 from corfu.tools.cli.clients.stream_policy import read_states
@@ -81,7 +81,7 @@ def prefix_sentence(prefix: Prefix) -> str:
         entries = f"the entry at {last}"
     times = ""
     if prefix.times is not None:
-        first, newest = (timestamp_text(time // 10**6) for time in prefix.times)
+        first, newest = (exact_time_text(time / 1e6) for time in prefix.times)
         times = f"appended {first} to {newest}, "
     return f"This permanently deletes: {entries}, {times}on {counted(prefix.units, 'unit')}."
 

@@ -13,7 +13,7 @@ import click
 
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
-from corfu.display import duration_text, retention_text, size_text, timestamp_text
+from corfu.display import duration_text, exact_time_text, retention_text, size_text
 from corfu.errors import TrimmedError, UnknownStreamError
 from corfu.escaping import escape_name
 from corfu.messages import PolicyOwner, Shape, StreamState
@@ -327,7 +327,7 @@ async def _last_archived(log: LogClient, name: str, start: int, end: int) -> obj
 
 def _time_text(seconds: float) -> str:
     try:
-        return timestamp_text(seconds)
+        return exact_time_text(seconds)
     except (ValueError, OverflowError):
         # A writer can set any timestamp on a record.
         return f"{seconds:g} s since 1970"

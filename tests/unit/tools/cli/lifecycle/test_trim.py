@@ -70,7 +70,7 @@ def test_prompt_shows_entry_count_time_range_and_unit_count(
     time.tzset()
     assert prefix_sentence(PREFIX) == (
         "This permanently deletes: up to 4,741 entries (0 to 4740), "
-        "appended 2023-11-14 22:13:20 to 2023-11-14 23:13:20, on 6 units."
+        "appended 2023-11-14T22:13:20.000+00:00 to 2023-11-14T23:13:20.900+00:00, on 6 units."
     )
     one = Prefix(Offset(7), Offset(8), None, 1)
     assert prefix_sentence(one) == "This permanently deletes: the entry at 7, on 1 unit."
