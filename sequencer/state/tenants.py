@@ -52,6 +52,12 @@ def rights_revision(directory: Directory) -> int:
     return revision_of(directory) + directory.number(Kind.OWN, _REVISION)
 
 
+def keep_rights_revision(directory: Directory) -> None:
+    """Prepare the removal of the key rules, so that no `rules_revision` is used twice."""
+    if directory.supports_tenants:
+        directory.put_number(Kind.OWN, _REVISION, rights_revision(directory))
+
+
 def settings_of(directory: Directory, label: str) -> KeySettings:
     """Return the row of a label, or the defaults."""
     row = directory.get(Kind.KEY_SETTINGS, label.encode())

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple
 
 from msgspec import DecodeError
@@ -19,6 +20,7 @@ from corfu.errors import ConflictError
 from corfu.formats.disk_reserve import Reserve
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
+from corfu.formats.value import Value
 from corfu.gateway.kafka.state.errors import NewerFormatError
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.model import GatewayState
@@ -114,28 +116,36 @@ class CheckpointStore:
         return previous
 
     async def read(self, last_part: int) -> GatewayState | None:
-        """Return the state in a checkpoint, or None if any part was trimmed or lost.
+        """Read a checkpoint from the log; see `read_checkpoint`."""
+        read = partial(self._log.entry_at, timeout=REQUEST_TIMEOUT_S)
+        return await read_checkpoint(read, last_part)
 
-        Raises:
-            ConflictError: The checkpoint is malformed. A rebuild would hide the problem and lose
-                the checkpoint's contents.
-        """
-        parts: list[bytes] = []
-        offset = last_part
-        try:
-            while offset != _NO_PART:
-                value = await self._log.entry_at(Offset(offset), timeout=REQUEST_TIMEOUT_S)
-                if value.state is not State.DATA:
-                    return None
-                part = b"".join(value.records)
-                offset = min(offset - 1, _PREVIOUS.unpack_from(part)[0])
-                parts.append(zlib.decompress(part[_PREVIOUS.size :]))
-            return GatewayState.unpack(b"".join(reversed(parts)))
-        except (struct.error, zlib.error, DecodeError) as error:
-            raise ConflictError(
-                f"the gateways' checkpoint at offset {last_part} is malformed ({error}): "
-                "stop a running gateway, which writes a new one"
-            ) from error
+
+async def read_checkpoint(
+    read: Callable[[Offset], Awaitable[Value]], last_part: int
+) -> GatewayState | None:
+    """Return the state in a checkpoint, or None if any part was trimmed or lost.
+
+    Raises:
+        ConflictError: The checkpoint is malformed. A rebuild would hide the problem and lose
+            the checkpoint's contents.
+    """
+    parts: list[bytes] = []
+    offset = last_part
+    try:
+        while offset != _NO_PART:
+            value = await read(Offset(offset))
+            if value.state is not State.DATA:
+                return None
+            part = b"".join(value.records)
+            offset = min(offset - 1, _PREVIOUS.unpack_from(part)[0])
+            parts.append(zlib.decompress(part[_PREVIOUS.size :]))
+        return GatewayState.unpack(b"".join(reversed(parts)))
+    except (struct.error, zlib.error, DecodeError) as error:
+        raise ConflictError(
+            f"the gateways' checkpoint at offset {last_part} is malformed ({error}): "
+            "stop a running gateway, which writes a new one"
+        ) from error
 
 
 def request_deadline(log: LogClient) -> float:
