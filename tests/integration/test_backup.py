@@ -119,6 +119,41 @@ def test_trim_that_overtakes_the_backup_fails_the_command(tmp_path):
     assert sum("GAP: a trim deleted offset 1 " in line for line in lines) == 2
 
 
+def test_restore_keeps_keys_required_and_the_rights_of_tenants(tmp_path):
+    backup, plan = tmp_path / "b", tmp_path / "new.toml"
+    show = "corfu key show ads | grep -w -e ads.[*] -e 77"
+    write = f"""
+        cd {tmp_path}; corfu backup early > /dev/null; corfu key create tenant ads > ads.key
+        corfu key allow ads --read 'ads.*' > /dev/null
+        corfu key quota ads --partitions 77 > /dev/null
+        corfu backup {backup} > /dev/null; {show}"""
+    rights = dev_shell(tmp_path / "old", write, "--keys")
+    assert all(text in str(rights) for text in ("ads.*", "77"))
+    check = f"""
+        if CORFU_KEY= corfu read; then exit 1; fi
+        corfu key create tenant ads > {tmp_path}/new.key; {show}"""
+    assert dev_shell(tmp_path / "log", check, "--restore", str(backup)) == rights
+
+    machines = (
+        f"chains = 1\ncopies = 1\nreplica_port = {free_base_port(1)}\n"
+        '[machines]\n"127.0.0.1" = {replica = true, units = 1}\n'
+    )
+    plan.write_text(machines)
+    status, text = outcome("deploy", "init", plan, "--restore", tmp_path / "early")
+    assert (status, "cluster required keys" in text) == (2, True)
+    plan.write_text(f"keys = false\n{machines}")
+    status, text = outcome("deploy", "init", plan, "--restore", backup)
+    assert (status, "warning: the backed-up cluster required keys" in text) == (0, True)
+    # An older `deploy init` does not record that choice.
+    bootstrap = tmp_path / "new" / "127.0.0.1" / "bootstrap.json"
+    stored = json.loads(bootstrap.read_text())
+    assert stored["restore"].pop("allows_open")
+    bootstrap.write_text(json.dumps(stored))
+    for name in ("sequencer-1", "storage-1"):
+        status, text = outcome("deploy", "format", bootstrap, name, tmp_path / name)
+        assert (status, "cluster required keys" in text) == (2, True)
+
+
 async def test_follow_excludes_a_second_backup_and_stops_cleanly(tmp_path):
     async with local_cluster(tmp_path / "log", **SMALL_SHAPE) as cluster:
         follow = command("backup", str(tmp_path / "b"), "--follow", "-o", "json")

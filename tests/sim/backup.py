@@ -8,6 +8,7 @@ from corfu.sequencer.state.model import Bootstrap
 from corfu.tools.backup.catalog import read_catalog
 from corfu.tools.backup.plan import Planner
 from corfu.tools.backup.restore import Restorer
+from corfu.tools.backup.selection import Selector
 from corfu.tools.backup.writer import BackupSettings, BackupWriter
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.tools.lab.sim.disk_worker import SimDiskWorker
@@ -19,6 +20,13 @@ def ignore(_text):
     pass
 
 
+async def select(store, *, offset=None, time=None):
+    selector = Selector(store, await read_catalog(store), ignore)
+    if time is not None:
+        return await selector.to_time(round(time * 1e6))
+    return selector.to_end() if offset is None else await selector.to_offset(offset)
+
+
 class Source(ArchiveScenario):
     """A cluster with a store for its backup."""
 
@@ -27,18 +35,23 @@ class Source(ArchiveScenario):
         self.store = SimObjectStore(self)
         self.warnings = []
 
-    async def writer(self, **settings):
+    async def writer(self, skew_s=0, **settings):
         return BackupWriter(
             await self.log(),
             self.store,
             BackupSettings(**{"file_bytes": 20_000, **settings}),
-            wall=self.loop.time,
+            wall=lambda: self.loop.time() + skew_s,
             progress=ignore,
             warn=self.warnings.append,
         )
 
     async def back_up(self, **settings):
         return await (await self.writer(**settings)).add_point()
+
+    async def moment(self):
+        """Return a time between all earlier and all later entries."""
+        await asyncio.sleep(0.2)
+        return self.loop.now - 0.1
 
     async def planner(self):
         return Planner(await read_catalog(self.store))
@@ -59,11 +72,7 @@ class Restored(ArchiveScenario):
 
     async def _restore(self, now, offset, time):
         await asyncio.sleep(now)
-        planner = Planner(await read_catalog(self.store))
-        if time is not None:
-            self.plan = await planner.to_time(self.store, int(time * 1000))
-        else:
-            self.plan = planner.to_end() if offset is None else planner.to_offset(offset)
+        self.plan, _, self.warnings = await select(self.store, offset=offset, time=time)
         restorer, required = Restorer(self.store, self.plan, ignore), self.formats_required
         layout = read_snapshot(self.replicas[0].disk)[1].active
         bootstrap = Bootstrap(

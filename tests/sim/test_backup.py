@@ -21,7 +21,7 @@ from corfu.types import Position, Range
 from tests.sim.archive import fill, read, whole
 from tests.sim.archived_topics import consume as fetch_all
 from tests.sim.archived_topics import produce
-from tests.sim.backup import Restored, Source, ignore
+from tests.sim.backup import Restored, Source, ignore, select
 from tests.sim.kafka_transactions import client, consumed, native, started
 
 more = pytest.mark.more
@@ -202,10 +202,10 @@ def test_restore_to_a_time_stops_at_the_first_later_entry():
                 await asyncio.sleep(0.7)
                 await source.back_up()
         planner = await source.planner()
-        plans = [await planner.to_time(source.store, int(1000 * each)) for each in times]
+        plans = [(await select(source.store, time=each)).plan for each in times]
         assert [plan.end for plan in plans] == [1, 2, 3, 4, 5, 6]
         with pytest.raises(UsageError, match="its oldest restore point"):
-            await planner.to_time(source.store, 0)
+            await select(source.store, time=0)
         with pytest.raises(UsageError, match="nearest possible offset is 6"):
             planner.to_offset(7)
 
@@ -448,6 +448,7 @@ def test_backup_has_no_keys_and_belongs_to_one_cluster():
         await log.stream("a").append(b"x")
         image = await read_image(source.store, (await source.back_up()).image)
         assert not any(image.entries(kind) for kind in (Kind.KEY, Kind.KEY_RULES))
+        assert (await source.planner()).to_end().requires_keys
         return await whole(log)
 
     source = Source(keys="on", **NO_ARCHIVERS)

@@ -9,6 +9,7 @@ from corfu.archiver.store import ArchiveStore
 from corfu.types import ClusterId
 
 from .catalog import index_names, read_catalog
+from .clock import ages_ms
 from .files import PREFIX, BackupFileError, EntryFile, encode_entries, is_listed_kind, read_entries
 
 
@@ -19,14 +20,12 @@ async def delete_old_versions(store: ArchiveStore, sizes: Mapping[str, int]) -> 
             await store.delete(name.name)
 
 
-async def delete_expired(store: ArchiveStore, since_ms: int | None) -> None:
-    """Delete the series that a restore to `since_ms` or later cannot need, and unlisted files."""
+async def delete_expired(store: ArchiveStore, keep_s: int | None) -> None:
+    """Delete the series that no restore within `keep_s` can need, and unlisted files."""
     catalog = await read_catalog(store)
-    old = [
-        index.series
-        for index in catalog.indexes
-        if since_ms is not None and index.points and index.points[0].time_ms <= since_ms
-    ]
+    series = [index.series for index in catalog.indexes for _ in index.points]
+    ages = zip(series, ages_ms(catalog.points()), strict=True)
+    old = [each for each, age_ms in ages if keep_s is not None and age_ms >= 1000 * keep_s]
     first = max(old, default=0)
     # The indexes go first, so that none ever lists a deleted file.
     for name in chain.from_iterable(index_names(catalog.sizes)):

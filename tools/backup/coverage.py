@@ -26,6 +26,15 @@ class Coverage:
         at = bisect_right(self._ranges, start, key=_START)
         return max(start, self._ranges[at - 1].end) if at else start
 
+    def whole_reach(self, start: Offset, end: Offset) -> Offset:
+        """Like `reach`, but stop at `end`, and before a large append that lacks some parts."""
+        reach = self.reach(start)
+        if reach >= end:
+            # A restore point at `end` has copied the parts of the entries below it.
+            return end
+        large = (each for file in self.files(start, reach) for each in file.large)
+        return min([reach, *(main for main, until in large if main >= start and until > reach)])
+
     def first_gap(self, start: Offset, end: Offset) -> Range | None:
         """Return the first range in `[start, end)` that no file has; None if there is none."""
         if (start := self.reach(start)) >= end:

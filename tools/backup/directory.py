@@ -10,9 +10,15 @@ from msgspec.structs import replace
 
 from corfu import schema
 from corfu.messages import ArchiveRun, StoredFile, StreamState
-from corfu.sequencer.state.archive import ArchiveProgress, config_of, store_progress
+from corfu.sequencer.state.archive import (
+    ArchiveProgress,
+    ConfigureArchive,
+    config_of,
+    store_progress,
+)
 from corfu.sequencer.state.directory import (
     ARCHIVE_CONFIG,
+    ARCHIVE_OPEN,
     EXEMPT_STREAMS,
     GUARDED_OPEN,
     Directory,
@@ -26,6 +32,7 @@ from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, UNCOUNTED_UNTIL, 
 from corfu.sequencer.state.model import RESTORED_SLOT
 from corfu.sequencer.state.policies import state_of, states_after, store_state
 from corfu.sequencer.state.retention import limit_samples
+from corfu.sequencer.state.tenants import keep_rights_revision
 from corfu.trim_holds import POINTER_CELL
 from corfu.types import Offset, Position, StreamId
 
@@ -34,7 +41,7 @@ from .files import NO_GATEWAYS
 _FENCE_STEP = 1 << 32
 """A sink may remember fences that the old cluster issued after its last backup."""
 
-_ERA, _FLOOR = slice(2, 10), slice(10, 18)
+_ERA, _FLOOR, _LAST_PART = slice(2, 10), slice(10, 18), slice(26, 34)
 """The positions of these fields of `CheckpointPointer` in its cell."""
 
 
@@ -46,11 +53,29 @@ def gateway_era(directory: Directory) -> int:
     return 0 if pointer is None else int.from_bytes(pointer.value[_ERA])
 
 
+def checkpoint_part(directory: Directory) -> int | None:
+    """Return the offset of the last part of the gateways' checkpoint; None if there is none."""
+    pointer = cell_of(directory, POINTER_CELL)
+    return None if pointer is None else int.from_bytes(pointer.value[_LAST_PART], signed=True)
+
+
 def drop_keys(directory: Directory) -> None:
-    """Remove the access keys, which are valid only in the cluster that made them."""
-    for kind in (Kind.KEY, Kind.KEY_RULES, Kind.KEY_ORDER, Kind.RULE, Kind.KEY_SETTINGS):
+    """Remove the access keys, which are valid only in the cluster that made them.
+
+    Rules, quotas and gateway marks stay. They belong to a label, and so apply to its next key.
+    """
+    keep_rights_revision(directory)
+    for kind in (Kind.KEY, Kind.KEY_RULES, Kind.KEY_ORDER):
         for name in list(directory.entries(kind)):
             directory.remove(kind, name)
+
+
+def turn_archive_on(directory: Directory, later: Directory, trim_mark: Offset) -> None:
+    """Turn the archive on with the settings of a later directory, unless it is on."""
+    if not directory.has_archive and (config := config_of(later)) is not None:
+        directory.put(Kind.ARCHIVE, ARCHIVE_OPEN, b"")
+        problem = ConfigureArchive(replace(config, revision=1), trim_mark).apply(directory)
+        assert problem is None, problem
 
 
 def merge_later(directory: Directory, later: Directory, end: Offset) -> None:

@@ -16,6 +16,7 @@ from msgspec import DecodeError, Struct, msgpack
 from xxhash import xxh3_64_intdigest
 
 from corfu.archiver.store import ArchiveStore, BadFileError, StoreError
+from corfu.display import exact_time_text
 from corfu.errors import UsageError
 from corfu.messages import StoredFile
 from corfu.sequencer.state.directory import Directory
@@ -59,11 +60,24 @@ class EntryFile(Struct, frozen=True):
     lost: tuple[Range, ...] = ()
 
 
+class StreamGap(Struct, frozen=True):
+    """The offsets `[start, end)`, at which any records of a stream are missing.
+
+    `is_deleted` indicates that a user has deleted the whole stream, which may have had none there.
+    """
+
+    stream: str
+    start: Offset
+    end: Offset
+    is_deleted: bool = False
+
+
 class RestorePoint(Struct, frozen=True):
     """A state of the cluster that can be restored.
 
     Attributes:
-        time_ms: The Unix time at which `end` was the tail. It identifies the point.
+        time_ms: The Unix time at which `end` was the tail. It identifies the point. After a
+            wrong clock, the times of a backup are not ascending.
         end: The tail. The directory was read just before, so no cursor is above it.
         earliest: The lowest offset to which the directory can be rewound.
         log_start: A trim had deleted the offsets below this one.
@@ -73,6 +87,9 @@ class RestorePoint(Struct, frozen=True):
         archived: The end of that manifest, or the log start if that is higher.
         gateway_era: The era of the gateways' state, or `NO_GATEWAYS`.
         missed_from: If not None, the offsets from here to `log_start` are in no backup.
+        gaps: The streams whose records were deleted before this point could copy them.
+        cluster_ms: The cluster clock at `time_ms`; None if it is unknown.
+        requires_keys: Whether the cluster refused clients without a key; None if that is unknown.
     """
 
     time_ms: int
@@ -85,6 +102,14 @@ class RestorePoint(Struct, frozen=True):
     archived: Offset
     gateway_era: int
     missed_from: Offset | None = None
+    gaps: tuple[StreamGap, ...] = ()
+    cluster_ms: int | None = None
+    requires_keys: bool | None = None
+
+    @property
+    def time_text(self) -> str:
+        """The time, in a form that selects this point when it is passed to `--to`."""
+        return exact_time_text(self.time_ms / 1000)
 
 
 class Index(Struct, frozen=True):

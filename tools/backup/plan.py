@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
 
-from corfu.archiver.store import ArchiveStore
-from corfu.display import timestamp_text
+from corfu.display import exact_time_text
 from corfu.errors import UsageError
-from corfu.types import Offset
+from corfu.sequencer.state.machine import join_ranges
+from corfu.types import Offset, Range
 
 from .catalog import Catalog
 from .coverage import Coverage
-from .files import EntryFile, EntryRow, RestorePoint, read_entries
-from .rows import time_us_of_row
+from .files import NO_GATEWAYS, EntryFile, RestorePoint
 
 
 class RestorableRange(NamedTuple):
@@ -41,6 +39,11 @@ class RestorePlan:
         end: The first offset whose records are not restored.
         tail: The new log's tail. It is above `end` if a large append has parts there.
         entries: The files with the entries from the point's trim mark to `tail`.
+        evicted: The offsets that come from the archive of `later`, or else of `point`, if the plan
+            cannot use that archive as a whole.
+        is_rewound: Whether `point` is later than what is restored.
+        requires_keys: Whether the cluster required keys at `point` or at the newest point; None if
+            the backup does not record that.
     """
 
     point: RestorePoint
@@ -48,21 +51,43 @@ class RestorePlan:
     end: Offset
     tail: Offset
     entries: list[EntryFile]
+    evicted: Range | None = None
+    is_rewound: bool = False
+    requires_keys: bool | None = None
+
+    @property
+    def rebuilds_archive(self) -> bool:
+        """Whether `evicted` goes into the new archive. With gateways, it goes onto the units."""
+        return self.evicted is not None and self.point.gateway_era == NO_GATEWAYS
+
+    @property
+    def trim_mark(self) -> Offset:
+        """The first offset on the new cluster's units."""
+        return self.evicted.end if self.evicted and self.rebuilds_archive else self.point.trim_mark
+
+    @property
+    def nearest_text(self) -> str:
+        """The advice for a plan that cannot be carried out."""
+        return nearest_text([self.point] if self.later is None else [self.point, self.later])
+
+    def lost(self, start: Offset) -> tuple[Range, ...]:
+        """Return the offsets from `start` to the tail that the entry files mark as LOST."""
+        ranges = (each for file in self.entries for each in file.lost)
+        clipped = (Range(max(each.start, start), min(each.end, self.tail)) for each in ranges)
+        return join_ranges([each for each in clipped if each.start < each.end])
 
 
-async def rows_in(
-    store: ArchiveStore, files: Sequence[EntryFile], start: Offset, end: Offset
-) -> AsyncGenerator[EntryRow, None]:
-    """Yield each row of `[start, end)` once, in log order. The files may overlap."""
-    for file in files:
-        for row in await read_entries(store, file):
-            if start <= row.offset < end:
-                yield row
-        start = max(start, file.end)
+def nearest_text(points: Sequence[RestorePoint]) -> str:
+    """Advise a restore to one of these points."""
+    choices = (f"{point.time_text} (offset {point.end})" for point in points)
+    return f"the nearest restore point is {' or '.join(choices)}"
 
 
 class Planner:
-    """Plans restores from one backup. Methods raise UsageError if it cannot be done."""
+    """Plans restores from the indexes of one backup. Methods raise UsageError if they cannot.
+
+    Whether a plan with evicted offsets is usable depends on the files; `Selector` checks that.
+    """
 
     def __init__(self, catalog: Catalog) -> None:
         self._points = catalog.points()
@@ -77,10 +102,14 @@ class Planner:
         # A rebuild of the gateways' state may skip Kafka offsets, which a replay would not repeat.
         if later is None or later.gateway_era != point.gateway_era:
             return point.end
-        return max(point.end, min(later.end, self._coverage.reach(point.end)))
+        return max(point.end, self._coverage.whole_reach(point.end, later.end))
+
+    def reach(self, number: int) -> Offset:
+        """Return how far the point with this number can be continued with entry files alone."""
+        return self._reaches[number]
 
     def ranges(self) -> list[RestorableRange]:
-        """Return the restorable ranges, in ascending order."""
+        """Return the ranges that need no evicted offsets, in ascending order."""
         own = [
             RestorableRange(point.earliest, reach, point.time_ms, point.time_ms)
             for point, reach in zip(self._points, self._reaches, strict=True)
@@ -95,76 +124,96 @@ class Planner:
                 joined.append(each)
         return joined
 
+    def evicted_ranges(self) -> tuple[Range, ...]:
+        """Return the offsets between those of `ranges` at which a plan can end in the archive."""
+        found = []
+        for number, point in enumerate(self._points):
+            start = max(point.log_start, self._reaches[number - 1] if number else Offset(0))
+            if self._can_rewind_archive(point) or (number and self._can_bridge(number - 1)):
+                found.append(Range(start, point.earliest))
+        return join_ranges([each for each in found if each.start < each.end])
+
     def to_end(self) -> RestorePlan:
         """Plan a restore of the newest point."""
         return self._plan(len(self._points) - 1, self._points[-1].end)
 
-    def to_offset(self, end: Offset) -> RestorePlan:
-        """Plan a restore of the offsets below `end`, from the last point before it if possible."""
-        points = list(enumerate(self._points))
-        before = [n for n, point in points if point.end <= end <= self._reaches[n]]
-        after = [n for n, point in points if point.earliest <= end < point.end]
-        if not before and not after:
-            nearest = min(
-                (bound for each in self.ranges() for bound in (each.first, each.last)),
-                key=lambda bound: abs(bound - end),
-            )
-            raise UsageError(
-                f"the backup cannot be restored to offset {end}: the nearest possible offset is "
-                f"{nearest} (see corfu backup show)"
-            )
-        return self._plan(before[-1] if before else after[0], end)
+    def to_offset(self, end: Offset) -> list[RestorePlan]:
+        """Return the plans for the offsets below `end`, the preferred one first."""
+        after = sum(point.end <= end for point in self._points)
+        forward = self.forward(after - 1, end) if after else None
+        if forward is not None and forward.evicted is None:
+            return [forward]
+        rewound = self.rewound(after, end) if after < len(self._points) else None
+        if plans := [plan for plan in (forward, rewound) if plan is not None]:
+            return plans
+        nearest = min(
+            (bound for each in self.ranges() for bound in (each.first, each.last)),
+            key=lambda bound: abs(bound - end),
+        )
+        raise UsageError(
+            f"the backup cannot be restored to offset {end}: the nearest possible offset is "
+            f"{nearest} (see corfu backup show)"
+        )
 
-    async def to_time(self, store: ArchiveStore, time_ms: int) -> RestorePlan:
-        """Plan a restore that stops at the first entry after a time, by its writer's clock."""
-        later = sum(point.time_ms <= time_ms for point in self._points)
-        if later == len(self._points):
-            return self.to_end()
-        point, start = self._points[later], self._points[later].earliest
-        found = None
-        if later:
-            first, reach = self._points[later - 1].end, self._reaches[later - 1]
-            end, is_stopped = await self._last_before(store, first, reach, time_ms)
-            found, start = (later - 1, end), point.end if is_stopped else max(start, reach)
-        # After a gap, the next point may still reach back to the time.
-        if (end := (await self._last_before(store, start, point.end, time_ms))[0]) > start:
-            found = later, end
-        if found is None:
-            raise UsageError(
-                f"the backup cannot be restored to {timestamp_text(time_ms / 1000)}: its oldest "
-                f"restore point is of {timestamp_text(point.time_ms / 1000)}"
-            )
-        return self._plan(*found)
+    def forward(self, number: int, end: Offset) -> RestorePlan | None:
+        """Return the plan that continues a point to `end`; None if there is none."""
+        if end <= (reach := self._reaches[number]):
+            return self._plan(number, end)
+        if not self._can_bridge(number) or end > (later := self._points[number + 1]).end:
+            return None
+        # With gateways, the archive is used as far as it goes, because it has the Kafka offsets.
+        limit = later.trim_mark if later.gateway_era == NO_GATEWAYS else later.archived
+        return self._plan(number, end, Range(reach, min(end, limit)))
 
-    async def _last_before(
-        self, store: ArchiveStore, start: Offset, end: Offset, time_ms: int
-    ) -> tuple[Offset, bool]:
-        """Return the end of the entries from `start` up to a time, and whether a later follows."""
-        reached = start
-        async with aclosing(rows_in(store, self._coverage.files(start, end), start, end)) as rows:
-            async for row in rows:
-                if (time_us_of_row(row) or 0) // 1000 > time_ms:
-                    return reached, True
-                reached = Offset(row.offset + 1)
-        return reached, False
+    def _can_bridge(self, number: int) -> bool:
+        """Return True if the next point's archive has the offsets that follow a point's entries."""
+        if number + 1 == len(self._points):
+            return False
+        point, later = self._points[number : number + 2]
+        is_archived = later.log_start <= self._reaches[number] < later.trim_mark
+        return is_archived and later.gateway_era == point.gateway_era
+
+    def rewound(self, number: int, end: Offset) -> RestorePlan | None:
+        """Return the plan that takes a point back to `end`; None if there is none."""
+        point, evicted = self._points[number], None
+        if end < point.earliest:
+            if end < point.log_start or not self._can_rewind_archive(point):
+                return None
+            evicted = Range(point.log_start, min(end, point.trim_mark))
+        return self._plan(number, end, evicted, is_rewound=True)
+
+    @staticmethod
+    def _can_rewind_archive(point: RestorePoint) -> bool:
+        return point.manifest is not None and point.gateway_era == NO_GATEWAYS
 
     def repeat(self, time_ms: int, end: Offset) -> RestorePlan:
         """Return an earlier plan again, given the time of its point and its end."""
         for number, point in enumerate(self._points):
-            if point.time_ms == time_ms and point.earliest <= end <= self._reaches[number]:
-                return self._plan(number, end)
+            make = self.rewound if end < point.end else self.forward
+            if point.time_ms == time_ms and (plan := make(number, end)) is not None:
+                return plan
         raise UsageError(
-            f"the backup no longer has the restore point of {timestamp_text(time_ms / 1000)}: "
+            f"the backup no longer has the restore point of {exact_time_text(time_ms / 1000)}: "
             "run corfu deploy init again"
         )
 
-    def _plan(self, number: int, end: Offset) -> RestorePlan:
+    def _plan(
+        self, number: int, end: Offset, evicted: Range | None = None, *, is_rewound: bool = False
+    ) -> RestorePlan:
         point, coverage = self._points[number], self._coverage
-        tail = coverage.parts_end(point.trim_mark, end)
-        if (gap := coverage.first_gap(point.trim_mark, tail)) is not None:
-            raise UsageError(
-                f"the backup cannot be restored to offset {end}: it lacks the entries from "
-                f"{gap.start} to {gap.end - 1}; choose another offset (see corfu backup show)"
-            )
         later = self._points[number + 1] if end > point.end else None
-        return RestorePlan(point, later, end, tail, coverage.files(point.trim_mark, tail))
+        first = Range(point.trim_mark, end if evicted is None else evicted.start)
+        tail = end
+        for start, until in [first] if evicted is None else [first, Range(evicted.end, end)]:
+            parts_end = coverage.parts_end(start, until)
+            tail = max(tail, parts_end)
+            if (gap := coverage.first_gap(start, parts_end)) is not None:
+                raise UsageError(
+                    f"the backup cannot be restored to offset {end}: it lacks the entries from "
+                    f"{gap.start} to {gap.end - 1}; choose another offset (see corfu backup show)"
+                )
+        # The check of Kafka offsets reads on to the next point.
+        files = coverage.files(point.trim_mark, max(tail, later.end) if later and evicted else tail)
+        known = [p.requires_keys for p in self._points[number:] if p.requires_keys is not None]
+        requires_keys = (known[0] or known[-1]) if known else None
+        return RestorePlan(point, later, end, tail, files, evicted, is_rewound, requires_keys)

@@ -9,28 +9,32 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping, Sequence
 
 from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
 
-from corfu.archiver.manifest import MANIFEST, Manifest, stored_file
+from corfu.archiver.manifest import MANIFEST, DataFile, Manifest, stored_file
 from corfu.archiver.store import ArchiveStore
 from corfu.display import size_text
+from corfu.errors import UsageError
 from corfu.messages import StoredFile
 from corfu.ports import Disk
+from corfu.rights import DEFAULT_LABEL
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.directory import Directory
-from corfu.sequencer.state.machine import join_ranges
+from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state, is_restored_state
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.loader import UnitLoader
 from corfu.types import ClusterId, Range, ReplicaId, Slot, UnitId
 
+from .archive_builder import ArchiveBuilder, OnFile
 from .catalog import Progress
-from .directory import adapt_to_new_cluster, merge_later, replace_archive
+from .directory import adapt_to_new_cluster, merge_later, replace_archive, turn_archive_on
 from .files import EntryRow, copy_of, read_checked, read_image
-from .plan import RestorePlan, rows_in
-from .rows import is_part_row, parts_of_row
+from .kafka_replay import replayed_rows
+from .plan import RestorePlan
+from .rows import is_part_row, parts_of_row, rows_in
 
 
 class Restorer:
@@ -39,14 +43,39 @@ class Restorer:
     An interrupted replica or unit has no identity file, and so cannot be started.
     """
 
-    def __init__(self, source: ArchiveStore, plan: RestorePlan, progress: Progress) -> None:
+    def __init__(
+        self,
+        source: ArchiveStore,
+        plan: RestorePlan,
+        progress: Progress,
+        archive_digest: str | None = None,
+    ) -> None:
+        """`archive_digest` is the result of that method on another machine, if there was one."""
         self.plan = plan
         self._source = source
         self._progress = progress
+        self._archive_digest = archive_digest
+        self._built: Manifest | None = None
 
     async def has_archive(self) -> bool:
         """Return True if the restored cluster has its archive on."""
-        return (await read_image(self._source, self.plan.point.image)).has_archive
+        directory = await read_image(self._source, self.plan.point.image)
+        return directory.has_archive or self.plan.rebuilds_archive
+
+    async def archive_digest(self) -> str | None:
+        """Return a digest of the archive if the restore builds one. All machines must agree."""
+        return _digest_of(await self._manifest()) if self.plan.rebuilds_archive else None
+
+    async def labels_with_rights(self) -> list[str]:
+        """Return the labels of keys that have rules, quotas or a gateway mark."""
+        directory = await read_image(self._source, self.plan.point.image)
+        labels = (name.decode() for name in directory.entries(Kind.KEY_SETTINGS))
+        return sorted(label for label in labels if label != DEFAULT_LABEL)
+
+    async def lacks_rights(self) -> bool:
+        """Return True if the cluster had rules or quotas, and the backup has left them out."""
+        directory = await read_image(self._source, self.plan.point.image)
+        return self.plan.point.requires_keys is None and directory.supports_tenants
 
     async def format_units(
         self,
@@ -58,7 +87,7 @@ class Restorer:
     ) -> None:
         """Format units of the bootstrap's chains with their entries. `required` demands keys."""
         plan, chains = self.plan, bootstrap.chains
-        offsets = Range(plan.point.trim_mark, plan.tail)
+        offsets = Range(plan.trim_mark, plan.tail)
         loaders: list[list[UnitLoader]] = [[] for _ in chains]
         for unit in bootstrap.units:
             if unit.id in disks:
@@ -87,7 +116,11 @@ class Restorer:
         would drop acknowledged records, and the gateways' checkpoint could be among them.
         """
         plan, parts = self.plan, set[int]()
-        async for row in rows_in(self._source, plan.entries, plan.point.trim_mark, plan.tail):
+        if plan.evicted is None or plan.rebuilds_archive:
+            rows = rows_in(self._source, plan.entries, plan.trim_mark, plan.tail)
+        else:
+            rows = replayed_rows(self._source, plan)
+        async for row in rows:
             if row.offset < plan.end:
                 if plan.tail > plan.end:
                     parts.update(part for part in parts_of_row(row) if part >= plan.end)
@@ -106,18 +139,12 @@ class Restorer:
     ) -> None:
         """Format replicas. `archive` is the new `ArchiveConfig.store` and `copies`."""
         plan = self.plan
-        trim_mark = plan.point.trim_mark
-        lost = (
-            Range(max(each.start, trim_mark), min(each.end, plan.tail))
-            for file in plan.entries
-            for each in file.lost
-        )
         state = replace(
             first_state(bootstrap.layout()),
             reserved_until=plan.tail,
             closed_until=plan.tail,
-            trim_mark=trim_mark,
-            lost=join_ranges([each for each in lost if each.start < each.end]),
+            trim_mark=plan.trim_mark,
+            lost=plan.lost(plan.trim_mark),
         )
         directory = await self._directory(bootstrap.cluster, archive)
         slot = RESTORED_SLOT if is_restored_state(RESTORED_SLOT, state, directory) else Slot(0)
@@ -133,7 +160,11 @@ class Restorer:
         plan = self.plan
         directory = await read_image(self._source, plan.point.image)
         if plan.later is not None:
-            merge_later(directory, await read_image(self._source, plan.later.image), plan.end)
+            later = await read_image(self._source, plan.later.image)
+            if plan.rebuilds_archive:
+                turn_archive_on(directory, later, plan.point.trim_mark)
+            # Shapes must match the gateways' commands, and evicted ones are not restored.
+            merge_later(directory, later, plan.end if plan.evicted is None else plan.evicted.start)
         adapt_to_new_cluster(directory, plan.end)
         if directory.has_archive:
             old = await self._manifest()
@@ -141,7 +172,7 @@ class Restorer:
                 directory,
                 number=old.number,
                 manifest=_renamed_manifest(old, cluster)[0] if old.number else None,
-                archived=plan.point.archived,
+                archived=plan.trim_mark if plan.rebuilds_archive else plan.point.archived,
                 store=archive[0],
                 copies=archive[1],
             )
@@ -149,9 +180,16 @@ class Restorer:
 
     async def copy_archive(self, targets: Sequence[ArchiveStore], cluster: ClusterId) -> None:
         """Copy the archive's files into each target, under the names of the new cluster."""
-        manifest, done = await self._manifest(), 0
-        total = size_text(sum(file.stored.size for file in manifest.files))
         present = [(target, await target.sizes(cluster.hex())) for target in targets]
+
+        async def put_built(file: DataFile, data: bytes) -> None:
+            name = _renamed(file.stored, cluster).name
+            for target, sizes in present:
+                await target.put(name, data)
+                sizes[name] = len(data)
+
+        manifest, done = await self._manifest(put_built), 0
+        total = size_text(sum(file.stored.size for file in manifest.files))
         for file in manifest.files:
             self._progress(f"restoring the archive: {size_text(done)} of {total}")
             new = _renamed(file.stored, cluster)
@@ -165,10 +203,20 @@ class Restorer:
             for target in targets:
                 await target.put(own.name, data)
 
-    async def _manifest(self) -> Manifest:
-        if (file := self.plan.point.manifest) is None:
-            return Manifest()
-        return Manifest.decode(file, await read_checked(self._source, file))
+    async def _manifest(self, on_file: OnFile | None = None) -> Manifest:
+        if self._built is None or on_file is not None:
+            builder = ArchiveBuilder(self._source, self.plan, self._progress, on_file)
+            self._built = await builder.build()
+        if self._archive_digest not in (None, _digest_of(self._built)):
+            raise UsageError(
+                "this machine builds another archive than corfu deploy init did: install the same "
+                "version of corfu-log, with the same extras, on all machines"
+            )
+        return self._built
+
+
+def _digest_of(manifest: Manifest) -> str:
+    return f"{xxh3_64_intdigest(manifest.encode()):016x}"
 
 
 def _renamed(file: StoredFile, cluster: ClusterId) -> StoredFile:

@@ -7,8 +7,21 @@ from typing import NamedTuple, TypeVar
 from corfu import schema
 from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, UnavailableError
-from corfu.messages import GetImage, GetState, GetStatus, ImagePart, Message, StateIs, StatusIs
+from corfu.messages import (
+    AgesAre,
+    GetAges,
+    GetImage,
+    GetKeyStatus,
+    GetState,
+    GetStatus,
+    ImagePart,
+    KeysAre,
+    Message,
+    StateIs,
+    StatusIs,
+)
 from corfu.ports import DeniedError, UnansweredError
+from corfu.sequencer.state.credentials import rules_of
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import ReplicaState, decode_image
 from corfu.types import Address
@@ -55,6 +68,29 @@ async def fetch_snapshot(log: LogClient, timeout_s: float) -> Snapshot:
         image += part.data
         if not part.data or len(image) >= part.total:
             return Snapshot(*decode_image(bytes(image))[1:])
+
+
+async def fetch_cluster_ms(log: LogClient) -> int | None:
+    """Return the cluster clock; None if the leader does not report it, as older ones do not."""
+    ages = await _ask_leader(log, GetAges(log.endpoint.new_request()), AgesAre)
+    return None if ages is None else ages.now_ms
+
+
+async def fetch_requires_keys(log: LogClient, directory: Directory) -> bool | None:
+    """Return True if the cluster requires keys; None if the leader does not report that."""
+    if (rules := rules_of(directory)) is not None:
+        return rules.required
+    # A cluster that was formatted with keys may have no rules in its directory yet.
+    status = await _ask_leader(log, GetKeyStatus(log.endpoint.new_request()), KeysAre)
+    return None if status is None else status.required
+
+
+async def _ask_leader(log: LogClient, message: Message, kind: type[_Reply]) -> _Reply | None:
+    leader = log.internals.backend.cluster.leader
+    try:
+        return None if leader is None else await _ask(log, leader, message, kind)
+    except UnavailableError:
+        return None
 
 
 async def _ask(log: LogClient, replica: Address, message: Message, kind: type[_Reply]) -> _Reply:

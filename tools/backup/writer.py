@@ -29,8 +29,10 @@ from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.marks import log_start_of
 from corfu.types import Address, ClusterId, Offset, Range, State
 
+from .archive_reader import lost_offsets
 from .catalog import Progress, index_names, read_catalog
 from .cleanup import delete_expired, delete_old_versions, merge_small
+from .clock import clock_warning, point_time_ms
 from .coverage import Coverage
 from .directory import drop_keys, gateway_era, merge_later
 from .files import (
@@ -47,10 +49,13 @@ from .files import (
     encode_index,
     read_checked,
 )
+from .gaps import stream_gaps
 from .rows import parts_of_row
-from .snapshot import Snapshot, fetch_snapshot
+from .snapshot import Snapshot, fetch_cluster_ms, fetch_requires_keys, fetch_snapshot
 
 _ATTEMPTS_MAX = 10
+_GAPS_MAX = 1000
+"""Limits the size of an index. A restore finds the gaps of all streams in the directories."""
 _RETRY_S = 5.0
 _ARCHIVER_RETRY_S = 0.5
 _REPORT_S = 1.0
@@ -142,12 +147,12 @@ class BackupWriter:
         """
         await self._open_series()
         point = await self._make_point()
+        if self._last is not None and (text := clock_warning(self._last, point)):
+            self._warn(text)
         await self._report(point)
         await delete_old_versions(self._store, self._sizes)
         if self._cleaned_series != self._index.series:
-            keep_s = self._settings.keep_s
-            since_ms = None if keep_s is None else point.time_ms - 1000 * keep_s
-            await delete_expired(self._store, since_ms)
+            await delete_expired(self._store, self._settings.keep_s)
             self._cleaned_series = self._index.series
         return point
 
@@ -168,7 +173,7 @@ class BackupWriter:
             )
         index = catalog.indexes[-1] if catalog.indexes else Index(self._cluster, 0)
         age_s = self._wall() - index.points[0].time_ms / 1000 if index.points else 0.0
-        if age_s < settings.series_s and not catalog.problems:
+        if abs(age_s) < settings.series_s and not catalog.problems:
             self._index = index
             return
         trim_mark = 0 if self._last is None else self._last.trim_mark
@@ -189,7 +194,8 @@ class BackupWriter:
         self._progress("reading the directory")
         before = await fetch_snapshot(self._log, timeout_s)
         end = Offset(await self._log.tail(timeout=timeout_s))
-        time_ms = max(int(self._wall() * 1000), 0 if last is None else last.time_ms + 1)
+        time_ms = point_time_ms(int(self._wall() * 1000), last)
+        cluster_ms = await fetch_cluster_ms(self._log)
         directory, trim_mark = before.directory, before.state.trim_mark
         # In the order in which a busy cluster drops them. Each commit deletes a manifest.
         chosen = await self._choose_manifest(before)
@@ -203,6 +209,7 @@ class BackupWriter:
         if (era := gateway_era(directory)) != gateway_era(later):
             raise _OvertakenError("the gateways keep rebuilding their state")
         merge_later(directory, later, end)
+        requires_keys = await fetch_requires_keys(self._log, later)
         drop_keys(directory)
         image, data = encode_image(self._cluster, directory)
         await self._put(image, data)
@@ -211,6 +218,8 @@ class BackupWriter:
         # The gateways' checkpoint and trim limit rely on the entries up to the tail.
         earliest = max(archived, trim_mark) if era == NO_GATEWAYS else end
         missed_from = last.end if last is not None and last.end < log_start else None
+        copied = trim_mark if last is None else self._coverage().whole_reach(last.end, end)
+        gaps = stream_gaps(directory, Range(max(copied, log_start), trim_mark))
         point = RestorePoint(
             time_ms,
             end,
@@ -222,6 +231,9 @@ class BackupWriter:
             archived,
             era,
             missed_from,
+            tuple(sorted(gaps, key=lambda gap: gap.is_deleted)[:_GAPS_MAX]),
+            cluster_ms,
+            requires_keys,
         )
         await self._check_store_is_unchanged()
         await self._commit(replace(self._index, points=(*self._index.points, point)))
@@ -300,9 +312,7 @@ class BackupWriter:
 
     async def _add_entries(self, offsets: Range, rows: list[EntryRow]) -> None:
         lost = join_ranges([Range(at, Offset(at + 1)) for at, entry in rows if entry is None])
-        if lost:
-            first, last = lost[0].start, lost[-1].end - 1
-            self._warn(f"offsets between {first:,} and {last:,} are LOST, and so in the backup too")
+        self._warn_of_loss([at for at, entry in rows if entry is None])
         large = [
             (row.offset, Offset(max(parts) + 1)) for row in rows if (parts := parts_of_row(row))
         ]
@@ -314,6 +324,11 @@ class BackupWriter:
         await self._put(stored, data)
         entries = (*self._index.entries, EntryFile(stored, *offsets, tuple(large), lost))
         self._index = replace(self._index, entries=tuple(dict.fromkeys(entries)))
+
+    def _warn_of_loss(self, offsets: list[Offset]) -> None:
+        if offsets:
+            first, last = min(offsets), max(offsets)
+            self._warn(f"offsets between {first:,} and {last:,} are LOST, and so in the backup too")
 
     # The archive.
 
@@ -334,13 +349,15 @@ class BackupWriter:
 
     async def _copy_archive(self, chosen: _ChosenManifest) -> None:
         """Copy a manifest and its files, unless the store has them."""
-        files = [file.stored for file in chosen.manifest.files]
+        files = {file.stored: file for file in chosen.manifest.files}
         missing = [file for file in files if not self._has(copy_of(file))]
         done, total = 0, size_text(sum(file.size for file in missing))
         # The newest files are the first that the worker replaces.
         for file in reversed(missing):
             self._progress(f"copying the archive: {size_text(done)} of {total}")
-            await self._put(copy_of(file), await self._read_archive_file(file, chosen.file))
+            data = await self._read_archive_file(file, chosen.file)
+            self._warn_of_loss(lost_offsets(files[file], data))
+            await self._put(copy_of(file), data)
             done += file.size
         await self._put(copy_of(chosen.file), chosen.data)
         listed = (*self._index.archive_files, *map(copy_of, (chosen.file, *files)))

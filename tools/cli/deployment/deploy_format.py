@@ -168,6 +168,7 @@ def _format_replica(
                 lambda each: each.format_replicas(
                     {id_: disk}, bootstrap, SequencerSettings(), archive, required=required
                 ),
+                is_open=not required,
             )
             role += f", restored below offset {source.end}"
         else:
@@ -207,6 +208,7 @@ def _format_unit(
             restore_with(
                 source,
                 lambda each: each.format_units({id_: disk}, bootstrap, settings, required=required),
+                is_open=not required,
             )
             role += f", restored below offset {source.end}"
         else:

@@ -26,11 +26,17 @@ from corfu.tools.cli.local.restoring import (
     RestoreEnd,
     plan_restore,
     plan_text,
+    report_access,
     restore_archive_into,
 )
 from corfu.types import ClusterId, Offset
 
 from .deploy_plan import ClusterPlan, Placement
+
+_KEYS_REFUSAL = (
+    "the backed-up cluster required keys: run corfu deploy init with keys = true in the cluster "
+    "file, or with keys = false to let anyone read and delete the restored data"
+)
 
 
 class RestoreSource(msgspec.Struct, frozen=True):
@@ -42,6 +48,8 @@ class RestoreSource(msgspec.Struct, frozen=True):
         end: The first offset whose records are not restored.
         store: The new archive's object store, or "" for the archivers' folders.
         archivers: The number of archivers; 0 if the backup has no archive.
+        archive_digest: The digest of the archive, if the restore builds one.
+        allows_open: Whether the cluster file has `keys = false`.
     """
 
     url: str
@@ -49,6 +57,8 @@ class RestoreSource(msgspec.Struct, frozen=True):
     end: Offset
     store: str
     archivers: int
+    archive_digest: str | None = None
+    allows_open: bool = False
 
     @property
     def is_from_s3(self) -> bool:
@@ -89,6 +99,10 @@ async def choose_restore(
         )
     with progress_line() as progress:
         restorer = await plan_restore(url, end, progress)
+        if restorer.plan.requires_keys and plan.keys is None:
+            raise CommandError(_KEYS_REFUSAL, Status.USAGE)
+        archive_digest = await restorer.archive_digest()
+    await report_access(restorer, has_keys=bool(plan.keys), remedy="set keys = true to avoid that")
     has_archive = await restorer.has_archive()
     if has_archive and not placement.archivers:
         raise CommandError(
@@ -106,6 +120,8 @@ async def choose_restore(
         restorer.plan.end,
         (plan.archive_store or "") if has_archive else "",
         len(placement.archivers) if has_archive else 0,
+        archive_digest,
+        plan.keys is False,
     )
 
 
@@ -122,12 +138,20 @@ def restore_steps(source: RestoreSource, how: str, folder: Path, namespace: str)
     return [*lines, PAUSED_TEXT] if source.archivers else lines
 
 
-def restore_with(source: RestoreSource, work: Callable[[Restorer], Awaitable[object]]) -> None:
-    """Open the backup, and let `work` restore a part of it, with a progress line."""
+def restore_with(
+    source: RestoreSource, work: Callable[[Restorer], Awaitable[object]], *, is_open: bool = False
+) -> None:
+    """Open the backup, and let `work` restore a part of it, with a progress line.
+
+    `is_open` indicates that the part is a server that will accept clients without a key.
+    """
 
     async def opened(progress: Progress) -> None:
         store, catalog = await open_backup(source.url)
-        await work(Restorer(store, Planner(catalog).repeat(source.point_ms, source.end), progress))
+        plan = Planner(catalog).repeat(source.point_ms, source.end)
+        if is_open and plan.requires_keys and not source.allows_open:
+            raise CommandError(_KEYS_REFUSAL, Status.USAGE)
+        await work(Restorer(store, plan, progress, source.archive_digest))
 
     with progress_line() as progress:
         run(opened(progress))

@@ -13,11 +13,12 @@ import click
 
 from corfu.archiver.store import ArchiveStore
 from corfu.client.log_client import LogClient
-from corfu.display import duration_text, size_text, timestamp_text
+from corfu.display import duration_text, exact_time_text, size_text, timestamp_text
 from corfu.keys import Role
 from corfu.runtime.serving import locked
 from corfu.tools.backup.catalog import Catalog, Progress, read_catalog, verify
 from corfu.tools.backup.files import PREFIX, RestorePoint
+from corfu.tools.backup.gaps import gaps_text
 from corfu.tools.backup.plan import Planner
 from corfu.tools.backup.stores import SharedFolder, folder_of, open_store
 from corfu.tools.backup.writer import BackupSettings, BackupWriter
@@ -28,6 +29,8 @@ from corfu.tools.cli.common.options import output_option, require_role
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import counted, offset_range_text
+
+_SKEW_S = 60
 
 
 class _BackupGroup(click.Group):
@@ -69,8 +72,8 @@ AWS_* variables. Run one backup for a URL at a time. An interrupted backup leave
 restore points valid, and the next run continues with what was copied. Key files and compression
 dictionaries are not backed up.
 
-A backup holds back no trim. If a trim or the log's retention has deleted offsets since the previous
-restore point, the command adds the new point, names those offsets, and exits with 1. With --follow
+A backup holds back no trim. If a trim or a retention has deleted records before they were
+copied, the command adds the new point, names those offsets, and exits with 1. With --follow
 it goes on, and also waits through outages of the cluster and the store.
 """
 )
@@ -91,7 +94,7 @@ def create(url: str, follow: bool, keep_s: int | None, opts: CommonOptions) -> N
     with _writable(url) as store, progress_line() as progress:
         progress("connecting")
         point = opts.run(lambda log: _back_up(log, store, settings, progress, opts, follow=follow))
-    if point.missed_from is not None:
+    if point.missed_from is not None or not all(gap.is_deleted for gap in point.gaps):
         raise SilentExit(Status.NO)
 
 
@@ -141,20 +144,37 @@ def _print_point(
 ) -> None:
     written, writer.bytes_written = writer.bytes_written, 0
     progress("")
-    if point.missed_from is not None:
-        _warn(f"{_missed_text(point)}: back up more often, or lengthen the retention")
+    for text in _gap_lines(point):
+        _warn(text)
     found = {"time": point.time_ms / 1000, "offset": point.end, "written_bytes": written}
     opts.report(
-        {**found, "missed": _missed_json(point)},
-        f"{timestamp_text(point.time_ms / 1000)} backed up the log below offset "
-        f"{point.end:,}, and wrote {size_text(written)}",
+        {**found, "missed": _missed_json(point), "gaps": _gaps_json(point)},
+        f"{point.time_text} backed up the log below offset "
+        f"{point.end}, and wrote {size_text(written)}",
     )
 
 
-def _missed_text(point: RestorePoint) -> str:
-    assert point.missed_from is not None
-    offsets = offset_range_text(point.missed_from, point.log_start)
-    return f"THE BACKUP HAS A GAP: a trim deleted {offsets} before a backup included them"
+def _gap_lines(point: RestorePoint) -> Iterator[str]:
+    ending = "before a backup included them: back up more often, or lengthen the retention"
+    if point.missed_from is not None:
+        offsets = offset_range_text(point.missed_from, point.log_start)
+        yield f"THE BACKUP HAS A GAP: a trim deleted {offsets} {ending}"
+    if expired := gaps_text([gap for gap in point.gaps if not gap.is_deleted]):
+        yield f"THE BACKUP HAS A GAP: the cluster deleted the records of {expired} {ending}"
+    if deleted := gaps_text([gap for gap in point.gaps if gap.is_deleted]):
+        yield f"the backup has a gap if these deleted streams had records there: {deleted}"
+
+
+def _gaps_json(point: RestorePoint) -> list[dict[str, object]]:
+    return [
+        {
+            "stream": gap.stream or None,
+            "start": gap.start,
+            "end": gap.end,
+            "deleted": gap.is_deleted,
+        }
+        for gap in point.gaps
+    ]
 
 
 def _missed_json(point: RestorePoint) -> dict[str, int] | None:
@@ -211,13 +231,18 @@ def _lines(catalog: Catalog, missing: list[str]) -> Iterator[str]:
         f"{size_text(sum(catalog.sizes.values()))} in {counted(len(catalog.sizes), 'file')}"
     )
     age = duration_text(max(0.0, time.time() - newest))
-    yield f"newest: offset {points[-1].end:,}, at {timestamp_text(newest)}, {age} ago"
+    yield f"newest: offset {points[-1].end}, at {points[-1].time_text}, {age} ago"
     yield "it can be restored to:"
     for first, last, first_ms, last_ms in Planner(catalog).ranges():
         offsets = f"offset {first}" if first == last else f"offsets {first} to {last}"
-        times = dict.fromkeys(timestamp_text(each / 1000) for each in (first_ms, last_ms))
+        times = dict.fromkeys(exact_time_text(each / 1000) for each in (first_ms, last_ms))
         yield f"  {offsets}, backed up {' to '.join(times)}"
-    yield from (_missed_text(point) for point in points if point.missed_from is not None)
+    for start, end in Planner(catalog).evicted_ranges():
+        yield f"  offsets {start} to {end}, from archive files: the restore checks what they lack"
+    yield from (line for point in points for line in _gap_lines(point))
+    if future := [point for point in points if point.time_ms / 1000 > time.time() + _SKEW_S]:
+        count = counted(len(future), "restore point")
+        yield f"{count} in the future, from {future[0].time_text}: a clock is wrong, or was then"
     if missing:
         yield f"{counted(len(missing), 'file')} missing or damaged: run corfu backup verify"
 
@@ -235,6 +260,10 @@ def _as_json(catalog: Catalog, missing: list[str]) -> dict[str, object]:
             for first, last, since, until in Planner(catalog).ranges()
         ],
         "missed": list(filter(None, map(_missed_json, points))),
+        "gaps": [gap for point in points for gap in _gaps_json(point)],
+        "evicted_ranges": [
+            {"first": first, "last": last} for first, last in Planner(catalog).evicted_ranges()
+        ],
         "bad_files": missing,
     }
 

@@ -28,7 +28,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import IO
+from typing import IO, Protocol
 
 import click
 
@@ -447,8 +447,16 @@ async def _ready(process: Process) -> None:
     await process.ready(GATEWAY_READY_S_MAX if is_gateway else READY_S_MAX)
 
 
-Restore = Callable[[Path, Shape, ClusterKey | None], int]
-"""Formats the data folders from a backup, and returns the number of archivers that they need."""
+class Restore(Protocol):
+    """The restore of a backup into a new folder."""
+
+    def prepare(self, shape: Shape) -> Shape:
+        """Decide what to restore, and return the shape that the cluster needs for it."""
+        ...
+
+    def format(self, folder: Path, shape: Shape, key: ClusterKey | None) -> int:
+        """Format the data folders, and return the number of archivers that they need."""
+        ...
 
 
 def open_cluster(
@@ -492,6 +500,7 @@ def open_cluster(
                 *shape.unit_addresses().values(),
             ):
                 _check_port(address, "another --base-port may be free")
+            shape = shape if restore is None else restore.prepare(shape)
             _format(folder, shape, restore)
     except BaseException:
         lock.close()
@@ -564,7 +573,7 @@ def _format(folder: Path, shape: Shape, restore: Restore | None) -> None:
     _write_json(folder / "dev.json", stored)
     key = write_first_keys(folder) if shape.keys else None
     if restore is not None:
-        stored["archivers"] = restore(folder, shape, key)
+        stored["archivers"] = restore.format(folder, shape, key)
     else:
         format_folders(
             folder,

@@ -6,30 +6,31 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import click
 
 from corfu.archiver.store import ArchiveStore, check_store
-from corfu.display import timestamp_text
 from corfu.keys import ClusterKey
 from corfu.runtime.disk import FileDisk
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.backup.catalog import Progress
-from corfu.tools.backup.plan import Planner, RestorePlan
+from corfu.tools.backup.gaps import names_text
+from corfu.tools.backup.plan import RestorePlan
 from corfu.tools.backup.restore import Restorer
+from corfu.tools.backup.selection import Selector
 from corfu.tools.backup.stores import SharedFolder, open_store
-from corfu.tools.cli.common.arguments import ParsedType, parse_time
+from corfu.tools.cli.common.arguments import ParsedType, parse_place, parse_time, position_of
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import Command, warn
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.lifecycle.backup import open_backup
-from corfu.types import OFFSET_MAX, ClusterId, Incarnation, Offset, UnitId
+from corfu.types import ClusterId, Incarnation, Offset, UnitId
 
 from .formatting import new_bootstrap, new_disk
 from .local_cluster import Restore, Shape
@@ -42,15 +43,28 @@ class RestoreEnd(NamedTuple):
 
     offset: Offset | None = None
     time: float | None = None
+    ambiguous: str = ""
+    """The text of a Unix time from JSON output. In a very long log, it is also a position."""
 
 
-def _parse_end(text: str) -> RestoreEnd:
-    if re.fullmatch(r"[0-9]{1,19}", text) and int(text) < OFFSET_MAX:
-        return RestoreEnd(offset=Offset(int(text)))
+def parse_end(text: str) -> RestoreEnd:
+    """Parse any form in which commands print an offset or a time. Raises ValueError."""
+    if re.fullmatch(r"[0-9]{10}\.[0-9]{1,9}", text):
+        return RestoreEnd(time=float(text), ambiguous=text)
     try:
-        return RestoreEnd(time=parse_time(text))
-    except ValueError as error:
-        raise ValueError(f"{error}, nor an offset") from None
+        place = parse_place(text)
+    except ValueError:
+        try:
+            return RestoreEnd(time=parse_time(text))
+        except ValueError as error:
+            raise ValueError(f"{error}, nor an offset") from None
+    offset, index = position_of(place)
+    if index:
+        raise ValueError(
+            f"a restore cannot end within an entry: give {offset} to leave out the entry of "
+            f"position {text}, or {offset + 1} to include it"
+        )
+    return RestoreEnd(offset=offset)
 
 
 def restore_options(command: Command) -> Command:
@@ -58,7 +72,7 @@ def restore_options(command: Command) -> Command:
     command = click.option(
         "--to",
         "restore_end",
-        type=ParsedType("end", _parse_end),
+        type=ParsedType("end", parse_end),
         metavar="OFFSET|TIME",
         help="Restore only the records below this offset, or up to this time.  [default: all]",
     )(command)
@@ -82,21 +96,45 @@ async def plan_restore(url: str, end: RestoreEnd | None, progress: Progress) -> 
     store, catalog = await open_backup(url)
     for problem in catalog.problems:
         warn(f"{problem}, so the restore points that only it lists cannot be used")
-    planner, (offset, time) = Planner(catalog), end or RestoreEnd()
+    selector, (offset, time, ambiguous) = Selector(store, catalog, progress), end or RestoreEnd()
+    if ambiguous and float(ambiguous) < catalog.points()[-1].end + 1:
+        raise CommandError(
+            f"--to {ambiguous} can be a position or a Unix time: give an offset, or a time such as "
+            "2026-05-01T12:00",
+            Status.USAGE,
+        )
     if time is not None:
-        plan = await planner.to_time(store, int(time * 1000))
+        found = await selector.to_time(round(time * 1e6))
     else:
-        plan = planner.to_end() if offset is None else planner.to_offset(offset)
+        found = selector.to_end() if offset is None else await selector.to_offset(offset)
     progress("")
-    return Restorer(store, plan, progress)
+    for text in found.warnings:
+        warn(text)
+    return Restorer(store, found.plan, progress)
 
 
 def plan_text(plan: RestorePlan) -> str:
     """Describe what a plan restores."""
     return (
-        f"the records below offset {plan.end:,}, with the groups and policies of "
-        f"{timestamp_text(plan.point.time_ms / 1000)}"
+        f"the records below offset {plan.end}, with the groups and policies of "
+        f"{plan.point.time_text}"
     )
+
+
+async def report_access(restorer: Restorer, *, has_keys: bool, remedy: str) -> None:
+    """Print how access to the new cluster differs. `remedy` tells how to get one with keys."""
+    required = restorer.plan.requires_keys
+    if not has_keys and required is not False:
+        was = "required keys" if required else "may have required keys"
+        warn(f"the backed-up cluster {was}, but anyone can read and delete the new one: {remedy}")
+    if labels := await restorer.labels_with_rights():
+        click.echo(
+            "access keys are not restored; a new key gets the rules, quotas and gateway mark of "
+            f"its name (corfu key create): {names_text(labels)}",
+            err=True,
+        )
+    elif await restorer.lacks_rights():
+        warn("an older version made this restore point, without the rules and quotas of tenants")
 
 
 async def restore_archive_into(restorer: Restorer, url: str, cluster: ClusterId) -> None:
@@ -111,7 +149,7 @@ def local_restore(
 ) -> Restore | None:
     """Return what formats the folder of `corfu dev` from a backup; None without a `url`."""
     check_restore_options(url, end)
-    return None if url is None else _LocalRestore(url, end, store, archivers).format
+    return None if url is None else _LocalRestore(url, end, store, archivers)
 
 
 @dataclass
@@ -131,6 +169,16 @@ class _LocalRestore:
     store: str | None
     archivers: int
     has_archive: bool = False
+    _plan: RestorePlan | None = None
+
+    def prepare(self, shape: Shape) -> Shape:
+        """Decide what to restore. Return the shape, with keys if the old cluster required them."""
+        with progress_line() as progress:
+            self._plan = run(plan_restore(self.url, self.end, progress)).plan
+        if not self._plan.requires_keys or shape.keys:
+            return shape
+        click.echo("the backed-up cluster required keys, so the new one does too", err=True)
+        return replace(shape, keys=True)
 
     def format(self, folder: Path, shape: Shape, key: ClusterKey | None) -> int:
         """Format all data folders from the backup. Return the number of archivers they need."""
@@ -144,7 +192,9 @@ class _LocalRestore:
     async def _format(
         self, folder: Path, shape: Shape, key: ClusterKey | None, progress: Progress
     ) -> RestorePlan:
-        restorer, required = await plan_restore(self.url, self.end, progress), key is not None
+        assert self._plan is not None
+        restorer, required = Restorer(open_store(self.url), self._plan, progress), key is not None
+        await report_access(restorer, has_keys=required, remedy="restore with --keys to avoid that")
         bootstrap = new_bootstrap(
             sequencers=shape.sequencer_addresses(),
             units=shape.unit_addresses(),

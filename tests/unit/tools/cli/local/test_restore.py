@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from corfu.display import exact_time_text
 from corfu.gateway.kafka.broker import checkpoints
 from corfu.messages import (
     COMMANDS_STREAM,
@@ -20,8 +21,10 @@ from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateways, cell_of, shape_of
 from corfu.sequencer.state.retention import RecordTailSample, samples_of
 from corfu.tools.backup.directory import adapt_to_new_cluster, drop_keys, gateway_era, merge_later
+from corfu.tools.cli.common.position_json import time_text
 from corfu.tools.cli.deployment.deploy import _WRITERS, _load
 from corfu.tools.cli.deployment.deploy_restore import RestoreSource, restore_in
+from corfu.tools.cli.local.restoring import parse_end
 from corfu.trim_holds import POINTER_CELL
 
 PLAN = """\
@@ -80,9 +83,27 @@ def test_new_cluster_has_no_keys_no_old_ballot_and_no_sample_above_the_end():
     adapt_to_new_cluster(directory, 50)
     assert samples_of(directory) == [(10, 20), (20, 40), (30, 50)]
     assert (directory.entries(Kind.KEY), directory.get(Kind.OWN, b"round")) == ({}, None)
-    assert not directory.entries(Kind.RULE)
-    assert not directory.entries(Kind.KEY_SETTINGS)
+    assert directory.entries(Kind.RULE)
+    assert directory.entries(Kind.KEY_SETTINGS)
     assert directory.opened_at == 1
+
+
+@pytest.mark.parametrize("text", ["1024", "1,024", "1024.0"])
+def test_printed_offset_is_accepted_as_the_end(text):
+    assert parse_end(text).offset == 1024
+
+
+@pytest.mark.parametrize(
+    "time_us", [1_792_888_200_001_000, 1_792_891_800_999_999, 1_800_000_000_000_000]
+)
+def test_printed_time_is_accepted_as_the_same_instant(time_us):
+    for printed in (exact_time_text, time_text, json.dumps):
+        assert round(parse_end(printed(time_us / 1e6)).time * 1e6) == time_us
+
+
+def test_position_within_an_entry_is_refused_with_both_neighbours():
+    with pytest.raises(ValueError, match=r"give 17 .* or 18"):
+        parse_end("17.3")
 
 
 def written(tmp_path: Path, how: str) -> Path:
