@@ -20,6 +20,7 @@ from corfu.client.appends.write import Inconclusive, ask_fill
 from corfu.client.archive import ArchiveClient
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
+from corfu.client.empty_ranges import record_empty_range
 from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.reads.archive_reader import ArchiveReader
 from corfu.client.reads.cache import ValueCache
@@ -315,6 +316,8 @@ class ClusterBackend(Backend):
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
         if hides:
             self.directory.deleted.add(stream)
+        state = await self._run(self.archive.state_of(id_, deadline))
+        await self._run(record_empty_range(self, self.directory, state, start, deadline))
         delete = stream_policies.delete_below(self.archive, id_, start, deadline, hides=hides)
         new_start = await self._run(delete)
         # Units learn of an eviction by probes. An empty trim returns once they all have it.

@@ -312,9 +312,11 @@ class DirectoryClient:
         reply = await self.expect(CellsAre, message, deadline, "read the gateways' cells")
         return {cell.name: cell for cell in reply.cells}
 
-    async def raise_cell(self, cell: Cell, deadline: float) -> Cell:
+    async def raise_cell(
+        self, cell: Cell, deadline: float, kind: type[RaiseCell] = RaiseCell
+    ) -> Cell:
         """Store a cell if it is new or has a higher number. Return the stored cell."""
-        message = RaiseCell(self._cluster.endpoint.new_request(), cell)
+        message = kind(self._cluster.endpoint.new_request(), cell)
         return (await self.expect(CellsAre, message, deadline, f"store {cell.name}")).cells[0]
 
     # Sending requests.

@@ -131,6 +131,11 @@ class RaiseCell(SequencerMessage, frozen=True):
     cell: Cell
 
 
+@numbered(118, Role.ADMIN)
+class RaiseArchiveCell(RaiseCell, frozen=True):
+    """Admin to leader: like `RaiseCell`, but it needs the archive, and does not enable gateways."""
+
+
 @numbered(194, Role.READER)
 class GetCells(SequencerMessage, frozen=True):
     """Gateway or tool to leader: return all cells."""

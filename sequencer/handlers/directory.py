@@ -11,6 +11,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from corfu.messages import (
+    ARCHIVE_IS_OFF,
     COMMANDS_STREAM,
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
@@ -40,6 +41,7 @@ from corfu.messages import (
     MarkGateway,
     Message,
     NamedStream,
+    RaiseArchiveCell,
     RaiseCell,
     Rejection,
     RemoveStreams,
@@ -107,6 +109,7 @@ class DirectoryHandler:
             RemoveStreams: self._on_remove_streams,
             GetShapes: self._on_get_shapes,
             RaiseCell: self._on_raise_cell,
+            RaiseArchiveCell: self._on_raise_cell,
             GetCells: self._on_get_cells,
             **dict.fromkeys((GetLogins, FindLogins, ListAllKeys), self._on_keys_as_leader),
             GetSigningKeys: self._on_keys_as_leader,
@@ -456,7 +459,9 @@ class DirectoryHandler:
             return
         if problem := command.problem():
             self.refuse(message, sender, problem)
-        elif not self._core.directory.has_gateways:
+        elif isinstance(message, RaiseArchiveCell) and not self._core.directory.has_archive:
+            self.refuse(message, sender, ARCHIVE_IS_OFF)
+        elif not (self._core.directory.has_gateways or isinstance(message, RaiseArchiveCell)):
             self.poll_replicas(OpenGateways(GATEWAYS_VERSION))
             self.ask_to_retry(message, sender)
         elif message.request not in self._changing:

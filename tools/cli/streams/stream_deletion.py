@@ -9,6 +9,7 @@ import click
 from msgspec.structs import replace
 
 from corfu.client.directory import checked_name
+from corfu.client.empty_ranges import record_empty_range
 from corfu.client.log_client import LogClient
 from corfu.client.stream_policies import store_deletion
 from corfu.display import size_text
@@ -98,6 +99,7 @@ class _Deletion:
 def _delete(name: str, offset: Offset | None, opts: CommonOptions) -> None:
     async def apply(log: LogClient) -> None:
         deadline, start = request_deadline(log), plan.start
+        await record_empty_range(log.internals.backend, log.directory, plan.state, start, deadline)
         await store_deletion(log.archive, plan.state.stream, start, deadline, hides=plan.hides)
         await wait_for_worker(log, start, lambda now: now.trim_mark >= start, "the deletion")
 
