@@ -8,7 +8,7 @@ leases say (rule `done-decides`). The group's cursors follow later, as lower bou
 from __future__ import annotations
 
 import struct
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from corfu.errors import CorfuError, NotAwaitedError, OldReplicaError, TooLargeError
@@ -33,6 +33,13 @@ PROCESS_BATCH_SIZE = 1000
 _SLOT, _POSITION = struct.Struct(">H"), struct.Struct(">QI")
 """The key and the value of a row of the done table."""
 
+SINGLE_RECORDS_KEY = b"S"
+"""This row exists if a mirror's promotion has marked single records as processed.
+
+Their keys are this one and a position. Such a copy has another slot than its original, so it can
+follow an unprocessed record of its slot.
+"""
+
 _HANDLING_S = 0.2
 """After this much time in the handler, the records so far are committed."""
 
@@ -45,6 +52,17 @@ def done_row(slot: int, position: Position) -> tuple[bytes, bytes]:
 def decode_done_row(key: bytes, value: bytes) -> tuple[int, Position]:
     """Return the slot and the last processed position of a row of a done table."""
     return _SLOT.unpack(key)[0], Position(*_POSITION.unpack(value))
+
+
+def single_record_key(position: Position) -> bytes:
+    """Return the key that marks one record as processed. See `SINGLE_RECORDS_KEY`."""
+    return SINGLE_RECORDS_KEY + _POSITION.pack(*position)
+
+
+def decode_done_rows(rows: Mapping[bytes, bytes]) -> tuple[dict[int, Position], set[Position]]:
+    """Return the last processed position of each slot, and the single processed records."""
+    last = dict(decode_done_row(*row) for row in rows.items() if len(row[0]) == _SLOT.size)
+    return last, {Position(*_POSITION.unpack(key[1:])) for key in rows if len(key) > _SLOT.size}
 
 
 class ProcessOptions(NamedTuple):
@@ -154,8 +172,8 @@ class Processor:
         """Handle leading records until one fails or the time is up, and commit them."""
         tx, progress = Transaction(self._log, None), _Progress(0)
         try:
-            last = await self._caller.in_loop(self._read_done(tx, records))
-            progress = await self._handle(tx, records, last)
+            processed = await self._caller.in_loop(self._read_done(tx, records))
+            progress = await self._handle(tx, records, processed)
             await self._caller.in_loop(tx._commit())
         except TooLargeError as error:
             # Rule `one-entry`.
@@ -167,22 +185,26 @@ class Processor:
             self._size = min(PROCESS_BATCH_SIZE, self._size + self._size // 16 + 1)
         return progress
 
-    async def _read_done(self, tx: Transaction, records: list[StreamRecord]) -> dict[int, Position]:
-        """Return the last processed position of each of the records' slots that has one."""
+    async def _read_done(self, tx: Transaction, records: list[StreamRecord]) -> set[Position]:
+        """Return the positions of those of the records that are already processed."""
         done, last = self._options.done, {}
         for slot in dict.fromkeys([record.slot for record in records]):
             if (value := await tx.get(done, _SLOT.pack(slot))) is not None:
                 last[slot] = Position(*_POSITION.unpack(value))
-        return last
+        found = {r.position for r in records if r.slot in last and r.position <= last[r.slot]}
+        # These rows never change, so the commit need not depend on them.
+        if SINGLE_RECORDS_KEY in (rows := self._log.tables.rows[done.name]):
+            found |= {r.position for r in records if single_record_key(r.position) in rows}
+        return found
 
     async def _handle(
-        self, tx: Transaction, records: list[StreamRecord], last: dict[int, Position]
+        self, tx: Transaction, records: list[StreamRecord], processed: set[Position]
     ) -> _Progress:
         options, call, until = self._options, self._caller.call, self._now() + _HANDLING_S
         handled: dict[int, Position] = {}
         count, failure = 0, None
         for record in records:
-            if record.slot not in last or last[record.slot] < record.position:
+            if record.position not in processed:
                 savepoint = tx._savepoint()
                 try:
                     await call(options.handle, tx, record)
@@ -208,8 +230,7 @@ class Processor:
 
         async def append(letter: NewRecord) -> None:
             with ManualTransaction(self._log) as tx:
-                last = (await self._read_done(tx, [record])).get(record.slot)
-                if last is None or last < record.position:
+                if not await self._read_done(tx, [record]):
                     tx.append_records([letter])
                     tx.put(options.done, *done_row(record.slot, record.position))
                     await tx.commit(large=options.allows_large)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
 from typing import Any, TypeVar, overload
 
@@ -27,7 +27,7 @@ from corfu.streams import GivenHeaders, Stream
 from corfu.table_follower import ReadSet
 from corfu.table_reader import Rows, TableSource
 from corfu.tables import Table, checked_key, checked_value
-from corfu.types import Offset
+from corfu.types import Offset, Position
 
 T = TypeVar("T")
 
@@ -228,8 +228,17 @@ class Transaction:
             )
         slots = [None] * len(rows) + self._slots if self._slots else None
         condition = Condition(snapshot, read, written, self._check_log)
-        first, *_ = await backend.append_if(records, condition, deadline, slots)
+        first, *_ = await self._append_if(records, condition, deadline, slots)
         log.tables.on_written(first.offset)
+
+    def _append_if(
+        self,
+        records: tuple[NewRecord, ...],
+        condition: Condition,
+        deadline: float,
+        slots: list[int | None] | None,
+    ) -> Awaitable[tuple[Position, ...]]:
+        return self._log.backend.append_if(records, condition, deadline, slots)
 
     async def _open_streams(self, deadline: float) -> None:
         """Learn the ids of all streams that are written, and create those that do not exist."""

@@ -305,6 +305,7 @@ def encode_new_headers(
     slot: int,
     now_us: int,
     given_slots: Sequence[int | None] | None = None,
+    origins: bytes = b"",
 ) -> bytes:
     """Encode the uncompressed headers of an entry. `slot` and `now_us` are the default values.
 
@@ -330,6 +331,8 @@ def encode_new_headers(
         [now_us if time is None else time for time in times] if is_timed else [],
         [number for number, each in enumerate(data) if each is None] if None in data else [],
     )
+    if origins:
+        columns.append((_Column.ORIGINS, origins))
     return _encode(runs, slots, columns)
 
 

@@ -1,7 +1,7 @@
 """The origin column of an entry's labels: the batches in which Pulsar producers sent its records.
 
-Only the Pulsar gateway interprets an origin's metadata. Other readers skip the column, so mirrors
-and dead letters do not copy it. No I/O. The column has one row per batch, in record order:
+Only the Pulsar gateway interprets an origin's metadata. Mirrors copy the column, and other readers
+skip it, so dead letters lack it. No I/O. The column has one row per batch, in record order:
 
     first record u32, record count u32, partition u16, metadata length u32, details length u32,
     metadata, details

@@ -194,10 +194,12 @@ class Scanner:
         on_lost: OnLost = "raise",
         timeout_s: float | None = None,
         rules: ScanRules | None = None,
+        on_entry: Callable[[Value], None] | None = None,
     ) -> AsyncGenerator[StreamBatch, None]:
         """Read streams at the granted offsets `[begin, stop)`, or follow them if `stop` is None.
 
         `start` and `end` are the places from which the caller has computed those offsets.
+        `on_entry` gets each entry before its records are yielded.
         """
         if stop is not None and begin >= stop:
             return
@@ -220,6 +222,8 @@ class Scanner:
                     try:
                         if value.state is State.DATA:
                             may_skip_trimmed = False
+                            if on_entry is not None:
+                                on_entry(value)
                         elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
                             self.require_data(value)
                         while not selector.take(value):

@@ -197,8 +197,8 @@ BUGS = (
     _bug(
         "process-without-condition",
         "A member's commit does not depend on the rows that it has read from the done table.",
-        *(Processor, "_read_done", "    return last"),
-        "    planted(tx._reads.keys.pop(done.name, None))\n    return last",
+        *(Processor, "_read_done", "    return found"),
+        "    planted(tx._reads.keys.pop(done.name, None))\n    return found",
         **SMALL,
         seconds=1.5,
     ),
