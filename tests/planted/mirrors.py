@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from corfu.tools.mirror import groups, queues
 from corfu.tools.mirror.copier import Mirror
-from corfu.tools.mirror.promotion import Promotion
+from corfu.tools.mirror.creation import MirrorCreator
+from corfu.tools.mirror.positions import PositionMap
+from corfu.tools.mirror.store import MirrorStore
 
 from .transactions import COMPACTED, SMALL, one_edit_bug, transaction_options
 
@@ -21,17 +24,17 @@ BUGS = (
     _bug(
         "mirror-without-condition",
         "A mirror commits although another process has moved the cursor.",
-        *(Mirror, "_commit", "!= self._state:", "!= self._state and planted(False):"),
+        *(MirrorStore, "_check_state", "!= self.state:", "!= self.state and planted(False):"),
     ),
     _bug(
         "mirror-not-fenced",
         "A mirror continues after its promotion.",
-        *(Mirror, "_checked", "is not None:", "is not None and planted(False):"),
+        *(MirrorCreator, "checked", "is not None:", "is not None and planted(False):"),
     ),
     _bug(
         "mirror-copies-copies",
         "A mirror accepts a source stream that another mirror writes.",
-        *(Mirror, "_refuse_copies", "is not None:", "is not None and planted(False):"),
+        *(MirrorCreator, "_refuse_copies", "is not None:", "is not None and planted(False):"),
         mirror="two-way",
     ),
     _bug(
@@ -44,10 +47,10 @@ BUGS = (
         "mirror-splits-entries",
         "A mirror commits each record separately.",
         *(Mirror, "_copy_range"),
-        "await self._commits.put(partial(self._copy, records, batch.reached))",
+        "await self._commits.put(partial(self._copy, records, own, batch.reached))",
         "for each in planted(records): "
         "await self._commits.put(partial("
-        "self._copy, [each], Position(each.position.offset, each.position.index + 1)))",
+        "self._copy, [each], own, Position(each.position.offset, each.position.index + 1)))",
     ),
     _bug(
         "mirror-passes-gap",
@@ -59,17 +62,31 @@ BUGS = (
         "mirror-cursors-ahead-of-outputs",
         "A mirror stores a group's cursors before it has copied the records below the tail.",
         *(Mirror, "_step", "began, tail = self._wall(), await source.tail()"),
-        "await self._commits.put(lambda: self._commit([], self._state, planted(groups)))\n"
+        "await put(partial(self._store_groups, planted(self._source_groups)))\n"
         "    began, tail = self._wall(), await source.tail()",
     ),
     _bug(
         "promotion-rounds-up",
         "A promotion translates a position to the end of the commit that has copied it.",
-        *(Promotion, "_find", "pop()] = target", "pop()] = planted(position)"),
+        *(
+            PositionMap,
+            "_search",
+            "[nearest], target)",
+            "[nearest], planted(after(commit.pairs[-1].target)))",
+        ),
     ),
     _bug(
         "promotion-without-done-rows",
         "A promotion translates only the group's cursors.",
-        *(Promotion, "_translate", "if done:", "if done and planted(False):"),
+        *(groups, "_raise_done_rows", "in rows:", "in planted([]):"),
+    ),
+    _bug(
+        "promotion-without-parked-jobs",
+        "A promotion translates only a queue's cursors.",
+        *(queues, "_translate", "if at < cursor}", "if planted(False)}"),
+        queue_workers=2,
+        queue_mirror=True,
+        transactors=0,
+        mirror="off",
     ),
 )

@@ -2,18 +2,25 @@
 
 import asyncio
 import contextlib
+import functools
+import inspect
 
+from corfu.gateway.core.tasks import run_until_first
 from corfu.tools.mirror.copier import Mirror
+from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import MirrorSpec
-from tests.sim.archive import ArchiveScenario
+from corfu.tools.mirror.status import mirror_states, read_differences
+from tests.sim.kinesis import KinesisScenario
 
 SHOP = MirrorSpec(("carts", "sold", "stock"), ("seller",), "")
 
 
-def play_both(test_body, *, gateways=(0, 0), archivers=0, chains=1):
+def play_both(test_body, *, gateways=(0, 0), archivers=0, chains=1, east_archivers=0, **options):
     """Run `test_body(east, west)`. The archivers and the chains are those of `west`."""
-    east = ArchiveScenario(gateways[0], archivers=0)
-    west = ArchiveScenario(gateways[1], archivers=archivers, chains=chains, seed=2, loop=east.loop)
+    east = KinesisScenario(gateways[0], archivers=east_archivers, **options)
+    west = KinesisScenario(
+        gateways[1], archivers=archivers, chains=chains, seed=2, loop=east.loop, **options
+    )
 
     async def whole(_):
         west.start()
@@ -31,10 +38,10 @@ def two_clusters(test_body):
     return test
 
 
-async def opened(source, target, spec, name="east", warn=lambda _: None):
+async def opened(source, target, spec, name="east", warn=lambda _: None, is_admin=True, **choices):
     logs = await source.log(), await target.log()
-    mirror = Mirror(name, *logs, wall=lambda: 1 + source.loop.now, warn=warn)
-    await mirror.open(spec)
+    mirror = Mirror(name, *logs, wall=lambda: 1 + source.loop.now, warn=warn, is_admin=is_admin)
+    await mirror.open(spec, **choices)
     return mirror
 
 
@@ -47,6 +54,45 @@ async def running(source, target, spec, name="east", warn=lambda _: None, **opti
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
+
+
+def mirror_test(**options):
+    """Turn `async def test_x(east, west, ...)` into a test with the options of `play_both`."""
+
+    def decorate(body):
+        def test(**arguments):
+            play_both(functools.partial(body, **arguments), **options)
+
+        test.__signature__ = inspect.signature(functools.partial(body, None, None))
+        return test
+
+    return decorate
+
+
+async def catch_up(source, target, spec=None, name="east", **options):
+    """Run a mirror until it has caught up, and return its differences."""
+    mirror = await opened(source, target, spec, name, **options)
+    await run_until_first(mirror.run(), mirror.caught_up.wait())
+    for log in (mirror._source, mirror._target):
+        await log.close()
+    return await differences(target, name)
+
+
+async def differences(target, name="east"):
+    async with await target.log() as log:
+        return await read_differences(log, name, (await mirror_states(log))[name])
+
+
+async def promote(target, name="east"):
+    """Promote a mirror, and return the names of its consumers, which must have no problem."""
+    async with await target.log() as log:
+        _, results = await Promotion(log, name).run()
+    assert all(each.is_created and not each.problem for each in results), results
+    return [each.name for each in results]
+
+
+async def data_of(log, stream):
+    return [record.data async for record in log.stream(stream).scan()]
 
 
 async def contents(log, streams, prefix=""):

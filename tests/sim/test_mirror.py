@@ -212,5 +212,5 @@ async def test_promoted_queue_skips_no_job_although_the_copies_have_other_slots(
     copy = await west.log()
     _, (group,) = await Promotion(copy, "east").run()
     async with worker(copy) as queue:
-        assert {*first, *await ack_all(queue)} == set(range(50))
-    assert "may repeat records" in group.problem
+        assert sorted([*first, *await ack_all(queue)]) == list(range(50))
+    assert not group.problem

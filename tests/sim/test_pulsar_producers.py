@@ -22,11 +22,9 @@ from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.pulsar_clients import Sent, batch_body
 from corfu.tools.lab.sim.pulsar_hosts import PulsarHost
 from corfu.tools.lab.sim.seed import simulate
-from corfu.tools.mirror.state import MirrorSpec
 from tests.pulsar_bodies import body_of
 from tests.sim.backup import Restored, Source
 from tests.sim.gateways import Scenario
-from tests.sim.mirrors import running, two_clusters
 from tests.sim.pulsar_clients import TOPIC, Gateway, gateway_test, keyed_batch, refusal
 from tests.size import sized
 
@@ -380,21 +378,6 @@ def test_restore_keeps_batches_and_sequence_ids_consistent(is_archived):
         assert [(each.id, len(each.data)) for each in deliveries] == [(id_, 2) for id_ in ids]
 
     Restored(source, offset=end).play(check)
-
-
-@pytest.mark.more
-@two_clusters
-async def test_mirror_copies_the_records_with_their_partitions_but_not_their_batches(east, west):
-    source, target = Gateway(east), Gateway(west)
-    for gateway in (source, target):
-        await gateway.restart()
-    await source.call(lambda service: service.catalog.create(NAME, 3))
-    await source.send([(None, b"a"), (None, b"b")], topic="t-partition-2")
-    async with running(east, west, MirrorSpec((TOPIC,), (), "")):
-        await asyncio.sleep(3)
-    copies = [each async for each in (await west.log()).stream(TOPIC).scan()]
-    assert [each.slot % 3 for each in copies] == [2, 2]
-    assert [each.data for each in await (await target.reader()).deliveries()] == [[b"a"], [b"b"]]
 
 
 @pytest.mark.long

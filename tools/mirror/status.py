@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
-from msgspec import to_builtins
+from msgspec import msgpack, to_builtins
 
 from corfu.backend import KEPT
 from corfu.client.log_client import LogClient
@@ -19,11 +19,17 @@ from corfu.display import duration_text
 from corfu.messages import MIRROR_PREFIX, GuardedInfo
 from corfu.places import EARLIEST
 from corfu.stream_records import StreamRecord
-from corfu.types import Offset
+from corfu.types import Offset, Position
 
-from .state import HEARTBEAT_S, STATE_KEY, MirrorState, decode_state
+from .positions import scan_kept
+from .state import DIFFERENCES_KEY, HEARTBEAT_S, STATE_KEY, MirrorState, decode_state, state_table
 
 _FIRST_WINDOW_OFFSETS = 4
+
+_NOT_COMPARED = (
+    "policies, parked jobs, Kafka groups and Pulsar's metadata may be missing: no comparison with "
+    "the source is stored, as when the mirror runs an older version"
+)
 
 
 class MirrorStatus(NamedTuple):
@@ -70,7 +76,7 @@ class MirrorStatus(NamedTuple):
     def as_json(self) -> dict[str, object]:
         """Return what `corfu mirror show -o json` prints."""
         state = self.state
-        spec = dict.fromkeys(("streams", "groups", "prefix"))
+        spec = dict.fromkeys(("streams", "groups", "prefix", "source_prefix"))
         return {
             "name": self.name,
             "source": state and state.source,
@@ -158,3 +164,24 @@ class MirrorMonitor:
             for name, search in sorted(searches.items())
             if search.state is not None or not search.is_complete
         ]
+
+
+async def mirror_states(log: LogClient) -> dict[str, MirrorState]:
+    """Return the states of the mirrors that write to a cluster, or once did."""
+    statuses = await MirrorMonitor(log, log.internals.wall_time).poll()
+    return {each.name: each.state for each in statuses if each.state is not None}
+
+
+async def read_differences(log: LogClient, name: str, state: MirrorState) -> list[str]:
+    """Return how a mirror's copies differed from the source when it last compared them."""
+    found = [_NOT_COMPARED]
+    if state.differences_from is not None:
+        start, table = Position(state.differences_from, 0), state_table(log, name).name
+        async with aclosing(scan_kept(log, [table], start, await log.tail())) as scan:
+            async for records in scan:
+                if rows := [each.data for each in records if each.key == DIFFERENCES_KEY]:
+                    found = msgpack.decode(rows[-1] or b"", type=list[str])
+                    break
+    if not state.caught_up_at:
+        found.append("the mirror has never caught up, so records and consumers are missing")
+    return found

@@ -1,4 +1,4 @@
-"""Creates the Kafka topics of a mirror's target, and adds the partitions that the source has added.
+"""Creates the Kafka topics of a mirror's target, and copies their partition counts and configs.
 
 The gateways' state decides what a topic is, so the mirror appends the same commands as a gateway.
 They precede the copied records in the log, so no gateway needs to be running.
@@ -6,21 +6,50 @@ They precede the copied records in the log, so no gateway needs to be running.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
+from corfu.errors import NotMarkedError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.topic_policies import policy_of
+from corfu.gateway.kafka.broker.topic_retention import is_compacted
 from corfu.gateway.kafka.broker.upgrade import append_command
-from corfu.gateway.kafka.state.commands import CreatePartitions, CreateTopic
-from corfu.gateway.kafka.state.topics import GENERATION_STEP
-from corfu.messages import Shape, TopicPolicy
+from corfu.gateway.kafka.state.commands import ConfigureTopic, CreatePartitions, CreateTopic
+from corfu.gateway.kafka.state.topics import GENERATION_STEP, NATIVE_PARTITIONS
+from corfu.messages import COMMANDS_STREAM, KeyHash, Shape, TopicPolicy
+from corfu.types import Offset
+
+from .kafka_state import KafkaState
 
 
-async def create_topic(log: LogClient, name: str, shape: Shape, time_us: int) -> None:
+class SourceTopic(Struct, frozen=True):
+    """A source stream as Kafka clients see it. The defaults are those of a native stream.
+
+    `configs` is None if they are unknown, and `earlier` is `Topic.earlier`.
+    """
+
+    partitions: int = NATIVE_PARTITIONS
+    hash: KeyHash = KeyHash.NATIVE
+    configs: dict[str, str] | None = None
+    earlier: tuple[tuple[Offset, int], ...] = ()
+    is_deleted: bool = False
+
+    def partitions_at(self, offset: Offset) -> int:
+        """Return the number of partitions that the topic had at a log offset."""
+        for end, count in self.earlier:
+            if offset < end:
+                return count
+        return self.partitions
+
+
+async def create_topic(log: LogClient, name: str, shape: Shape, *, sets_policy: bool) -> None:
     """Create a topic of this shape, unless it exists, or the cluster has never had a gateway.
 
-    A stream that exists without a shape stays as it is. The call can be repeated after any error.
+    A stream that exists without a shape stays as it is. Without `sets_policy`, the topic keeps all
+    records until it gets a policy. The call can be repeated after any error.
     """
     directory = log.directory
     if not await directory.has_gateways(request_deadline(log)):
@@ -34,19 +63,61 @@ async def create_topic(log: LogClient, name: str, shape: Shape, time_us: int) ->
     stream = directory.known[name]
     configs = {"cleanup.policy": "compact"} if own.compacted else {}
     command = CreateTopic(name, stream + GENERATION_STEP, own.partitions, own.hash, configs)
-    await append_command(log, command, time_us)
-    if await log.archive.is_on():
+    await append_command(log, command, log.internals.wall_us())
+    if sets_policy and await log.archive.is_on():
         policy = TopicPolicy(stream, 0, policy_of(configs, own.partitions))
-        await log.archive.set_topic_policies([policy], request_deadline(log))
+        # Without the gateway mark, a compacted topic keeps everything, which is a named difference.
+        with suppress(NotMarkedError):
+            await log.archive.set_topic_policies([policy], request_deadline(log))
 
 
-async def add_partitions(log: LogClient, name: str, partitions: int, time_us: int) -> None:
-    """Raise a topic's partition count to `partitions`. Do nothing if `name` is not a topic."""
+def kept_partitions(log: LogClient, name: str, wanted: SourceTopic) -> int | None:
+    """Return the partition count of a target stream; None if it lacks partitions of the source."""
     directory = log.directory
-    if (own := directory.shapes.get(name)) is None or own.partitions >= partitions:
-        return
-    command = CreatePartitions(directory.known[name] + GENERATION_STEP, partitions)
-    offset = await append_command(log, command, time_us)
-    # If the topic has another generation, it ignores the command, and a gateway repairs the shape.
-    shape = replace(own, partitions=partitions, revision=offset + 1)
-    await directory.shape_streams({name: shape}, request_deadline(log))
+    if (shape := directory.shapes.get(name)) is not None:
+        return shape.partitions if shape.partitions >= wanted.partitions else None
+    is_native = (wanted.partitions, wanted.hash) == (NATIVE_PARTITIONS, KeyHash.NATIVE)
+    return NATIVE_PARTITIONS if is_native and COMMANDS_STREAM in directory.known else None
+
+
+async def copy_topic(
+    kafka: KafkaState, name: str, wanted: SourceTopic, *, copies_configs: bool
+) -> list[str]:
+    """Give a target stream the partitions and configs of its source. Return the differences."""
+    log, found = kafka.log, []
+    has_gateways = await log.directory.has_gateways(request_deadline(log))
+    if wanted.is_deleted:
+        return ["the source has deleted its Kafka topic, and this cluster has not"]
+    if name not in log.directory.shapes:
+        if replace(wanted, configs=wanted.configs or None) == SourceTopic():
+            return []
+        if not has_gateways or wanted.hash is not KeyHash.NATIVE:
+            return [
+                "the topic is copied without its partitions and configs, because no Kafka gateway "
+                "had run in this cluster, or the stream already existed"
+            ]
+    if (topic := await kafka.open_topic(name)) is None:
+        why = kafka.problem or "its topic was deleted in this cluster"
+        return [f"its partition count and configs are not copied: {why}"]
+    partitions, configs, offset = max(len(topic.partitions), wanted.partitions), topic.configs, 0
+    if len(topic.partitions) < partitions:
+        offset = await kafka.write(CreatePartitions(topic.generation, partitions))
+    if wanted.configs is not None and wanted.configs != configs:
+        if copies_configs:
+            configs = wanted.configs
+            offset = await kafka.write(ConfigureTopic(topic.generation, {**configs}, True))
+        else:
+            names = sorted({key for key, _ in wanted.configs.items() ^ configs.items()})
+            found.append(f"the Kafka configs {', '.join(names)} differ: see --policies")
+    old = log.directory.shapes.get(name)
+    if offset or partitions != (NATIVE_PARTITIONS if old is None else old.partitions):
+        shape = Shape(
+            partitions, topic.hash, is_compacted(configs), max(offset + 1, kafka.state.at)
+        )
+        await log.directory.shape_streams({name: shape}, request_deadline(log))
+    if (partitions, topic.hash) != (wanted.partitions, wanted.hash):
+        found.append(
+            f"it has {partitions} partitions with the key hash {topic.hash.name.lower()}, and the "
+            f"source has {wanted.partitions} with {wanted.hash.name.lower()}"
+        )
+    return found

@@ -6,29 +6,46 @@ import asyncio
 import json
 import os
 import time
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 
 import click
 
 import corfu
-from corfu.errors import AccessError
+from corfu.client.log_client import LogClient
+from corfu.errors import AccessError, AppendError, UnavailableError
 from corfu.gateway.core.tasks import run_until_first
 from corfu.keys import Role
 from corfu.runtime.key_files import CREDENTIALS_VARIABLE, KEY_VARIABLE, find_credential_key
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, yes_option
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
-from corfu.tools.cli.common.options import cluster_option, require_role, timeout_option, warn
+from corfu.tools.cli.common.options import (
+    cluster_option,
+    own_key,
+    require_role,
+    timeout_option,
+    warn,
+)
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.runner import run
 from corfu.tools.mirror.copier import SOURCE_SETTINGS, Mirror
+from corfu.tools.mirror.history import Predecessor
+from corfu.tools.mirror.promoted import PromotedGroup
 from corfu.tools.mirror.promotion import Promotion
-from corfu.tools.mirror.state import MirrorSpec, MirrorStoppedError, checked_mirror_name
-from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus
+from corfu.tools.mirror.state import (
+    STATE_KEY,
+    MirrorSpec,
+    MirrorStoppedError,
+    checked_mirror_name,
+    decode_state,
+    state_table,
+)
+from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus, read_differences
 
 SOURCE_CREDENTIAL = "source.key"
 
-_PROGRESS_S = 5.0
+_PROGRESS_S, _LAST_COMMIT_S = 5.0, 1.0
 
 
 @click.group(
@@ -56,6 +73,7 @@ Examples:
   corfu mirror run east --from 10.1.0.1:9700 --streams carts     copies to east.carts
   corfu mirror run east --from 10.1.0.1:9700 --streams carts --prefix ""
   corfu mirror run east --from 10.1.0.1:9700                     continues the mirror
+  corfu mirror run west --from 10.2.0.1:9700 --failback east     reverses mirror east
 """,
 )
 @click.argument("name")
@@ -68,9 +86,36 @@ Examples:
     help=f"A reader key of the source.  [default: the systemd credential {SOURCE_CREDENTIAL}]",
 )
 @click.option("--streams", metavar="NAME,...", help="The streams and tables to copy.")
-@click.option("--groups", metavar="NAME,...", help="The groups whose cursors to copy.")
+@click.option(
+    "--groups", metavar="NAME,...", help="The groups to copy. A queue's group is QUEUE.queue."
+)
 @click.option("--prefix", help="The prefix of the names in this cluster.  [default: NAME.]")
 @click.option("--skip", is_flag=True, help="Skip the trimmed, lost and oversized records so far.")
+@click.option(
+    "--failback",
+    metavar="MIRROR",
+    help="Copy back what was written to the source after it promoted MIRROR.",
+)
+@click.option(
+    "--resume",
+    metavar="MIRROR",
+    help="Continue after this cluster's promoted MIRROR, also from a restored source.",
+)
+@click.option(
+    "--policies/--no-policies",
+    default=None,
+    help="Copy the streams' policies and Kafka configs.  [default: as before, at first yes]",
+)
+@click.option(
+    "--deletions/--no-deletions",
+    default=None,
+    help="Delete what the source trims or deletes.  [default: as before, at first no]",
+)
+@click.option(
+    "--kafka-groups/--no-kafka-groups",
+    default=None,
+    help="Copy the offsets of Kafka groups.  [default: as before, at first yes]",
+)
 @dictionary_option
 @cluster_option
 @timeout_option
@@ -82,20 +127,26 @@ def run_mirror(
     groups: str | None,
     prefix: str | None,
     skip: bool,
+    failback: str | None,
+    resume: str | None,
     dictionaries: tuple[bytes, ...],
     cluster: str,
     timeout: float,
+    **choices: bool | None,
 ) -> None:
     """Copy records exactly once and in order, until Ctrl-C. Run it near this cluster.
 
     It waits while a cluster is down. It exits with 1 at a gap in the source, or once promoted.
+    With a writer key, policies only keep records longer until the promotion. Exact policies and
+    --deletions need an admin key.
     """
     if not _names(streams) and (streams, groups, prefix) != (None, None, None):
         raise click.UsageError("--streams must name at least one stream")
     own_prefix = f"{checked_mirror_name(name)}." if prefix is None else prefix
     spec = MirrorSpec(_names(streams), _names(groups), own_prefix) if streams else None
-
+    predecessor = _predecessor(failback, resume, spec)
     require_role(Role.WRITER, "running a mirror")
+    is_admin = (access := own_key()) is None or access.role >= Role.ADMIN
 
     async def copy() -> None:
         async with AsyncExitStack() as logs:
@@ -115,8 +166,19 @@ def run_mirror(
                     "give --from-key a reader key of the source, or omit it if that has no keys"
                 )
                 raise CommandError(f"the source: {why}: {advice}", Status.USAGE) from error
-            own = Mirror(checked_mirror_name(name), other, target, wall=time.time, warn=warn)
-            state = await own.open(spec)
+            own = Mirror(
+                checked_mirror_name(name),
+                other,
+                target,
+                wall=time.time,
+                warn=warn,
+                is_admin=is_admin,
+            )
+            if predecessor is not None:
+                click.echo(f"comparing the clusters' copies of mirror {predecessor.name}", err=True)
+            chosen = {option: each for option, each in choices.items() if each is not None}
+            state = await own.open(spec, predecessor, **chosen)
+            logs.push_async_callback(_store_cursor, own)
             click.echo(_status_text(MirrorStatus(name, state, time.time())), err=True)
             await run_until_first(own.run(skips=skip), _report_progress(own))
 
@@ -124,6 +186,34 @@ def run_mirror(
         run(copy())
     except MirrorStoppedError as error:
         raise CommandError(str(error), Status.NO) from None
+
+
+def _predecessor(
+    failback: str | None, resume: str | None, spec: MirrorSpec | None
+) -> Predecessor | None:
+    if [failback, resume, spec].count(None) < 2:
+        raise click.UsageError(
+            "pass only one of --streams, --failback and --resume: the last two take the streams, "
+            "groups and names from the earlier mirror"
+        )
+    name = resume if failback is None else failback
+    return None if name is None else Predecessor(checked_mirror_name(name), failback is not None)
+
+
+async def _store_cursor(own: Mirror) -> None:
+    try:
+        await asyncio.wait_for(own.store_cursor(), _LAST_COMMIT_S)
+    except (TimeoutError, AppendError, UnavailableError):
+        warn("the cluster did not answer, so the next run starts at the last stored cursor")
+
+
+async def _read_mirrors(log: LogClient, name: str | None) -> list[tuple[MirrorStatus, list[str]]]:
+    """Return one mirror or all, each with its differences."""
+    return [
+        (each, [] if each.state is None else await read_differences(log, each.name, each.state))
+        for each in await MirrorMonitor(log, time.time).poll()
+        if name in (None, each.name)
+    ]
 
 
 async def _report_progress(own: Mirror) -> None:
@@ -141,15 +231,14 @@ async def _report_progress(own: Mirror) -> None:
 @click.argument("name", required=False)
 @common_options
 def show(name: str | None, opts: CommonOptions) -> None:
-    """Show what each mirror copies, and how far behind it is."""
-    statuses = opts.run(lambda log: MirrorMonitor(log, time.time).poll())
-    found = [each for each in statuses if name in (None, each.name)]
+    """Show what each mirror copies, its lag, and how its copies differ."""
+    found = opts.run(lambda log: _read_mirrors(log, name))
     if name is not None and not found:
         raise CommandError(f"there is no mirror {name}", Status.NO)
     if opts.as_json:
-        click.echo(json.dumps([each.as_json() for each in found]))
+        click.echo(json.dumps([each.as_json() | {"differences": texts} for each, texts in found]))
     else:
-        lines = "\n".join(map(_status_text, found))
+        lines = "\n".join(_status_text(*each) for each in found)
         click.echo(lines or "there is no mirror: see corfu mirror run", err=not found)
 
 
@@ -158,23 +247,38 @@ def show(name: str | None, opts: CommonOptions) -> None:
 @yes_option
 @common_options
 def promote(name: str, opts: CommonOptions) -> None:
-    """End a mirror permanently, and create its groups here, at their copied cursors.
+    """End a mirror permanently, and create its consumers here.
 
-    This needs an admin key, but not the source. Records that were not copied yet are missing
-    here. Start the groups' members afterwards. It exits with 1 if a group could not be created.
+    Groups, queues, Kafka groups and Pulsar subscriptions continue at their copied positions: start
+    their clients afterwards. This needs an admin key, but not the source. Records that were not
+    copied yet are missing here. It exits with 1 if a consumer could not be created.
     """
     require_role(Role.ADMIN, "a promotion")
     if opts.must_confirm:
         confirm_or_fail(f"End the mirror {name} permanently?", "nothing was changed")
+
+    async def take_over(log: LogClient) -> tuple[list[PromotedGroup], MirrorStatus, list[str]]:
+        _, groups = await Promotion(log, checked_mirror_name(name)).run()
+        state = decode_state(await state_table(log, name).get(STATE_KEY, b""))
+        return (
+            groups,
+            MirrorStatus(name, state, time.time()),
+            await read_differences(log, name, state),
+        )
+
     try:
-        state, groups = opts.run(lambda log: Promotion(log, checked_mirror_name(name)).run())
+        groups, status, differences = opts.run(take_over)
     except MirrorStoppedError as error:
         raise CommandError(str(error), Status.NO) from None
-    status = MirrorStatus(name, state, time.time())
     if opts.as_json:
-        click.echo(json.dumps(status.as_json() | {"promoted": [g._asdict() for g in groups]}))
+        click.echo(
+            json.dumps(
+                status.as_json()
+                | {"promoted": [g._asdict() for g in groups], "differences": differences}
+            )
+        )
     else:
-        click.echo(_status_text(status))
+        click.echo(_status_text(status, differences))
         for group in groups:
             outcome = "is ready" if group.is_created else "was not created"
             click.echo(
@@ -184,12 +288,12 @@ def promote(name: str, opts: CommonOptions) -> None:
         raise SilentExit(Status.NO)
 
 
-def _status_text(status: MirrorStatus) -> str:
+def _status_text(status: MirrorStatus, differences: Sequence[str] = ()) -> str:
     if (state := status.state) is None:
         return f"mirror {status.name}: {status.progress}"
     spec = state.spec
-    streams = ", ".join(f"{each} -> {spec.prefix}{each}" for each in spec.streams)
+    streams = ", ".join(f"{each} -> {spec.target_name(each)}" for each in spec.streams)
     groups = f"; groups {', '.join(spec.groups)}" if spec.groups else ""
     return (
         f"mirror {status.name}: {streams}{groups}; copied below {state.cursor}; {status.progress}"
-    )
+    ) + "".join(f"\n  differs: {each}" for each in differences)

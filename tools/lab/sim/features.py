@@ -212,6 +212,7 @@ def _with_queue(options: Options, seed: int) -> Options:
         worker_fault_gap_s=rng.choice((0.2, 1.0)),
         crashing_jobs=rng.choice((0, 0, 1)),
         queue_reset=rng.random() < 0.25,
+        queue_mirror=generator("queue-mirror-option", seed).random() < 0.4,
     )
 
 

@@ -13,12 +13,16 @@ from typing import NamedTuple
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, LostError, MissedTombstoneError, UnavailableError, UsageError
+from corfu.gateway.core.tasks import run_until_first
+from corfu.messages import QUEUE_GROUP_SUFFIX
+from corfu.queues.rows import due_time
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.history.operations import Commit, Put
 from corfu.tools.lab.workload.recorded_transactions import TransactionRecorder
 from corfu.tools.lab.workload.recorder import Recorder
 from corfu.tools.mirror.copier import Mirror
-from corfu.tools.mirror.promotion import PromotedGroup, Promotion
+from corfu.tools.mirror.promoted import PromotedGroup
+from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import (
     STATE_KEY,
     MirrorSpec,
@@ -29,11 +33,12 @@ from corfu.tools.mirror.state import (
     state_table,
 )
 from corfu.transactions import Transaction
-from corfu.types import Offset, SyncMode
+from corfu.types import Offset, Position, SyncMode
 
 from .client_processes import ClientProcesses, connect, until_available
 from .invariants import RuleBroken
 from .nemesis import Nemesis
+from .queues import DEAD, JOBS, QUEUE, QueueWorkload
 from .randomness import generator
 from .transactions import (
     AUDIT,
@@ -53,6 +58,8 @@ RULES = {
     "cursors": "a group's copied cursors pass only inputs whose outputs were copied",
     "fenced": "a mirror copies nothing after its promotion",
     "idle": "opposite mirrors stop appending when their clients do, and copy no copies",
+    "failover": "a promoted queue delivers each unfinished job when it is due, and no job that was "
+    "finished before its mirror last started and caught up",
 }
 
 _STREAMS = (AUDIT, INPUTS, OUTPUTS, GUARDED)
@@ -99,6 +106,13 @@ class _Route(NamedTuple):
     spec: MirrorSpec
 
 
+def _new_mirror(world: World, name: str, source: LogClient, target: LogClient) -> Mirror:
+    warn = partial(world.note, f"mirror {name}")
+    return Mirror(
+        name, source, target, wall=lambda: 1 + world.loop.now, warn=warn, groups_s=_GROUPS_S
+    )
+
+
 class MirrorWorkload:
     """Mirrors everything that `TransactionWorkload` writes, and promotes the copy.
 
@@ -128,14 +142,20 @@ class MirrorWorkload:
         """Start the second cluster, and create the mirrors."""
         self._peer.start()
         async with await connect(self._world) as east, await connect(self._peer) as west:
-            await until_available(partial(self._mirror("east", east, west).open, self._route.spec))
+            await until_available(
+                partial(_new_mirror(self._world, "east", east, west).open, self._route.spec)
+            )
             if not self._is_two_way:
                 return
             await until_available(west.stream(INPUTS).create)
-            await until_available(partial(self._mirror("west", west, east).open, self._back.spec))
+            await until_available(
+                partial(_new_mirror(self._world, "west", west, east).open, self._back.spec)
+            )
             copies = MirrorSpec((self._prefix + INPUTS,), (), "again.")
             with suppress(UsageError):
-                await until_available(partial(self._mirror("again", west, east).open, copies))
+                await until_available(
+                    partial(_new_mirror(self._world, "again", west, east).open, copies)
+                )
                 raise RuleBroken("idle: a mirror accepts another mirror's target as its source")
 
     def begin(self) -> None:
@@ -153,19 +173,12 @@ class MirrorWorkload:
             self._promote_at = world.loop.now + world.options.seconds * rng.uniform(0.5, 2)
             self._start_promotions()
 
-    def _mirror(self, name: str, source: LogClient, target: LogClient) -> Mirror:
-        world = self._world
-        warn = partial(world.note, f"mirror {name}")
-        return Mirror(
-            name, source, target, wall=lambda: 1 + world.loop.now, warn=warn, groups_s=_GROUPS_S
-        )
-
     async def _run_mirror(self, route: _Route) -> None:
         """Run a mirror, and skip the gaps that the faults explain, as its operator would."""
         logs, skips = (await connect(route.source), await connect(route.target)), False
         while True:
             try:
-                await (mirror := self._mirror(route.name, *logs)).open(None)
+                await (mirror := _new_mirror(self._world, route.name, *logs)).open(None)
                 await mirror.run(skips=skips)
             except (AppendError, UnavailableError):
                 await asyncio.sleep(_POLL_S)
@@ -298,6 +311,115 @@ class MirrorWorkload:
         wanted = {west.directory.guarded[name].id: name for name in names}
         batches = west.internals.scanner.select_streams(wanted, Offset(0), await west.tail())
         return [record async for batch in batches for record in batch.records]
+
+
+class QueueMirrorWorkload:
+    """Mirrors a `QueueWorkload`'s queue, promotes it during the faults, and drains the copy."""
+
+    def __init__(self, world: World, queue: QueueWorkload) -> None:
+        self._world, self._peer, self._queue = world, _Peer(world), queue
+        self._rng = generator("queue mirrors", world.seed)
+        self._nemesis = Nemesis(self._peer)
+        self._mirrors = ClientProcesses(world, "queue mirror")
+        self._promotions = ClientProcesses(world, "queue promotion")
+        self._promote_at = 0.0
+        self._finished: set[Position] = set()
+        """The jobs whose outcomes the target must have."""
+        self._promoted: tuple[PromotedGroup, set[Position]] | None = None
+        """The first promotion's result, and the jobs that the source had acknowledged by then."""
+
+    async def prepare(self) -> None:
+        """Start the second cluster, and create the mirror."""
+        self._peer.start()
+        spec = MirrorSpec((JOBS, DEAD), (QUEUE + QUEUE_GROUP_SUFFIX,), "")
+        async with await connect(self._world) as east, await connect(self._peer) as west:
+            await until_available(partial(_new_mirror(self._world, QUEUE, east, west).open, spec))
+
+    def begin(self) -> None:
+        """Start the mirrors, the promotions and the second cluster's faults."""
+        world = self._world
+        self._nemesis.begin()
+        self._promote_at = world.loop.now + world.options.seconds * self._rng.uniform(0.3, 1.2)
+        for _ in range(self._rng.choice((1, 2))):
+            self._mirrors.start(self._run_mirror)
+            self._promotions.start(self._promote)
+        self._mirrors.begin_faults(0.7, 1.0)
+        self._promotions.begin_faults(0.3, 0.5)
+
+    async def _run_mirror(self) -> None:
+        logs, skips = (await connect(self._world), await connect(self._peer)), False
+        while True:
+            try:
+                await (mirror := _new_mirror(self._world, QUEUE, *logs)).open(None)
+                await run_until_first(self._record_outcomes(mirror), mirror.run(skips=skips))
+            except (AppendError, UnavailableError):
+                await asyncio.sleep(_POLL_S)
+            except MirrorStoppedError as error:
+                if "was promoted" in str(error):
+                    return
+                if not isinstance(error.__cause__, LostError):
+                    raise
+                skips = True
+
+    async def _record_outcomes(self, mirror: Mirror) -> None:
+        finished = self._queue.finished()
+        await mirror.caught_up.wait()
+        # A reset brings finished jobs back.
+        if not self._world.options.queue_reset:
+            self._finished |= finished
+        await asyncio.Event().wait()
+
+    async def _promote(self) -> None:
+        await asyncio.sleep(max(0.0, self._promote_at - self._world.loop.now))
+        async with await connect(self._peer) as log:
+            table = state_table(log, QUEUE)
+            while not decode_groups(await until_available(table.items)):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+            while True:
+                with suppress(AppendError, UnavailableError):
+                    _, (result,) = await Promotion(log, QUEUE).run()
+                    break
+        self._promoted = self._promoted or (result, self._queue.acknowledged())
+
+    async def end_work(self) -> None:
+        """End the faults."""
+        self._mirrors.heal()
+        self._promotions.heal()
+        await self._nemesis.heal()
+
+    async def finish(self) -> None:
+        """Check which jobs the promoted queue delivers."""
+        await self._promotions.join()
+        self._mirrors.kill()
+        assert self._promoted is not None
+        async with await connect(self._world) as east, await connect(self._peer) as west:
+            copies = await records_of(west, JOBS, DEAD)
+            _check_prefix(originals := await records_of(east, JOBS, DEAD), copies, "")
+            jobs = {e.data: e.position for e in originals[: len(copies)] if e.stream == JOBS}
+            dead = {each.data for each in copies if each.stream == DEAD}
+            unfinished = {data for data, at in jobs.items() if at not in self._promoted[1]} - dead
+            await until_available(partial(self._drain, west, jobs, unfinished))
+        if unfinished:
+            raise RuleBroken(f"failover: the promoted queue skips {min(map(repr, unfinished))}")
+        self._world.count("promoted queues")
+        for host in self._peer.hosts:
+            host.kill()
+
+    async def _drain(
+        self, log: LogClient, jobs: dict[bytes | None, Position], unfinished: set[bytes | None]
+    ) -> None:
+        idle_s = _IDLE_WAIT_S_MAX if unfinished else _IDLE_S
+        async with log.queue(QUEUE, streams=[JOBS], tries=None, idle_timeout=idle_s) as queue:
+            async for job in queue:
+                if log.internals.wall_time() < due_time(job.headers):
+                    raise RuleBroken(f"failover: {job} is delivered before it is due")
+                if jobs[job.data] in self._finished:
+                    raise RuleBroken(f"failover: {job} was finished in the source")
+                job.ack()
+                self._world.count("jobs delivered after a promotion")
+                unfinished.discard(job.data)
+                if not unfinished:
+                    asyncio.get_running_loop().call_later(_POLL_S, queue.stop)
 
 
 def _check_cursors(

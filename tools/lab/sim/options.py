@@ -284,6 +284,8 @@ class Options:
 
     queue_reset: bool = False
     """Whether the queue is reset to the beginning once."""
+    queue_mirror: bool = False
+    """Whether the queue is mirrored to a second cluster, and promoted there."""
 
     large_writers: int = 0
     """Number of clients that make large appends, whose parts have `client.part_bytes`."""

@@ -58,6 +58,14 @@ class QueueWorkload:
         self._reset_fence = 0.0
         self._is_ending = False
 
+    def acknowledged(self) -> set[Position]:
+        """Return the jobs that a worker has acknowledged so far, even if that is not stored."""
+        return set(self._acked)
+
+    def finished(self) -> set[Position]:
+        """Return the jobs whose final outcome is known to be stored."""
+        return {position for position, (_, due, _) in self._stored.items() if due == math.inf}
+
     async def prepare(self) -> None:
         """Create the streams and the table."""
         async with await connect(self._world) as log:

@@ -30,7 +30,7 @@ from .key_operator import KeyOperator
 from .large import LargeWorkload
 from .link_auditor import LinkAuditor
 from .loop import SimulationError
-from .mirrors import MirrorWorkload
+from .mirrors import MirrorWorkload, QueueMirrorWorkload
 from .nemesis import Fault, Nemesis
 from .operator import Operator
 from .options import Options
@@ -236,7 +236,7 @@ async def _prepare(
         await archive.begin(gateways)
 
 
-_TableWorkload = TransactionWorkload | MirrorWorkload | QueueWorkload
+_TableWorkload = TransactionWorkload | MirrorWorkload | QueueWorkload | QueueMirrorWorkload
 
 
 async def _begin_transactions(world: World) -> list[_TableWorkload]:
@@ -247,7 +247,9 @@ async def _begin_transactions(world: World) -> list[_TableWorkload]:
         if world.options.mirror != "off":
             workloads.append(MirrorWorkload(world))
     if world.options.queue_workers:
-        workloads.append(QueueWorkload(world))
+        workloads.append(queue := QueueWorkload(world))
+        if world.options.queue_mirror:
+            workloads.append(QueueMirrorWorkload(world, queue))
     if not workloads:
         return []
     for workload in workloads:

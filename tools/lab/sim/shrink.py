@@ -142,6 +142,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "groups": (1,),
         "mirror": ("off",),
         "transactors": (0,),
+        "queue_mirror": (False,),
         "queue_workers": (0, 1),
         "gateways": (0, 1, 2),
         "pulsar_gateways": (0, 1, 2),

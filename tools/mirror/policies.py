@@ -1,0 +1,144 @@
+"""Copies the policy of a stream, and the owner of that policy."""
+
+from __future__ import annotations
+
+from corfu.client.log_client import LogClient
+from corfu.display import duration_text, retention_text
+from corfu.errors import ChangedError, NotMarkedError, OldReplicaError, UsageError
+from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.topic_policies import policy_of
+from corfu.messages import (
+    COMMANDS_STREAM,
+    KEEP_FOREVER,
+    STREAM_HAS_CHANGED,
+    KeyHash,
+    PolicyOwner,
+    Retention,
+    StreamChange,
+    StreamPolicy,
+    StreamState,
+    TopicPolicy,
+)
+
+from .state import MirroredStream, MirrorOptions, MirrorSpec
+from .topics import SourceTopic
+
+_DEFAULT = StreamPolicy()
+
+
+def source_policy(
+    state: StreamState | None, topic: SourceTopic | None
+) -> tuple[PolicyOwner | None, StreamPolicy]:
+    """Return the owner and policy for a copy. `state` is None if the source has no archive."""
+    if state is not None:
+        return state.owner, state.policy
+    if topic is None or (topic.hash is KeyHash.NATIVE and not topic.configs):
+        return PolicyOwner.NOBODY, _DEFAULT
+    if topic.configs is None:
+        return None, _DEFAULT
+    # Without an archive, a topic's limits delete nothing.
+    policy = policy_of(topic.configs, topic.partitions)
+    return (
+        PolicyOwner.UNADOPTED if policy.time_s or policy.size_bytes else PolicyOwner.TOPIC,
+        policy,
+    )
+
+
+async def target_states(log: LogClient, spec: MirrorSpec) -> dict[str, StreamState]:
+    """Return the states of the copies by their source's names; none if the archive is off."""
+    if not await log.archive.is_on(fresh=False):
+        return {}
+    names = [spec.target_name(each) for each in spec.streams]
+    ids = await log.directory.stream_ids(names, request_deadline(log), create=False)
+    states = await log.archive.states_of(ids, request_deadline(log))
+    return dict(zip(spec.streams, states, strict=True))
+
+
+def is_own_choice(stream: MirroredStream, state: StreamState) -> bool:
+    """Return True if an admin of the target has given a copy another policy, which must stay."""
+    is_copied = state.policy in (stream.policy, stream.replaceable)
+    return state.owner is PolicyOwner.ADMIN and not is_copied
+
+
+def _wanted_owner(log: LogClient, stream: MirroredStream) -> PolicyOwner | None:
+    if stream.owner is PolicyOwner.TOPIC and COMMANDS_STREAM not in log.directory.known:
+        return PolicyOwner.NOBODY if stream.policy == _DEFAULT else PolicyOwner.ADMIN
+    return stream.owner
+
+
+async def copy_policy(
+    log: LogClient,
+    stream: MirroredStream,
+    state: StreamState,
+    options: MirrorOptions,
+    *,
+    is_admin: bool,
+) -> StreamState:
+    """Give a copy its source's policy, or the nearest permitted one. Return its new state."""
+    owner, policy = _wanted_owner(log, stream), stream.policy
+    if owner is None or options.policies is False or is_own_choice(stream, state):
+        return state
+    if (owner, policy) == (state.owner, state.policy):
+        return state
+    # A limit that the source has lifted deletes nothing, so it needs no consent.
+    if is_admin and (options.policies or policy == KEEP_FOREVER):
+        change = StreamChange(state.stream, state.version, owner, policy)
+        try:
+            return await log.archive.change_stream(change, request_deadline(log))
+        except OldReplicaError:
+            return state
+        except UsageError as error:
+            if STREAM_HAS_CHANGED not in str(error):
+                raise
+            raise ChangedError(str(error)) from error
+    if policy == state.policy or state.overrides_topic:
+        return state
+    # Any writer may keep records longer than the log does (rule `mark-is-checked`).
+    is_topic = bool(options.policies) and owner is state.owner is PolicyOwner.TOPIC
+    nearest = TopicPolicy(state.stream, state.topic_revision, policy, protects_only=not is_topic)
+    try:
+        return (await log.archive.set_topic_policies([nearest], request_deadline(log)))[0]
+    except NotMarkedError:
+        return state
+
+
+def policy_difference(
+    log: LogClient, stream: MirroredStream, state: StreamState | None, options: MirrorOptions
+) -> str | None:
+    """Return how a copy's policy differs. `state` is None if the target has no archive."""
+    if (owner := _wanted_owner(log, stream)) is None:
+        return None
+    wanted = _policy_text(owner, stream.policy)
+    if state is None:
+        if stream.policy == _DEFAULT:
+            return None
+        return f"its policy ({wanted}) is not copied, because this cluster's archive is off"
+    if (owner, stream.policy) == (state.owner, state.policy):
+        return None
+    why = (
+        "the mirror has no admin key, or a replica is old" if options.policies else "see --policies"
+    )
+    if is_own_choice(stream, state):
+        why = "an admin has set it here"
+    own = _policy_text(state.owner, state.policy)
+    return f"its policy ({own}) differs from the source's ({wanted}): {why}"
+
+
+def limits_text(limits: StreamPolicy | Retention) -> str:
+    """Return what a policy or a log's retention keeps."""
+    has_limit = limits.time_s or limits.size_bytes
+    return retention_text(limits.time_s, limits.size_bytes) if has_limit else "everything"
+
+
+def _policy_text(owner: PolicyOwner, policy: StreamPolicy) -> str:
+    keeps = "keeps at least" if owner is PolicyOwner.UNADOPTED else "keeps"
+    parts = ["the log's retention" if policy.inherits else f"{keeps} {limits_text(policy)}"]
+    if policy.compacts and owner is not PolicyOwner.UNADOPTED:
+        times = {
+            "tombstones": policy.tombstones_s,
+            "minimum lag": policy.lag_s_min,
+            "maximum lag": policy.lag_s_max,
+        }
+        parts += ["compacted", *(f"{k} {duration_text(s)}" for k, s in times.items() if s)]
+    setters = {PolicyOwner.TOPIC: "Kafka configs", PolicyOwner.GATEWAY: "gateway clients"}
+    return ", ".join([*parts, f"set by {setters[owner]}"] if owner in setters else parts)

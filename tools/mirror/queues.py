@@ -1,0 +1,158 @@
+"""Copies the cursors and parked jobs of work queues, and creates the queues at a promotion."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing
+from typing import NamedTuple
+
+from msgspec import msgpack
+
+from corfu.client.log_client import LogClient
+from corfu.messages import GROUP_SLOTS, QUEUE_GROUP_SUFFIX, QUEUE_PREFIX
+from corfu.queues.ranges import (
+    FENCE_KEY,
+    UNSET,
+    parked_records,
+    position_slot,
+    reset_ranges,
+    stored_ranges,
+)
+from corfu.queues.rows import Row, due_time, encode_parked
+from corfu.queues.state import PARKED_MAX, QueueCursor, QueueWrite, Unfinished
+from corfu.table_reader import Rows
+from corfu.tables import read_rows
+from corfu.transactions import Transaction
+from corfu.types import Position
+
+from .groups import create_group, cursors_by_slot
+from .positions import records_at
+from .promoted import POSITIONS_DELETED, FencedWrite, PromotedGroup, PromotedMirror
+from .state import (
+    BEGINNING,
+    CURSOR_PREFIX,
+    PARKED_PREFIX,
+    MirroredGroup,
+    internal_table,
+    row_key,
+    rows_under,
+    write_rows,
+)
+
+NO_TOPIC = ""
+"""The topic in the name of a native queue."""
+
+QueueName = tuple[str, bytes]
+"""The stream of a Pulsar topic, or `NO_TOPIC`, and the name of a queue in it."""
+
+SlotCursors = Sequence[tuple[int, int, Position]]
+
+_ROWS_NOT_COPIED = (
+    "it starts at the first job, because its parked and delayed jobs were never copied: "
+    "see corfu queue reset"
+)
+
+
+class MirroredQueue(NamedTuple):
+    """A queue or one partition of a Pulsar subscription: slot ranges, and the parked records."""
+
+    cursors: SlotCursors
+    parked: dict[Position, Unfinished]
+
+
+def encode_queues(queues: Mapping[QueueName, MirroredQueue], limit: Position) -> Rows:
+    """Return the rows of queues for the mirror's table, with no cursor above `limit`."""
+    rows = {}
+    for name, (cursors, parked) in queues.items():
+        limited = [(first, end, min(at, limit)) for first, end, at in cursors]
+        rows[row_key(CURSOR_PREFIX, *name)] = msgpack.encode(limited)
+        rows |= {
+            # A mask can be wider than an integer of MessagePack.
+            row_key(PARKED_PREFIX, *name, at): msgpack.encode((due, deliveries, f"{mask:x}"))
+            for at, (due, deliveries, mask) in parked.items()
+        }
+    return rows
+
+
+def decode_queues(rows: Rows) -> dict[QueueName, MirroredQueue]:
+    """Return the queues among the rows of a mirror's table."""
+    queues = {
+        name: MirroredQueue(msgpack.decode(row, type=list[tuple[int, int, Position]]), {})
+        for name, row in rows_under(rows, CURSOR_PREFIX, tuple[str, bytes]).items()
+    }
+    decode = msgpack.Decoder(tuple[float, int, str]).decode
+    for (topic, name, at), row in rows_under(
+        rows, PARKED_PREFIX, tuple[str, bytes, Position]
+    ).items():
+        if (topic, name) in queues:
+            due, deliveries, mask = decode(row)
+            queues[topic, name].parked[at] = Unfinished(due, deliveries, int(mask, 16))
+    return queues
+
+
+def _table_name(group: str) -> str:
+    return QUEUE_PREFIX + group.removesuffix(QUEUE_GROUP_SUFFIX)
+
+
+async def read_queue(log: LogClient, name: str, group: MirroredGroup) -> MirroredQueue:
+    """Return the source's queue of a group, which was read before this call."""
+    rows = await read_rows(log.internals, _table_name(name), "skip", log.internals.deadline(None))
+    ranges = stored_ranges(rows)
+    # Slots that no worker has claimed start with the group. Later ranges override this one.
+    cursors = [(0, GROUP_SLOTS, min(at for *_, at in group.cursors))]
+    cursors += [(each.first, each.end, each.cursor) for each in ranges if each.cursor != UNSET]
+    return MirroredQueue(cursors, parked_records(rows, ranges)[0])
+
+
+async def promote_queue(
+    mirror: PromotedMirror, name: str, group: MirroredGroup, queue: MirroredQueue | None
+) -> list[PromotedGroup]:
+    """Create a queue in the target, with exactly the jobs that were unfinished."""
+    log, own = mirror.log, mirror.spec.target_name(name)
+    streams = tuple(map(mirror.spec.target_name, group.streams))
+    cursor, parked, problem = (
+        (BEGINNING, {}, _ROWS_NOT_COPIED)
+        if queue is None
+        else await _translate(mirror, streams, queue)
+    )
+    await create_group(log, own, streams, [(0, GROUP_SLOTS, cursor)])
+    table = internal_table(log, _table_name(own))
+
+    async def reset(tx: Transaction) -> None:
+        rows = dict(await tx.items(table))
+        write_rows(tx, table, reset_ranges(rows, cursor, log.internals.tables.offset + 1).rows)
+
+    def parked_rows(fence: bytes) -> list[Row]:
+        return encode_parked(
+            b"", QueueWrite(QueueCursor(cursor, int.from_bytes(fence)), {**parked}, [], 0)
+        )
+
+    write = FencedWrite((table, FENCE_KEY), reset, table, parked_rows)
+    return await mirror.complete("group", name, [PromotedGroup(own, True, problem)], write)
+
+
+async def _translate(
+    mirror: PromotedMirror, streams: Sequence[str], queue: MirroredQueue
+) -> tuple[Position, dict[Position, Unfinished], str]:
+    """Return one cursor for all slots, the parked jobs below it, and a problem.
+
+    A job's slot is a hash of its position, which differs here. The jobs between the lowest and the
+    highest cursor are therefore parked, unless they are finished.
+    """
+    cursors = cursors_by_slot(queue.cursors)
+    lowest, highest, problem = min(cursors), max(cursors), ""
+    found = await mirror.positions.translate([lowest, highest, *queue.parked])
+    parked = {found.copies[at]: job for at, job in queue.parked.items() if at in found.copies}
+    if found.unknown:
+        return BEGINNING, {}, POSITIONS_DELETED
+    cursor = found.cursors[highest]
+    async with aclosing(mirror.positions.pairs(lowest, highest)) as lists:
+        async for pairs in lists:
+            unread = [e.target for e in pairs if e.source >= cursors[position_slot(e.source)]]
+            for at, record in (await records_at(mirror.log, streams, unread)).items():
+                parked.setdefault(at, Unfinished(due_time(record.headers)))
+            if len(parked) > PARKED_MAX:
+                cursor = found.cursors[lowest]
+                problem = "it repeats the jobs since its lowest cursor: too many are unfinished"
+                break
+    return cursor, {at: job for at, job in parked.items() if at < cursor}, problem

@@ -1,0 +1,129 @@
+"""Reads what the source has besides records: its consumers, policies, topics and catalogs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from corfu.client.log_client import LogClient
+from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.messages import DONE_PREFIX, QUEUE_GROUP_SUFFIX, Retention, StreamState
+from corfu.table_reader import Rows
+from corfu.types import Offset, StreamId
+
+from .catalogs import CatalogReader, Catalogs
+from .groups import groups_reading, read_groups
+from .kafka_groups import KafkaGroupReader, KafkaPositions, groups_of
+from .kafka_state import KafkaState
+from .queues import NO_TOPIC, MirroredQueue, QueueName, read_queue
+from .state import MirroredGroup, MirrorOptions, MirrorSpec
+from .subscriptions import SubscriptionReader
+from .topics import SourceTopic
+
+
+class SourceSnapshot(NamedTuple):
+    """The state that a mirror copies periodically. It precedes any tail that is read later.
+
+    Attributes:
+        groups: The mirrored native groups.
+        other_groups: The native groups of the streams that are not mirrored.
+        queues: The mirrored queues, and the Pulsar subscriptions.
+        pulsar_rows: The other state rows of Pulsar topics.
+        kafka: The positions of Kafka groups and partitions; None if the stored ones must stay.
+        kafka_groups: The names of the Kafka groups of the streams.
+        kafka_problem: Why the state of the Kafka gateways is unknown, or "".
+        states: The streams' states; none if the archive is off.
+        retention: The log's retention.
+        trim_mark: The log's trim mark.
+    """
+
+    groups: dict[str, MirroredGroup]
+    other_groups: list[str]
+    queues: dict[QueueName, MirroredQueue]
+    pulsar_rows: Rows
+    kafka: KafkaPositions | None
+    kafka_groups: list[str]
+    kafka_problem: str
+    states: dict[str, StreamState]
+    retention: Retention
+    trim_mark: Offset
+
+
+class SourceShapes(NamedTuple):
+    """The state that must precede the records. There are no topics without Kafka gateways."""
+
+    ids: dict[str, StreamId]
+    topics: dict[str, SourceTopic]
+    catalogs: Catalogs
+
+
+class SourceReader:
+    """Reads the source of one mirror. Calls must not overlap."""
+
+    def __init__(self, log: LogClient, spec: MirrorSpec, ids: Mapping[str, StreamId]) -> None:
+        self.kafka = KafkaState(log)
+        self._log, self._spec, self._ids = log, spec, dict(ids)
+        self._catalogs = CatalogReader(log, spec.streams)
+        self._kafka_groups = KafkaGroupReader(self.kafka, spec.streams)
+        self._subscriptions = SubscriptionReader(log)
+
+    async def read_snapshot(self, options: MirrorOptions) -> SourceSnapshot:
+        """Read the consumers and policies."""
+        log, spec, states = self._log, self._spec, {}
+        groups = await read_groups(log, spec)
+        queues, pulsar_rows = await self._subscriptions.read(self._ids)
+        for name, group in groups.items():
+            if name.endswith(QUEUE_GROUP_SUFFIX):
+                queues[NO_TOPIC, name.encode()] = await read_queue(log, name, group)
+        if await log.archive.is_on(fresh=False):
+            found = await log.archive.states_of([*self._ids.values()], request_deadline(log))
+            states = dict(zip(self._ids, found, strict=True))
+        readers = await groups_reading(log, spec.streams)
+        return SourceSnapshot(
+            groups,
+            [each.name for each in readers if each.name not in spec.groups],
+            queues,
+            pulsar_rows,
+            await self._kafka_groups.read(with_groups=options.kafka_groups),
+            groups_of(self.kafka.state, spec.streams),
+            self.kafka.problem,
+            states,
+            (await log.directory.retention(request_deadline(log))).retention,
+            log.internals.backend.known.trim_mark,
+        )
+
+    async def read_shapes(self, tail: Offset) -> SourceShapes:
+        """Read the topics and catalogs as of at least `tail`."""
+        topics = await self.read_topics(tail)
+        return SourceShapes(dict(self._ids), topics, await self._catalogs.read(tail))
+
+    async def read_topics(self, tail: Offset) -> dict[str, SourceTopic]:
+        """Read the topics. One that was created again may have a new stream."""
+        directory, topics = self._log.directory, {}
+        if not (is_current := await self.kafka.advance(tail)):
+            if not self.kafka.problem:
+                return {}
+            await directory.refresh_shapes(request_deadline(self._log), self._spec.streams)
+        for name, old in self._ids.items():
+            topic = self.kafka.state.topic(name)
+            self._ids[name] = max(
+                old, directory.known.get(name, old), topic.stream if topic else old
+            )
+            earlier = () if topic is None else tuple(topic.earlier)
+            if is_current and topic is not None:
+                topics[name] = SourceTopic(
+                    len(topic.partitions), topic.hash, dict(topic.configs), earlier
+                )
+            elif (shape := directory.shapes.get(name)) is not None:
+                topics[name] = SourceTopic(shape.partitions, shape.hash, None, earlier, is_current)
+            else:
+                topics[name] = SourceTopic(is_deleted=name not in directory.known)
+        return topics
+
+    async def done_tables(self, earlier: Mapping[str, MirroredGroup]) -> dict[StreamId, str]:
+        """Return the groups' done tables. One that does not exist has no record below the tail."""
+        log = self._log
+        groups = {**earlier, **await read_groups(log, self._spec)}
+        names = [f"{DONE_PREFIX}{each.id}" for each in groups.values()]
+        await log.guarded.find(names, log.internals.deadline(None))
+        return {log.directory.guarded[n].id: n for n in names if n in log.directory.guarded}

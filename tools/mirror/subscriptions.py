@@ -1,0 +1,195 @@
+"""Copies the state rows of Pulsar topics, and creates their subscriptions at a promotion.
+
+The rows are described in docs/reference/formats.md. A queue's name is its partition as a u16,
+followed by the subscription's name.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from functools import partial
+from itertools import groupby
+
+from corfu.backend import TombstoneCheck
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError
+from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.messages import GROUP_SLOTS, PULSAR_CATALOG
+from corfu.queues.rows import Row, encode_write, load_queues
+from corfu.queues.state import QueueCursor, QueueWrite, Unfinished
+from corfu.stream_records import StreamRecord
+from corfu.table_reader import GAP_ERRORS, Rows, TableReader
+from corfu.tables import read_rows
+from corfu.transactions import Transaction
+from corfu.types import Offset, Position, StreamId
+
+from .catalogs import pulsar_fence_key, take_pulsar_fence
+from .promoted import POSITIONS_DELETED, FencedWrite, PromotedGroup, PromotedMirror
+from .queues import MirroredQueue, QueueName
+from .state import BEGINNING, PULSAR_PREFIX, internal_table, row_key
+
+_HORIZON = b"H"
+_OTHER_ROWS = (b"p/", b"e/", _HORIZON)
+"""The producers' sequence ids, the topic epochs, and the ends of the compacted views."""
+
+_FIRST_GENERATION = 1 << 32
+"""With the promotion's offset, a generation that no earlier parked row of the target has."""
+
+
+def _table_name(stream: StreamId) -> str:
+    return f"pulsar:state.{stream}"
+
+
+def _range_key(stream: str) -> bytes:
+    return b"state/" + stream.encode()
+
+
+class SubscriptionReader:
+    """Follows the state tables of the source's Pulsar topics, in one scan."""
+
+    def __init__(self, log: LogClient) -> None:
+        self._log = log
+        self._tables: dict[str, dict[bytes, tuple[Offset, bytes]]] = {}
+        self._offset = Offset(0)
+
+    async def read(
+        self, streams: Mapping[str, StreamId]
+    ) -> tuple[dict[QueueName, MirroredQueue], Rows]:
+        """Return the subscriptions, and the topics' other rows for the mirror's table."""
+        log = self._log.internals
+        catalog = await read_rows(log, PULSAR_CATALOG, "skip", log.deadline(None))
+        names = {_table_name(id_): n for n, id_ in streams.items() if _range_key(n) in catalog}
+        ranges = {table: json.loads(catalog[_range_key(name)]) for table, name in names.items()}
+        try:
+            await self._advance(
+                {t: (r["start"], r["end"]) for t, r in ranges.items()}, log.tables.offset
+            )
+        except GAP_ERRORS as error:
+            self._tables = {}
+            raise UnavailableError(f"Pulsar's subscriptions are read again: {error}") from error
+        queues, others = {}, Rows()
+        for table, name in names.items():
+            # Rows below the range belong to a deleted topic.
+            rows = {
+                k: v for k, (at, v) in self._tables[table].items() if at >= ranges[table]["start"]
+            }
+            for queue, state in load_queues(rows.items()).items():
+                if not state.is_removed:
+                    queues[name, queue] = MirroredQueue(
+                        [(0, GROUP_SLOTS, state.read_position)], dict(state.unfinished())
+                    )
+            others |= {
+                row_key(PULSAR_PREFIX, name, k): v
+                for k, v in rows.items()
+                if k.startswith(_OTHER_ROWS)
+            }
+        return queues, others
+
+    async def _advance(
+        self, ranges: Mapping[str, tuple[Offset, Offset | None]], offset: Offset
+    ) -> None:
+        """Read the tables up to the tail. `ranges` are those of the catalog at `offset`."""
+        log, scanner, guarded = self._log, self._log.internals.scanner, self._log.directory.guarded
+        self._tables = {name: rows for name, rows in self._tables.items() if name in ranges}
+        if not ranges:
+            return
+        await log.guarded.find(list(ranges), request_deadline(log))
+        self._offset = self._offset if self._tables else offset
+        for name, (start, end) in ranges.items():
+            if name not in self._tables:
+                new: dict[str, dict[bytes, tuple[Offset, bytes]]] = {name: {}}
+                reader = TableReader(
+                    scanner, [guarded[name]], start, TombstoneCheck.SINCE_FIRST_PAGE, "skip"
+                )
+                await reader.read(min(end or offset, self._offset), partial(_apply, new))
+                self._tables |= new
+        reader = TableReader(
+            scanner, [guarded[name] for name in ranges], self._offset, TombstoneCheck.ALL, "skip"
+        )
+        await reader.read_snapshot(await log.tail(), partial(_apply, self._tables))
+        self._offset = reader.offset
+
+
+def _apply(
+    tables: Mapping[str, dict[bytes, tuple[Offset, bytes]]], records: list[StreamRecord]
+) -> None:
+    for each in records:
+        if each.data is None:
+            tables[each.stream].pop(each.key or b"", None)
+        else:
+            tables[each.stream][each.key or b""] = each.position.offset, each.data
+
+
+async def promote_subscriptions(
+    mirror: PromotedMirror, stream: str, queues: Mapping[bytes, MirroredQueue], others: Rows
+) -> list[PromotedGroup]:
+    """Write the state rows of one topic in the target."""
+    log, own = mirror.log, mirror.spec.target_name(stream)
+    horizons = {
+        k: Position(Offset(int.from_bytes(v)), 0)
+        for k, v in others.items()
+        if k.startswith(_HORIZON)
+    }
+    found = await mirror.positions.translate(horizons.values())
+    rows: list[Row] = [
+        *(others | {k: found.cursors[at].offset.to_bytes(8) for k, at in horizons.items()}).items()
+    ]
+    results = []
+    for name, same in groupby(sorted(queues, key=lambda each: each[2:]), lambda each: each[2:]):
+        written, problem = await _translate(mirror, own, {each: queues[each] for each in same})
+        rows += written
+        title = f"{name.decode(errors='replace')} (Pulsar, {own})"
+        results.append(PromotedGroup(title, True, problem))
+    catalog = internal_table(log, PULSAR_CATALOG)
+
+    async def take_fence(tx: Transaction) -> None:
+        await take_pulsar_fence(tx, catalog, own)
+        old = await tx.get(catalog, _range_key(own))
+        start = log.internals.tables.offset if old is None else json.loads(old)["start"]
+        tx.put(catalog, _range_key(own), json.dumps({"start": start, "end": None}))
+
+    (id_,) = await log.directory.stream_ids([own], request_deadline(log), create=False)
+    table = internal_table(log, _table_name(id_))
+    write = FencedWrite((catalog, pulsar_fence_key(own)), take_fence, table, lambda _: rows)
+    return await mirror.complete("pulsar", stream, results, write)
+
+
+def _last_message(batch: Position, unfinished: Unfinished) -> Position:
+    return Position(batch.offset, batch.index + unfinished.mask.bit_length() - 1)
+
+
+async def _translate(
+    mirror: PromotedMirror, stream: str, partitions: Mapping[bytes, MirroredQueue]
+) -> tuple[list[Row], str]:
+    """Return the target's rows of one subscription, and a problem."""
+    wanted = [each.cursors[0][2] for each in partitions.values()]
+    for queue in partitions.values():
+        wanted += [*queue.parked, *(_last_message(*each) for each in queue.parked.items())]
+    found, lowest = await mirror.positions.translate(wanted), min(wanted)
+    problem = POSITIONS_DELETED * bool(found.unknown)
+    if lowest < mirror.options.exact_from or (
+        len(partitions) > 1 and await mirror.has_other_slots([stream], lowest, max(wanted))
+    ):
+        problem = (
+            problem or "it may repeat messages, because they have other batches or partitions here"
+        )
+        partitions = dict.fromkeys(partitions, MirroredQueue([(0, GROUP_SLOTS, lowest)], {}))
+    rows: list[Row] = []
+    for name, queue in partitions.items():
+        is_known = found.unknown.isdisjoint(queue.parked)
+        cursor = found.cursors[queue.cursors[0][2]] if is_known else BEGINNING
+        parked: dict[Position, Unfinished | None] = {}
+        for at, each in sorted(queue.parked.items()):
+            copy = found.copies.get(at, found.cursors[at])
+            # If compaction had removed messages of the batch, the others have lower indexes here.
+            is_whole = found.copies.get(_last_message(at, each)) == _last_message(copy, each)
+            mask = each.mask if is_whole else (1 << each.mask.bit_length()) - 1
+            if copy < cursor:
+                parked[copy] = each._replace(mask=mask)
+        write = QueueWrite(
+            QueueCursor(cursor, _FIRST_GENERATION + mirror.positions.end), parked, [], 0
+        )
+        # The cursor comes last, so that an interrupted promotion skips no parked message.
+        rows += reversed(encode_write(name, write))
+    return rows, problem
