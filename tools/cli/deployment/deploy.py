@@ -203,7 +203,7 @@ def _mirror_lines(plan: ClusterPlan, how: str) -> list[str]:
     lines = []
     for name, mirror in plan.mirrors.items():
         hosts = "" if how == "kubernetes" else f" on {', '.join(plan.hosts_of(name))}"
-        lines.append(f"mirror {name}{hosts}: {', '.join(mirror.streams)} from {mirror.source}")
+        lines.append(f"mirror {name}{hosts}: {mirror.subject} from {mirror.source}")
     return lines
 
 

@@ -64,19 +64,43 @@ class MirrorPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     source: str = msgspec.field(name="from")
-    streams: tuple[str, ...]
+    streams: tuple[str, ...] = ()
     groups: tuple[str, ...] = ()
     prefix: str | None = None
     source_keys: bool | None = msgspec.field(default=None, name="from_keys")
+    failback: str | None = None
+    resume: str | None = None
+    policies: bool | None = None
+    deletions: bool | None = None
+    kafka_groups: bool | None = None
+
+    @property
+    def subject(self) -> str:
+        """What the mirror copies, as text."""
+        return ", ".join(self.streams) or f"the streams of mirror {self.failback or self.resume}"
 
     def arguments(self, name: str) -> tuple[str, ...]:
         """Return the arguments of `corfu mirror run`. None has a space."""
         source = ",".join(map(str, parse_addresses(self.source)))
-        found = [name, f"--from={source}", f"--streams={','.join(self.streams)}"]
+        found = [name, f"--from={source}"]
+        values = {
+            "streams": ",".join(self.streams),
+            "failback": self.failback,
+            "resume": self.resume,
+        }
+        found += [f"--{option}={value}" for option, value in values.items() if value]
         if self.groups:
             found.append(f"--groups={','.join(self.groups)}")
         if self.prefix is not None:
             found.append(f"--prefix={self.prefix}")
+        flags = {
+            "policies": self.policies,
+            "deletions": self.deletions,
+            "kafka-groups": self.kafka_groups,
+        }
+        found += [
+            f"--{flag}" if on else f"--no-{flag}" for flag, on in flags.items() if on is not None
+        ]
         return tuple(found)
 
 

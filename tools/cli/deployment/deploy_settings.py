@@ -162,6 +162,11 @@ _MIRROR = {
     ),
     "groups": _Rule(_are_names, 'a list of groups, such as ["seller"]'),
     "prefix": _text(r"[A-Za-z0-9_.-]*", 'letters, digits and _ . -, such as "east." or ""'),
+    "failback": _text(r"[A-Za-z0-9_-]+", "the name of a mirror that the source has promoted"),
+    "resume": _text(r"[A-Za-z0-9_-]+", "the name of a mirror that this cluster has promoted"),
+    "policies": _BOOLEAN,
+    "deletions": _BOOLEAN,
+    "kafka_groups": _BOOLEAN,
 }
 
 _MIRROR_NAME = re.compile(r"[a-z]([a-z0-9-]{0,13}[a-z0-9])?")
@@ -230,7 +235,12 @@ def _check_mirror(name: str, mirror: Mapping[str, object]) -> None:
         text = f"a mirror cannot be named {name!r}: use up to 15 of a-z, 0-9 and -, such as east"
         raise PlanError(text, path)
     _check_table(mirror, _MIRROR, path)
-    for setting in ("from", "streams"):
+    earlier = next((each for each in ("failback", "resume") if each in mirror), None)
+    for setting in ("resume", "streams", "groups", "prefix"):
+        if earlier not in (None, setting) and setting in mirror:
+            text = f"with {earlier}, the earlier mirror decides what is copied: remove {setting}"
+            raise PlanError(text, (*path, setting))
+    for setting in ("from", earlier or "streams"):
         if setting not in mirror:
             raise PlanError(f"the mirror {name} needs {setting}: {_MIRROR[setting].expected}", path)
 

@@ -61,9 +61,12 @@ def _mirror_steps(plan: ClusterPlan, placement: Placement, how: str, cluster: st
         )
 
     if plan.keys and plan.mirrors:
+        deletes = any(each.policies or each.deletions for each in plan.mirrors.values())
         lines += [
             "once the cluster runs, give the mirrors a key:",
-            _create_key(plan, placement, how, "mirror", MIRROR_KEY_FILE),
+            _create_key(
+                plan, placement, how, "mirror", MIRROR_KEY_FILE, "admin" if deletes else "writer"
+            ),
             deliver(MIRROR_KEY_FILE, plan.mirrors, "mirror-key", "corfu.key"),
         ]
     for name in filter(plan.needs_source_key, plan.mirrors):
@@ -76,9 +79,11 @@ def _mirror_steps(plan: ClusterPlan, placement: Placement, how: str, cluster: st
     return lines
 
 
-def _create_key(plan: ClusterPlan, placement: Placement, how: str, name: str, file: str) -> str:
-    """Return the command that writes a new writer key to a file."""
-    command = _as_admin(plan, placement, how, f"corfu key create writer {name}")
+def _create_key(
+    plan: ClusterPlan, placement: Placement, how: str, name: str, file: str, role: str = "writer"
+) -> str:
+    """Return the command that writes a new access key to a file."""
+    command = _as_admin(plan, placement, how, f"corfu key create {role} {name}")
     if how != "kubernetes":
         return f"  {command} --file {file}"
     return f"  (umask 077; set -C; {command} > {file})"

@@ -72,6 +72,18 @@ def test_kubernetes_waits_for_the_secrets_that_the_steps_create(tmp_path, from_k
     assert len(required) == 1 + from_keys
 
 
+def test_options_reach_the_command_and_deletions_get_an_admin_key(tmp_path):
+    options = 'failback = "east"\ndeletions = true\nkafka_groups = false\n'
+    manifest, printed = kubernetes_mirror(tmp_path, PLAN.partition("streams")[0] + options)
+    command = manifest["spec"]["template"]["spec"]["containers"][0]["command"]
+    found = run_mirror.make_context("run", [*command[3:], "--cluster", "a:1"]).params
+    names = "streams", "failback", "policies", "deletions", "kafka_groups"
+    assert [found[each] for each in names] == [None, "east", None, True, False]
+    assert "key create admin mirror " in printed
+    with pytest.raises(PlanError, match="remove streams"):
+        parse_plan(PLAN + options)
+
+
 @pytest.mark.more
 def test_manifest_of_a_mirror_is_valid_for_kubernetes(tmp_path):
     validate = pytest.importorskip("kubernetes_validate", reason="in the extra 'all'").validate
