@@ -1,45 +1,40 @@
 """An `ArchiveStore` in an S3 bucket, through the package obstore.
 
-The endpoint, the region and the credentials come from the `AWS_*` environment variables. Errors
-quote only the status and the error code of a response, since its text may repeat credentials.
+Errors quote only the status and the code of a response, since its text may repeat credentials.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeVar
-from urllib.parse import urlsplit
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from msgspec import Struct
 
 from corfu.runtime.native_threads import wait_for_native_threads_at_exit
 
+from .s3_environment import S3Environment, read_environment
 from .store import ArchiveStore, BadFileError, StoreError
 
 if TYPE_CHECKING:
+    from obstore.store import ClientConfig, S3Config
     from obstore.store import S3Store as Client
 
 _T = TypeVar("_T")
 
 _URL = re.compile(r"s3://([A-Za-z0-9][\w.-]{1,254})((?:/[\w.=+-]+)*)/?", re.ASCII)
-_ENDPOINT = re.compile(r"https?://([\w.-]+|\[[0-9A-Fa-f:]+\])(:\d{1,5})?(/[\w./-]*)?", re.ASCII)
-_ENDPOINT_VARIABLES = "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"
-_KEY_VARIABLES = "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"
-_CREDENTIAL_SOURCES = (
-    _KEY_VARIABLES,
-    ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
-    ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",),
-    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
-)
 
 _SMALL_BYTES = 1 << 20
-"""A request up to this size has the fixed timeout, and is retried after it."""
+"""A larger transfer may take longer than the time within which obstore retries a request."""
 
-_CHECK_KEYS = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"
+_UNLIMITED = timedelta(days=1)
+
+_CHECKSUM_REFUSALS = {"NotImplemented", "InvalidArgument", "InvalidRequest", "400", "501"}
+"""The codes with which a store may refuse a checksum header that it does not know."""
+
+_CHECK_KEYS = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, or the profile"
 _CHECK_ENDPOINT = "check AWS_ENDPOINT_URL, AWS_REGION and the network"
 _WRONG_KEYS = f"the credentials are not accepted: {_CHECK_KEYS}"
 _WRONG_REGION = "the bucket is in another region: set AWS_REGION"
@@ -51,10 +46,11 @@ _EXPLANATIONS = {
     "SignatureDoesNotMatch": _WRONG_KEYS,
     "InvalidToken": _WRONG_KEYS,
     "ExpiredToken": "the credentials have expired: renew them",
-    "AccessDenied": "access is denied: allow these credentials to get, put, list and delete there",
+    "AccessDenied": "access is denied: allow that in the policies of the user and the bucket",
     "RequestTimeTooSkewed": "this machine's clock differs from the server's: set the clock",
     "AuthorizationHeaderMalformed": _WRONG_REGION,
     "InvalidObjectState": "the file is in an offline storage class: restore it",
+    "RequestTimeout": "the server has waited too long for the data: check the network",
     "SlowDown": _THROTTLED,
     "429": _THROTTLED,
     "401": _WRONG_KEYS,
@@ -69,18 +65,19 @@ class S3Limits(Struct, frozen=True):
     """The bounds on one call to the store.
 
     Attributes:
-        request_s: The timeout of a small request, and of each page of a listing.
+        request_s: A request fails after this long without a byte of its response.
         retries: How often a request is repeated after throttling or a server or network error.
-        retry_s: No retry begins later than this after the first attempt.
+        retry_s: After this time, a small request is not repeated, and a transfer only once.
         backoff_s: The first pause before a retry. Later ones grow to 20 times as much.
-        bytes_per_s_min: A large transfer gets `request_s`, plus its duration at this rate.
+        bytes_per_s_min: An upload gets `request_s`, plus its duration at its share of this rate,
+            because obstore does not report its progress. Its retry gets twice that duration.
     """
 
     request_s: float = 10.0
     retries: int = 5
     retry_s: float = 15.0
     backoff_s: float = 0.1
-    bytes_per_s_min: int = 1 << 20
+    bytes_per_s_min: int = 256 << 10
 
 
 def open_s3(url: str, limits: S3Limits | None = None) -> ArchiveStore:
@@ -90,8 +87,7 @@ def open_s3(url: str, limits: S3Limits | None = None) -> ArchiveStore:
         StoreError: The URL or a variable is not valid, or obstore is not installed.
     """
     bucket, prefix = parse_s3_url(url)
-    endpoint = _endpoint()
-    _check_variables()
+    environment = read_environment()
     try:
         from obstore.exceptions import BaseError
         from obstore.store import S3Store as Client
@@ -101,13 +97,20 @@ def open_s3(url: str, limits: S3Limits | None = None) -> ArchiveStore:
     bounds = limits or S3Limits()
     errors = BaseError, OSError, ValueError
 
-    def connect(timeout: timedelta) -> Client:
+    def connect(*, uploads: bool, has_checksum: bool = False) -> Client:
         backoff = timedelta(seconds=bounds.backoff_s)
+        config, options = _client_settings(environment)
+        if has_checksum:
+            config["checksum_algorithm"] = "SHA256"
+        if not uploads:
+            # This timer would also run while a request's body is sent.
+            options["read_timeout"] = timedelta(seconds=bounds.request_s)
         return Client(
             bucket,
             prefix=prefix or None,
-            config={"endpoint": endpoint} if endpoint else None,
-            client_options={"allow_http": endpoint.startswith("http:"), "timeout": timeout},
+            config=config,
+            client_options=options,
+            credential_provider=environment.profile,
             retry_config={
                 "max_retries": bounds.retries,
                 "retry_timeout": timedelta(seconds=bounds.retry_s),
@@ -116,12 +119,28 @@ def open_s3(url: str, limits: S3Limits | None = None) -> ArchiveStore:
         )
 
     try:
-        # `S3Store` sets the deadline of a large transfer, which depends on its size.
-        clients = connect(timedelta(seconds=bounds.request_s)), connect(timedelta(days=1))
+        clients = _Clients(
+            connect(uploads=False), connect(uploads=True, has_checksum=True), connect(uploads=True)
+        )
     except errors:
         raise StoreError(f"cannot open {url}: an AWS_* variable has an invalid value") from None
-    server = urlsplit(endpoint).netloc or "Amazon S3"
-    return S3Store(url.rstrip("/"), server, *clients, bounds, errors)
+    return S3Store(url.rstrip("/"), environment, clients, bounds, errors)
+
+
+def _client_settings(environment: S3Environment) -> tuple[S3Config, ClientConfig]:
+    # Files are deleted one at a time, and some stores lack the request for several.
+    config: S3Config = {"disable_bulk_delete": True}
+    options: ClientConfig = {
+        "allow_http": environment.endpoint.startswith("http:"),
+        "timeout": _UNLIMITED,
+    }
+    if environment.endpoint:
+        config["endpoint"] = environment.endpoint
+    if environment.region:
+        config["region"] = environment.region
+    if environment.certificates:
+        options["root_certificate"] = environment.certificates
+    return config, options
 
 
 def parse_s3_url(url: str) -> tuple[str, str]:
@@ -140,39 +159,6 @@ def parse_s3_url(url: str) -> tuple[str, str]:
     return match[1], match[2].lstrip("/")
 
 
-def _endpoint() -> str:
-    """Return the configured endpoint, or "" for Amazon's."""
-    for name in _ENDPOINT_VARIABLES:
-        if (value := os.environ.get(name)) is None:
-            continue
-        match = _ENDPOINT.fullmatch(value)
-        if match is None or int((match[2] or ":0")[1:]) > 0xFFFF:
-            raise StoreError(f"{name} must be https://HOST[:PORT] or http://HOST[:PORT], or unset")
-        return value.rstrip("/")
-    return ""
-
-
-def _check_variables() -> None:
-    """Refuse values that obstore would panic on, and require a source of credentials."""
-    for name in (*_KEY_VARIABLES, "AWS_SESSION_TOKEN"):
-        if not re.fullmatch(r"[ -~]*", os.environ.get(name, "")):
-            raise StoreError(f"{name} has a line break or another invalid character: remove it")
-    for name in ("AWS_REGION", "AWS_DEFAULT_REGION"):
-        if name in os.environ and not re.fullmatch(r"[\w-]+", os.environ[name], re.ASCII):
-            raise StoreError(f"{name} must be a region such as eu-west-1, or unset")
-    # Without credentials, obstore asks the instance metadata service. Outside EC2 that is slow and
-    # ends in a misleading error, so it needs an explicit setting.
-    if not (
-        any(all(map(os.environ.get, names)) for names in _CREDENTIAL_SOURCES)
-        or os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "false"
-        or os.environ.get("AWS_SKIP_SIGNATURE", "").lower() == "true"
-    ):
-        raise StoreError(
-            "there are no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "
-            "or AWS_EC2_METADATA_DISABLED=false to use the role of an EC2 instance"
-        )
-
-
 class _RequestError(StoreError):
     """A failed call. `code` is S3's error code, or else the HTTP status, or else ""."""
 
@@ -181,33 +167,76 @@ class _RequestError(StoreError):
         self.code = code
 
 
+class _Clients(NamedTuple):
+    general: Client
+    upload: Client
+    upload_without_checksum: Client
+
+
+class _UploadDeadlines:
+    """The deadlines of concurrent uploads, which share the link."""
+
+    def __init__(self, limits: S3Limits) -> None:
+        self._limits = limits
+        self._running: dict[asyncio.Timeout, tuple[float, int]] = {}
+
+    async def run(self, upload: Awaitable[object], size: int) -> None:
+        """Wait for an upload. Raises TimeoutError."""
+        limits, running = self._limits, self._running
+        async with asyncio.timeout(None) as own:
+            running[own] = asyncio.get_running_loop().time(), size
+            for timeout, (began, length) in running.items():
+                # The link carries this much until that upload is complete.
+                total = sum(min(length, other) for _, other in running.values())
+                deadline = began + limits.request_s + total / limits.bytes_per_s_min
+                if not timeout.expired():
+                    timeout.reschedule(max(deadline, timeout.when() or deadline))
+            try:
+                await upload
+            finally:
+                del running[own]
+
+
 class S3Store:
     """An `ArchiveStore` under a prefix of a bucket. `open_s3` creates it."""
 
     def __init__(
         self,
         url: str,
-        server: str,
-        small: Client,
-        large: Client,
+        environment: S3Environment,
+        clients: _Clients,
         limits: S3Limits,
         errors: tuple[type[Exception], ...],
     ) -> None:
         self._url = url
-        self._server = server
-        self._small = small
-        self._large = large
+        self._server = environment.server
+        self._profile = environment.profile
+        self._client, self._uploader, self._uploader_without_checksum = clients
+        self._deadlines = _UploadDeadlines(limits)
         self._limits = limits
         self._errors = errors
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
         """See `ArchiveStore`."""
-        # The parts of an interrupted multipart upload would be billed, and no listing shows them.
-        await self._call(
-            f"write {name} to",
-            lambda client: client.put_async(name, data, use_multipart=False),
-            len(data),
-        )
+        client, fallback = self._uploader, self._uploader_without_checksum
+        try:
+            await self._upload(client, name, data)
+        except _RequestError as error:
+            # Object Lock requires a checksum, but some other stores refuse one.
+            if error.code not in _CHECKSUM_REFUSALS or client is fallback:
+                raise
+            await self._upload(fallback, name, data)
+            self._uploader = fallback
+
+    async def _upload(self, client: Client, name: str, data: bytes) -> None:
+        sizes = iter([len(data)])
+
+        def attempt() -> Awaitable[None]:
+            # The parts of an interrupted multipart upload would be billed, but not listed.
+            upload = client.put_async(name, data, use_multipart=False)
+            return self._deadlines.run(upload, next(sizes, 2 * len(data)))
+
+        await self._call(f"write {name} to", attempt, len(data))
 
     async def get(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
         """See `ArchiveStore`."""
@@ -220,7 +249,7 @@ class S3Store:
         try:
             data = await self._call(
                 f"read {name} from",
-                lambda client: client.get_range_async(name, start=position, length=length),
+                lambda: self._client.get_range_async(name, start=position, length=length),
                 length,
             )
         except _RequestError as error:
@@ -239,10 +268,10 @@ class S3Store:
         # obstore selects by whole path segments only.
         folder = prefix.rpartition("/")[0] or None
 
-        async def list_pages(client: Client) -> dict[str, int]:
+        async def list_pages() -> dict[str, int]:
             return {
                 file["path"]: file["size"]
-                async for page in client.list(folder, chunk_size=1000)
+                async for page in self._client.list(folder, chunk_size=1000)
                 for file in page
                 if file["path"].startswith(prefix) and file["path"]
             }
@@ -252,22 +281,39 @@ class S3Store:
     async def delete(self, name: str) -> None:
         """See `ArchiveStore`."""
         try:
-            await self._call(f"delete {name} from", lambda client: client.delete_async(name))
+            await self._call(f"delete {name} from", lambda: self._client.delete_async(name))
         except _RequestError as error:
             if error.code != "NoSuchKey":
                 raise
 
-    async def _call(self, doing: str, call: Callable[[Client], Awaitable[_T]], size: int = 0) -> _T:
-        try:
-            if size <= _SMALL_BYTES:
-                return await call(self._small)
-            limits = self._limits
-            async with asyncio.timeout(limits.request_s + size / limits.bytes_per_s_min):
-                return await call(self._large)
-        except self._errors as error:
-            code, why = _explain(error, self._server)
+    async def _call(self, doing: str, call: Callable[[], Awaitable[_T]], size: int = 0) -> _T:
+        """Make a call, and repeat it after the failures that obstore does not retry."""
+        limits, now, may_repeat = self._limits, asyncio.get_running_loop().time, True
+        for attempt in range(1 + limits.retries):
+            if attempt:
+                await asyncio.sleep(limits.backoff_s * 2 ** (attempt - 1))
+            began = now()
+            try:
+                return await call()
+            except self._errors as error:
+                code, why = _explain(error, self._server)
+                was_long = size > _SMALL_BYTES and now() - began >= limits.retry_s
+                is_unretried = isinstance(error, TimeoutError) or (
+                    was_long and _is_temporary(error)
+                )
+            if not code and self._profile is not None and self._profile.problem:
+                why = self._profile.problem
+                break
+            if code != "RequestTimeout":
+                if not (is_unretried and may_repeat):
+                    break
+                may_repeat = False
         # This is outside the handler, so that no traceback shows the response.
         raise _RequestError(f"cannot {doing} {self._url}: {why}", code)
+
+
+def _is_temporary(error: Exception) -> bool:
+    return re.search(r"status code: (5\d\d|408|429)|HTTP error", str(error)) is not None
 
 
 def _explain(error: Exception, server: str) -> tuple[str, str]:
@@ -287,7 +333,7 @@ def _explain(error: Exception, server: str) -> tuple[str, str]:
     if isinstance(error, TimeoutError) or "TimedOut" in text:
         return "", f"{server} does not answer in time: {_CHECK_ENDPOINT}"
     if "InvalidCertificate" in text:
-        return "", f"the certificate of {server} is not trusted: name its CA in SSL_CERT_FILE"
+        return "", f"the certificate of {server} is not trusted: name its CA in AWS_CA_BUNDLE"
     if "HTTP error" in text:
         what = "cannot be reached" if "Connect" in text else "has closed the connection"
         return "", f"{server} {what}: {_CHECK_ENDPOINT}"

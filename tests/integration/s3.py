@@ -38,12 +38,15 @@ _PARTS = "s3", "filer", "master", "volume"
 def use_endpoint(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
     """Replace all `AWS_*` variables, so that every request goes to a port on loopback."""
     for name in list(os.environ):
-        if name.startswith("AWS_"):
+        if name.startswith("AWS_") or name.upper().endswith("_PROXY"):
             monkeypatch.delenv(name)
     for name in ("AWS_ENDPOINT_URL", "AWS_METADATA_ENDPOINT"):
         monkeypatch.setenv(name, f"http://{HOST}:{port}")
     for name in ("NO_PROXY", "no_proxy"):
         monkeypatch.setenv(name, HOST)
+    for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "BOTO_CONFIG"):
+        monkeypatch.setenv(name, os.devnull)
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", KEY_ID)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
     monkeypatch.setenv("AWS_REGION", "us-east-1")
