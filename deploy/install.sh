@@ -20,7 +20,7 @@ format() (
     for file in /etc/corfu/s3.env s3.env; do
         if [ -z "${RESTORE_S3:-}" ] || [ ! -e $file ]; then continue; fi
         while IFS= read -r line || [ -n "$line" ]; do
-            case $line in AWS_*=*) export "${line?}" ;; esac
+            case $line in AWS_*=* | [AHN]*_PROXY=* | [ahn]*_proxy=*) export "${line?}" ;; esac
         done < $file
     done
     umask 022
