@@ -27,6 +27,7 @@ from .data_file import (
 from .manifest import DataFile, PartitionKey
 from .pacer import Pacer
 from .store import ArchiveStore, BadFileError
+from .transfer_size import TransferSize
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -96,7 +97,7 @@ class Catalog:
     ) -> None:
         self._store = store
         self._on_damage = on_damage
-        self._read_bytes = min(READ_BYTES, cache_bytes // 8)
+        self._transfer = TransferSize(min(READ_BYTES, cache_bytes // 8))
         self._summaries: dict[str, Contents] = {}
         self._footers = _LruCache[str, list[DataBlock]](cache_bytes // 2)
         self._blocks = _LruCache[tuple[str, int], bytes | BlockRows](cache_bytes)
@@ -155,7 +156,7 @@ class Catalog:
         with self._reporting_damage():
             data = self._blocks.get(item.key)
             if not isinstance(data, bytes):
-                data = await self._read_ahead(item, min(ahead_bytes, self._read_bytes))
+                data = await self._read_ahead(item, min(ahead_bytes, self._transfer.size))
             # Drop the bytes first, so that a repaired file is read again.
             self._blocks.drop(item.key)
             rows = BlockRows(file.name, block, data)
@@ -182,7 +183,10 @@ class Catalog:
 
     async def _get(self, file: DataFile, position: int, length: int) -> bytes:
         self.bytes_read += length
-        return await self._store.get(file.name, position, length)
+        began = (loop := asyncio.get_running_loop()).time()
+        data = await self._store.get(file.name, position, length)
+        self._transfer.record(length, loop.time() - began)
+        return data
 
     @contextmanager
     def _reporting_damage(self) -> Iterator[None]:

@@ -21,6 +21,7 @@ from corfu.types import Address, ClusterId, Incarnation
 
 from .manifest import Manifest, check_digest, number_in
 from .store import ArchiveStore, BadFileError, StoreError
+from .transfer_size import TransferSize
 from .view import ArchiveView
 
 CHUNK_BYTES = 4 << 20
@@ -268,16 +269,17 @@ def _check_listed(file: StoredFile, sizes: dict[str, int]) -> None:
 
 async def read_file(log: LogClient, source: Address, file: StoredFile) -> bytes:
     """Return a whole, verified file from an archiver. May raise UnansweredError and StoreError."""
-    buffer = io.BytesIO()
-    for position in range(0, file.size, CHUNK_BYTES):
-        length = min(CHUNK_BYTES, file.size - position)
+    buffer, chunk = io.BytesIO(), TransferSize(CHUNK_BYTES)
+    while (position := buffer.tell()) < file.size:
+        length, began = min(chunk.size, file.size - position), log.endpoint.now()
         make = partial(ReadArchiveFile, name=file.name, position=position, length=length)
         result = await log.archive.connection.query(source, make, _CHUNK_BUDGET_S)
         if isinstance(result, ArchiveProblem) and not result.file:
             raise StoreError(f"the archiver at {source} reports: {result.text}")
-        if not isinstance(result, FileChunk):
+        if not isinstance(result, FileChunk) or len(result.data) != length:
             raise BadFileError(file.name, f"is missing at the archiver at {source}")
         buffer.write(result.data)
+        chunk.record(length, log.endpoint.now() - began)
     data = buffer.getvalue()
     check_digest(file, data)
     return data

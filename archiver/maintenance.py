@@ -147,7 +147,7 @@ class Maintenance:
         has therefore accepted only lower ones, and gets an error (rule `size-by-partition`).
         """
         view = self._follower.latest or await self._follower.current()
-        cutoffs, assigned = view.manifest.partition_cutoffs, {}
+        cutoffs, assigned = view.manifest.partition_cutoffs, dict[PartitionKey, PartitionCutoff]()
         for stream, own in view.partition_cutoffs.items():
             if keys := [key for key in own if cutoffs[key].revision > view.revision]:
                 # If the policy has just changed, the next pass tries again.

@@ -289,6 +289,7 @@ class S3Store:
     async def _call(self, doing: str, call: Callable[[], Awaitable[_T]], size: int = 0) -> _T:
         """Make a call, and repeat it after the failures that obstore does not retry."""
         limits, now, may_repeat = self._limits, asyncio.get_running_loop().time, True
+        code = why = ""
         for attempt in range(1 + limits.retries):
             if attempt:
                 await asyncio.sleep(limits.backoff_s * 2 ** (attempt - 1))

@@ -57,6 +57,9 @@ _SILENT_S = 10.0
 _QUERY_BUDGET_S, _QUERY_BUDGET_S_MAX = 1.0, 16.0
 """Time for an archiver to begin its reply. It doubles each round, since a store may be slow."""
 
+_FIRST_BUDGET_S_MAX, _BUDGET_DECAY = 4.0, 0.9
+"""After slow replies, the first round waits longer, because each round starts another download."""
+
 _POLL_S = 0.1
 
 NO_ARCHIVER = "no archiver is running: start one with `corfu archive serve`"
@@ -81,6 +84,7 @@ class ArchiveClient:
         burst_bytes_max = min(settings.read_bytes, settings.ahead_bytes // 2)
         self.connection = ArchiverConnection(cluster.endpoint, burst_bytes_max, settings.part_gap_s)
         self._preferred: Address | None = None
+        self._first_budget_s = _QUERY_BUDGET_S
         self._is_on = False
         self._off_in_epoch = 0
         self._silent = 0, 0.0
@@ -306,7 +310,7 @@ class ArchiveClient:
             ArchiveFileError: Until the deadline, no archiver had an intact copy of a file.
             UnavailableError: There was no result for another reason.
         """
-        backoff, budget_s = self._cluster.backoff(), _QUERY_BUDGET_S
+        backoff, budget_s = self._cluster.backoff(), self._first_budget_s
         problem = ArchiveProblem(NO_ARCHIVER)
         while True:
             for address in self._in_order_of_preference():
@@ -335,6 +339,7 @@ class ArchiveClient:
         return sorted(addresses, key=lambda address: address != self._preferred)
 
     async def _query_one(self, to: Address, make: MakeQuery, budget_s: float) -> ArchiveResult:
+        began = self._endpoint.now()
         try:
             result = await self.connection.query(to, make, budget_s)
         except DeniedError as error:
@@ -343,6 +348,8 @@ class ArchiveClient:
             return ArchiveProblem(f"the archiver at {to} did not answer")
         if isinstance(result, ArchiveProblem):
             return replace(result, text=f"the archiver at {to} reports: {result.text}")
+        recent_s = max(4 * (self._endpoint.now() - began), _BUDGET_DECAY * self._first_budget_s)
+        self._first_budget_s = min(max(recent_s, _QUERY_BUDGET_S), _FIRST_BUDGET_S_MAX)
         return result
 
     def prefer_archive_below(self, offset: Offset) -> None:
