@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from . import chain, consumers, key_shared, mirrors, paxos, queues, tables, transactions
+from . import chain, consumers, disasters, key_shared, mirrors, paxos, queues, tables, transactions
 from .fan_out import model as fan_out
 from .model import Model
 
 
 def models() -> dict[str, Model]:
     """Return all models by name."""
-    kinds = (paxos, chain, fan_out, consumers, transactions, tables, mirrors, queues, key_shared)
+    kinds = (
+        paxos,
+        chain,
+        fan_out,
+        consumers,
+        transactions,
+        tables,
+        mirrors,
+        queues,
+        key_shared,
+        disasters,
+    )
     return {name: model for kind in kinds for name, model in kind.models().items()}
 
 

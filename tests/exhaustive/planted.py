@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from .disasters import DISASTER_BUGS
 from .explorer import Explorer
 from .fan_out.planted import FAN_OUT_BUGS
 from .key_shared import KEY_SHARED_BUGS
@@ -74,6 +75,7 @@ PLANTED = {
         | TRANSACTION_BUGS
         | TABLE_BUGS
         | MIRROR_BUGS
+        | DISASTER_BUGS
         | QUEUE_BUGS
         | KEY_SHARED_BUGS
     ).items()

@@ -1,0 +1,26 @@
+"""The disaster recoveries are correct in every schedule, and need each of their rules."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.size import sized
+
+from . import disasters
+from .checks import assert_found, assert_keeps_rules
+from .explorer import STATES_MAX
+
+pytestmark = pytest.mark.sized
+
+MODELS = disasters.models()
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_no_schedule_violates_an_invariant(name):
+    assert_keeps_rules(MODELS[name], sized(500, 10_000, STATES_MAX))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("name", disasters.DISASTER_BUGS)
+def test_planted_bug_is_found_and_its_moves_reproduce_it(name):
+    assert_found(name)
