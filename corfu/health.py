@@ -9,9 +9,9 @@ from statistics import median
 
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
-from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
+from corfu.messages import VACANCY_COUNTER, RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.placement import UnitLocation
-from corfu.types import Address, Offset, Range, ReplicaId, UnitId
+from corfu.types import Address, Offset, Range, ReplicaId, SyncMode, UnitId
 
 SILENT_MS = 2000
 """A server that is silent for longer counts as down. Probes are sent several times a second."""
@@ -86,7 +86,7 @@ def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
     best = leader or max(answers, key=lambda answer: answer.applied)
     replicas = _replicas(answers, best)
     problems = [
-        *([] if leader else [_no_grants_problem(answers)]),
+        *([] if leader else [_no_grants_problem(answers), *_lost_majority(replicas)]),
         *(
             f"replica {replica.id} at {replica.address} does not answer: start it again; if its "
             f"disk is lost: corfu sequencer replace {replica.id} NEW-ADDRESS"
@@ -126,6 +126,23 @@ def _no_grants_problem(answers: Sequence[StatusIs]) -> str:
                 "appended now. Its log says what it waits for"
             )
     return "no replica leads: nothing can be appended now"
+
+
+def _lost_majority(replicas: Sequence[ReplicaHealth]) -> list[str]:
+    voters = sum(each.answer is not None and each.answer.votes for each in replicas)
+    text = "most replicas do not vote: if their folders are lost, see corfu recover --help"
+    return [text] if 2 * voters <= len(replicas) else []
+
+
+def with_vacancies(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
+    """Add a problem for each replica that a recovery has removed, and that is not replaced."""
+    names = () if health.leader_address is None else counts.get(health.leader_address, ())
+    ids = (name.removeprefix(VACANCY_COUNTER) for name in names if name.startswith(VACANCY_COUNTER))
+    found = (
+        f"replica {id_} was removed by a recovery: corfu sequencer replace {id_} NEW-ADDRESS"
+        for id_ in ids
+    )
+    return replace(health, problems=(*health.problems, *found))
 
 
 def with_refused(health: Health, refused: Mapping[Address, str]) -> Health:
@@ -379,6 +396,8 @@ def _unreachable_chains(best: StatusIs, *, granting: bool) -> list[str]:
             )
             consequence += f", no new epoch can be made, and appends {append_outcome}"
         abandon = f"corfu chain abandon {' '.join(map(str, chain))}"
+        if best.layout.sync is SyncMode.OS:
+            remedy = f"After a power loss, run corfu recover chains. {remedy}"
         found.append(f"{gone}: {consequence}. {remedy}: {abandon}")
     return found
 

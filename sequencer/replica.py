@@ -15,10 +15,13 @@ from typing import TYPE_CHECKING, get_args
 
 from corfu.addresses import is_unspecified
 from corfu.effects import Effect
+from corfu.generations import generation_of
 from corfu.journal.planner import Journal
 from corfu.layout import Unit
 from corfu.messages import (
     FEATURE_RELAY,
+    VACANCY_COUNTER,
+    DeclareLoss,
     FeaturesAre,
     GetFeatures,
     GetGroup,
@@ -26,6 +29,7 @@ from corfu.messages import (
     GetHoles,
     GetImage,
     GetLayout,
+    GetLogBounds,
     GetReasons,
     GetState,
     GetStatus,
@@ -41,6 +45,7 @@ from corfu.messages import (
     ListKeys,
     ListRights,
     ListStreams,
+    LogBounds,
     Message,
     Moved,
     NotLeader,
@@ -81,10 +86,12 @@ from corfu.types import (
 )
 
 from .events import (
+    Alarm,
     GoalRequested,
     OrderReceived,
     PendingEffects,
     ReplicaMoveReported,
+    ReplicaRemoved,
     StateChanged,
     TermEnded,
     TrimRequested,
@@ -112,7 +119,14 @@ from .state.directory import Directory
 from .state.guarded_rows import has_mirrors
 from .state.machine import find_replica
 from .state.marks import log_start_of
-from .state.model import ApplyResult, Command, RegisterUnit, ReplicaState, ReserveOffsets
+from .state.model import (
+    ApplyResult,
+    Command,
+    LoseOffsets,
+    RegisterUnit,
+    ReplicaState,
+    ReserveOffsets,
+)
 from .state.retention import OffsetAges, retention_of
 from .state.trim_holds import trim_holds_of
 from .units.pins import pinned_units
@@ -173,6 +187,9 @@ class ReplicaCore:
         self._out = PendingEffects()
         self._scheduler = Scheduler(WorkLimits())
         self._token_handler: TokenHandler | None = None
+        self._skipped_from: dict[tuple[Epoch, int], Offset] = {}
+        """For each chain of the outage, by epoch and index: the tail when its skipping began."""
+        self._must_step_down = False
         self._issued_before = 0
         """The number of tokens issued in earlier epochs."""
         self._relay_handler: RelayHandler | None = None
@@ -233,6 +250,8 @@ class ReplicaCore:
             ReportLatency: self._on_report_latency,
             ReportBackup: self.backup_handler.on_report,
             SetGoal: self._on_set_goal,
+            GetLogBounds: self._send_log_bounds,
+            DeclareLoss: self._on_declare_loss,
             Probed: self._on_probed,
             **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
             Heartbeat: self._on_heartbeat,
@@ -319,6 +338,7 @@ class ReplicaCore:
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),
             **self.backup_handler.counts(now),
+            **{f"{VACANCY_COUNTER}{each.id}": 1 for each in self.state.vacancies},
             REPAIR_COUNTER: int(self._settings.repair_placement),
             **{f"{PINNED_COUNTER}{id_}": 1 for id_ in sorted(pinned_units(self.state))},
             **{f"{SPACE_COUNTER}{id_}": size for id_, size in self.placement_bytes_needed.items()},
@@ -591,6 +611,10 @@ class ReplicaCore:
 
     def _on_paxos(self, message: PaxosMessage, sender: Address, now: float) -> None:
         self._paxos.handle(message, sender, now)
+        if self._must_step_down:
+            # The tasks of this term work with the layout that `LoseOffsets` has replaced.
+            self._must_step_down = False
+            self._paxos.step_down(now)
         self.paxos_changed()
 
     def _on_heartbeat(self, message: Heartbeat, sender: Address, now: float) -> None:
@@ -606,6 +630,15 @@ class ReplicaCore:
         self.paxos_changed()
 
     def _on_probed(self, message: Probed, sender: Address, now: float) -> None:
+        is_later = generation_of(message.epoch) > generation_of(self.state.last_epoch)
+        if is_later and message.incarnation in {u.incarnation for u in self.state.active.units}:
+            # Rule `generation-fences`.
+            alarm = Alarm(
+                f"unit {message.unit} was fenced by a recovery that this replica has no part in: "
+                "if corfu recover replicas was interrupted, run it again"
+            )
+            self._out.notify(alarm)
+            self._out.notify(ReplicaRemoved())
         newcomer = self._registration_prober.handle_reply(message, sender)
         if newcomer is None:
             self._update_tracker(lambda: self._prober.handle_reply(message, now), now)
@@ -628,6 +661,12 @@ class ReplicaCore:
         self._token_handler.outage = find_outage(
             state.active, state.closed_until, lambda unit: self.is_dead(unit, now)
         )
+        handler = self._token_handler
+        skipped = () if self.outage.is_total else self.outage.chains
+        self._skipped_from = {
+            (handler.epoch, chain): self._skipped_from.get((handler.epoch, chain), handler.next)
+            for chain in skipped
+        }
 
     # Requests from clients, units and tools.
 
@@ -789,6 +828,29 @@ class ReplicaCore:
             self._out.notify(GoalRequested(message, sender))
         else:
             self.not_leader(message.request, sender)
+
+    def _send_log_bounds(self, message: Message, sender: Address, _now: float) -> None:
+        state, handler = self.state, self._token_handler
+        layout, tail = state.active, state.reserved_until
+        if handler is not None and handler.epoch == layout.epoch:
+            tail = handler.next
+        chains = range(len(layout.open_segment.chains))
+        granted = tuple(self._skipped_from.get((layout.epoch, chain), tail) for chain in chains)
+        reply = LogBounds(message.request, self.leads, layout, state.trim_mark, state.lost, granted)
+        self._out.send(sender, reply, ordered=False)
+
+    def _on_declare_loss(self, message: DeclareLoss, sender: Address, now: float) -> None:
+        def done(outcome: ApplyResult | None) -> None:
+            if outcome is None:
+                self.not_leader(message.request, sender)
+            elif outcome.accepted:
+                self._must_step_down = True
+                self._send_log_bounds(message, sender, now)
+            else:
+                self.reject(message.request, sender, Rejection.MALFORMED, outcome.reason)
+
+        self._paxos.propose(LoseOffsets(message.loss), done, now)
+        self.paxos_changed()
 
     def _leader_address(self) -> Address | None:
         for replica in self.state.replicas:

@@ -93,7 +93,7 @@ exit status:
   {STATUS_USAGE}   invalid arguments
   {STATUS_FOLDER}   the data folder cannot be used: not formatted, in use, damaged, foreign,
       of a newer format, or not writable
-  {STATUS_REPLACED}   this replica has been replaced, and its data folder is obsolete
+  {STATUS_REPLACED}   this replica has been replaced, or a recovery has left it out
   {STATUS_DISK_FAILED}  a write or fsync failed; no request that depended on it was acknowledged
 
 examples:
@@ -254,6 +254,7 @@ def _chain(text: str) -> tuple[UnitId, ...]:
     return tuple(UnitId(parse_id(part.strip(), "unit id")) for part in text.split(","))
 
 
+_KEEP_FOLDER = ". If no other replica leads, keep this folder and see corfu recover --help"
 _MIN_REPLICAS = 2
 _ASK_S = 3.0
 
@@ -282,7 +283,8 @@ def _explain(options: argparse.Namespace, error: CorfuError | OSError) -> ExitEr
     """Return the message and the exit status for an expected error."""
     match error:
         case CorruptionError():
-            return ExitError(f"{options.folder}/{error}", STATUS_FOLDER)
+            advice = _KEEP_FOLDER if "replace" in str(error) else ""
+            return ExitError(f"{options.folder}/{error}{advice}", STATUS_FOLDER)
         case ExpelledError():
             return ExitError(str(error), STATUS_REPLACED)
         case CorfuError():

@@ -17,7 +17,7 @@ from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalError
 from corfu.keys import ClusterKey
 from corfu.layout import Layout, Unit
-from corfu.messages import GetKeyUses, SetKeyRules
+from corfu.messages import GetKeyUses, ReadRun, RecoverUnit, SetKeyRules
 from corfu.ports import (
     Allocate,
     Datagrams,
@@ -47,8 +47,10 @@ from .storage.identity import (
     read_identity,
     write_identity,
 )
+from .storage.offline import OfflineStore
 from .storage.recovery import create_journal, recover_store
 from .unit import StorageUnit
+from .waiting import PowerLossHandler, WaitingCore
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread
@@ -170,7 +172,8 @@ class UnitProcess:
             on_fatal: Receives an error that stops the process. If None, it is raised in the loop.
             on_new_incarnation: Called when the unit was dropped from the layout. The process has
                 stopped and the folder has a new incarnation, for which the caller starts a new
-                `UnitProcess`.
+                `UnitProcess`. Also called after a recovery from a power loss, which keeps the
+                incarnation.
             native: The Rust extension for the fast path, or None to use only Python.
             source_towards: Returns the IP address from which this machine sends to an address. None
                 if the machine has only one address.
@@ -200,6 +203,7 @@ class UnitProcess:
         self._housekeeping: asyncio.Task[None] | None = None
         self._identity: UnitIdentity | None = None
         self._core: StorageUnit | None = None
+        self._power_loss: PowerLossHandler | None = None
         self._driver: Driver | None = None
         self._disk_thread: DiskThread | None = None
 
@@ -286,8 +290,8 @@ class UnitProcess:
         """Serve nothing and wait to be dropped: the machine may have lost acknowledged entries.
 
         Rule `os-mode-starts-anew`: the newest entries were only in the page cache. The unit must
-        appear dead to its peers, so it reads no journal and answers no probe, seal or read. It
-        writes nothing until it has left the layout, so a restart finds the folder unchanged.
+        appear dead to its peers, so it answers no probe, seal or read. It writes nothing until it
+        has left the layout or is recovered, so a restart finds the folder unchanged.
         """
         identity = self.identity
         if not self._settings.sequencers:
@@ -303,6 +307,27 @@ class UnitProcess:
         self._start_driver(None, None)
         self._registrar = self._spawn(self._wait_until_dropped(), "register")
 
+    def _handle_recovery(self, event: tuple[RecoverUnit | ReadRun, Address]) -> None:
+        """Answer a request of `corfu recover chains`, and restart once that allows it."""
+        if self._stopped:
+            return
+        if self._power_loss is None:
+            folder = self._disk, self.identity, self._settings, self._native
+            open_store = partial(OfflineStore, *folder, has_lost_power=True)
+            self._power_loss = PowerLossHandler(open_store, self._new_incarnation(), self._log)
+        message, sender = event
+        self.driver.send(sender, self._power_loss.reply(message))
+        if self._power_loss.may_resume:
+            self._stop_tasks()
+            write_identity(self._disk, replace(self.identity, clean=True), self._version)
+            self._log("the chain is recovered: this unit serves again, with its intact entries")
+            self._registrar = self._spawn(self._restart(), "restart")
+
+    async def _restart(self) -> None:
+        await self._drain()
+        if self._on_new_incarnation is not None:
+            self._on_new_incarnation()
+
     def _start_driver(self, core: StorageUnit | None, worker: DiskWorker | None) -> None:
         self._driver = open_endpoint(
             self._datagrams,
@@ -311,13 +336,13 @@ class UnitProcess:
             rng=self._rng,
             entropy=self._entropy,
             loop=self._loop,
-            core=None if core is None else lambda _: core,
+            core=lambda _: WaitingCore() if core is None else core,
             worker=worker,
             on_fatal=self._handle_fatal if self._on_fatal is not None else None,
             native=self._native,
             disk_thread=self._disk_thread,
             log=self._log,
-            on_event=self._handle_key_message,
+            on_event=self._handle_recovery if core is None else self._handle_key_message,
             key=self.key_manager.policy,
         )
         self.key_manager.attach(self._driver)
@@ -423,7 +448,9 @@ class UnitProcess:
         """Register until the unit has left the layout, then start a new incarnation."""
         core = self.core
         await self._start_new_incarnation(
-            await self._new_registrar().until_left(lambda: core.probed_at)
+            await self._new_registrar().until_left(
+                lambda: core.probed_at, lambda: core.store.unit_state.sealed
+            )
         )
 
     async def _wait_until_dropped(self) -> None:
@@ -474,8 +501,9 @@ class UnitProcess:
         identity = self.identity
         if bound is None:
             raise UnitRemovedError(
-                f"unit {identity.unit} has left the cluster, and its data is obsolete: "
-                "format it again (corfu-storage format --force)"
+                f"unit {identity.unit} has left the cluster, which does not use its data. The "
+                "folder may hold the last copy of entries: keep it for corfu recover salvage. To "
+                "return as a spare, run corfu-storage format --force, which moves it aside"
             )
         validity = (
             f"what it holds below {bound} need not be copied again"

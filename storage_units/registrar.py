@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 
 from corfu.addresses import is_unspecified
 from corfu.errors import UsageError
+from corfu.generations import generation_of, is_other_generation
 from corfu.layout import Unit
 from corfu.messages import Register, Registered, Rejected
 from corfu.ports import (
@@ -73,11 +74,14 @@ class Registrar:
         self._last_reply: Registered | Rejected | None = None
         self._warned_unprobed = False
 
-    async def until_left(self, probed_at: Callable[[], float | None]) -> Offset | None:
+    async def until_left(
+        self, probed_at: Callable[[], float | None], sealed: Callable[[], Epoch]
+    ) -> Offset | None:
         """Register a serving unit periodically, until a replica reports that it has left.
 
         Args:
             probed_at: Returns the time of the last probe, or None if there was none.
+            sealed: Returns the epoch for which the unit is sealed.
 
         Returns:
             The offset below which the unit's records remain valid, or None if none are.
@@ -87,6 +91,13 @@ class Registrar:
             if answer is None:
                 continue
             _, reply = answer
+            if is_other_generation(sealed(), generation_of(reply.epoch)):
+                if reply.epoch > sealed():
+                    # Rule `unfenced-stay-out`.
+                    return None
+                # A replica from before a recovery has no say any more.
+                await self._driver.sleep(self._settings.register_s / 4)
+                continue
             if isinstance(reply, Registered) and reply.left:
                 return reply.bound
             self._log_reply(reply)
@@ -119,15 +130,16 @@ class Registrar:
                 # depends on it. If the majority lags behind a layout that added the unit, only the
                 # folder's contents are lost: this incarnation never serves again in either case.
                 listed_by = {at: listed for at, listed in members.items() if at in self._members}
-                if is_unlisted(listed_by, len(self._members)):
+                # Replicas without an epoch may have lost their state, and know of no later unit.
+                if reply.epoch and is_unlisted(listed_by, len(self._members)):
                     return Offset(0)
                 if reply.member and not alarmed and driver.now() - since >= settings.undropped_s:
                     alarmed = True
                     self._log(
                         f"ALARM: the cluster does not drop unit {self._describe_unit().id}: "
                         "a chain of it has no other unit that serves. Start the others; if all of "
-                        "them may have lost entries, the chain must be abandoned "
-                        "(corfu chain abandon)"
+                        "them may have lost entries, keep their folders and run corfu recover "
+                        "chains"
                     )
             else:
                 self._log_reply(reply)

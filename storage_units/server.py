@@ -65,8 +65,8 @@ _EPILOG = f"""exit status:
   {STATUS_USAGE}   invalid arguments, or a missing or wrong key
   {STATUS_FOLDER}   the data folder cannot be used: not formatted, in use, damaged, foreign,
       of a newer format, or not writable
-  {STATUS_LEFT}   the unit has left the cluster, and its data folder is obsolete:
-      format it again, and the new unit will register as a spare
+  {STATUS_LEFT}   the unit has left the cluster, which does not use its data any more:
+      `format --force` moves the folder aside, and the new unit registers as a spare
   {STATUS_DISK_FAILED}  a write or fsync failed; no request that depended on it was acknowledged
 
 examples:

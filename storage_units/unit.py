@@ -31,6 +31,8 @@ from corfu.messages import (
     Filled,
     FillList,
     Forward,
+    GenerationProbe,
+    GenerationTrimTo,
     GetFeatures,
     GetKeyUses,
     Inspect,
@@ -45,7 +47,9 @@ from corfu.messages import (
     Probe,
     Read,
     ReadFiltered,
+    ReadRun,
     Rebuild,
+    RecoverUnit,
     Refused,
     Resolve,
     Scrub,
@@ -75,6 +79,7 @@ from .handlers.writes import WriteHandler
 from .pings import SuccessorMonitor
 from .repair.damage_repair import DamageRepairer
 from .repair.rebuild import RebuildHandler
+from .repair.recovery import RecoveryHandler
 from .repair.resolve import ResolveHandler
 from .repair.scrub import Scrubber
 from .settings import UnitSettings
@@ -165,6 +170,7 @@ class StorageUnit:
             silent=self._successor_monitor.silent,
         )
         self._resolves = ResolveHandler(context, self._control, self._copier)
+        self._recovery = RecoveryHandler(context, self._control, session)
         self._rebuilds = RebuildHandler(context, self._copier)
         self._repairer = DamageRepairer(context, self._copier, timers)
         self._scrubber = Scrubber(context, timers)
@@ -257,8 +263,11 @@ class StorageUnit:
         Rule `rules-come-first`: a leader needs only these to begin an epoch and send the key rules.
         """
         allowed = (Probe, Seal, UseArchive, Ping, Pong, SetKeyRules, GetKeyUses)
+        # A recovery runs while there is no leader, and needs the cluster key.
         self._handlers = {
-            kind: handler for kind, handler in self._table().items() if not waits or kind in allowed
+            kind: handler
+            for kind, handler in self._table().items()
+            if not waits or kind in allowed or kind in (GenerationProbe, RecoverUnit, ReadRun)
         }
 
     def take_commit_operations(self) -> tuple[DiskOperation, ...]:
@@ -408,7 +417,7 @@ class StorageUnit:
 
     def _table(self) -> dict[type[Message], Handler]:
         """Return the handler of each message type."""
-        control = (Seal, Install, TrimTo, Probe, Resolve, Scrub)
+        control = (Seal, Install, TrimTo, Probe, Resolve, Scrub, GenerationProbe, GenerationTrimTo)
         replies = (Filled, NotWritten, WrongEpoch)
         offers: dict[type[Message], Handler] = {
             FanOutWrite: self._writes.write,
@@ -433,6 +442,8 @@ class StorageUnit:
             Copy: self._reads.copy,
             Inspect: self._inspect,
             Rebuild: self._rebuild,
+            RecoverUnit: self._recovery.recover,
+            ReadRun: self._read_run,
             **dict.fromkeys(control, self._handle_control),
             # Pings between units, and replies to this unit's own requests.
             Entries: self._copier.on_entries,
@@ -451,6 +462,12 @@ class StorageUnit:
     def _inspect(self, message: Inspect, sender: Address, now: float) -> list[Effect]:
         def job(_: float) -> list[Effect]:
             return self._resolves.inspect(message, sender)
+
+        return self._scheduler.submit(WorkKind.INSPECTION, message, sender, job, now)
+
+    def _read_run(self, message: ReadRun, sender: Address, now: float) -> list[Effect]:
+        def job(_: float) -> list[Effect]:
+            return self._recovery.read(message, sender)
 
         return self._scheduler.submit(WorkKind.INSPECTION, message, sender, job, now)
 
@@ -496,6 +513,11 @@ class StorageUnit:
         misdirected = self._control.check_recipient(message, sender)
         if misdirected:
             return misdirected
+        if (reason := self._control.generation_problem(message)) is not None:
+            if not isinstance(message, Probe):
+                return self._control.refuse(message, reason, sender)
+            # The reply's epoch tells an old replica that it must stop.
+            message = replace(message, trim_mark=0, closed_until=0, window_end=0)
         # The leader queries and settles damage repeatedly until none is reported. Advance the
         # search first, so that a reply between two steps does not suggest that all damage was
         # found.

@@ -11,6 +11,7 @@ request id, and a reply has the id of its request. This package re-exports its m
   metadata and access keys.
 - `archive`: the archive, its archivers and the policies of streams.
 - `transactions`: guarded streams and conditional appends.
+- `recovery`: disaster recovery.
 - `tenants`: rights, quotas and gateway marks.
 - `kinesis`: signing keys and heartbeats of Kinesis gateways.
 - `pulsar`: heartbeats of Pulsar gateways. `gateway_reports` has what both kinds share.
@@ -29,6 +30,7 @@ from corfu.messages.kinds import Message as Message
 from corfu.messages.kinesis import *
 from corfu.messages.paxos import *
 from corfu.messages.pulsar import *
+from corfu.messages.recovery import *
 from corfu.messages.sequencer import *
 from corfu.messages.tenants import *
 from corfu.messages.transactions import *

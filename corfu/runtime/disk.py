@@ -19,6 +19,9 @@ _ZEROS = bytes(1024 * 1024)
 _OPEN_FILES_MAX = 256
 """Maximum number of cached descriptors; well below the usual limit of 1,024 per process."""
 
+_READ_ONLY_FILES_MAX = 8
+"""The same for a read-only folder, of which a process may have many."""
+
 _OPEN_FILES_DIVISOR = 4
 """The cache uses at most 1/N of the descriptor limit: sockets, threads and the loop need some."""
 
@@ -34,13 +37,16 @@ class FileDisk:
     unordered.
     """
 
-    def __init__(self, path: Path) -> None:
-        """Use the folder at `path`, which must exist."""
+    def __init__(self, path: Path, *, read_only: bool = False) -> None:
+        """Use the folder at `path`, which must exist. With `read_only`, it is only read."""
+        self._read_flags = os.O_RDONLY if read_only else os.O_RDWR
         self._path = path
         self._folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         allowed = _OPEN_FILES_MAX if limit < 0 else limit // _OPEN_FILES_DIVISOR
-        self._open_max = max(1, min(_OPEN_FILES_MAX, allowed))
+        self._open_max = max(
+            1, min(_READ_ONLY_FILES_MAX if read_only else _OPEN_FILES_MAX, allowed)
+        )
         # Reentrant, because opening a file under the lock may have to evict a cached descriptor.
         self._lock = threading.RLock()
         self._open: dict[str, _OpenFile] = {}
@@ -62,7 +68,7 @@ class FileDisk:
     def read(self, name: str, position: int, length: int) -> bytes:
         """See `Disk`."""
         chunks: list[bytes] = []
-        file = self._file(name, os.O_RDWR)
+        file = self._file(name, self._read_flags)
         while length > 0 and (chunk := os.pread(file.descriptor, length, position)):
             chunks.append(chunk)
             position += len(chunk)

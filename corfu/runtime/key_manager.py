@@ -39,7 +39,7 @@ def rules_operations(rules: KeyRules) -> tuple[DiskOperation, ...]:
     return replace_file(RULES_NAME, _HEADER.pack(_MAGIC, _VERSION, xxh3_64_intdigest(body)) + body)
 
 
-def _read_rules(disk: Disk) -> KeyRules | None:
+def read_rules(disk: Disk) -> KeyRules | None:
     """Return a folder's rules, or None if they are damaged or missing."""
     data = disk.read(RULES_NAME, 0, disk.size(RULES_NAME)) if RULES_NAME in disk.names() else b""
     body = data[_HEADER.size :]
@@ -87,7 +87,7 @@ class KeyManager:
         self._log = log
         self._driver: Driver | None = None
         self._began_at = 0.0
-        self._saved = _read_rules(disk) if had_rules or RULES_NAME in disk.names() else OPEN
+        self._saved = read_rules(disk) if had_rules or RULES_NAME in disk.names() else OPEN
         self._saving = self._failure_logged = self._closed = False
         self._waiting: tuple[SetKeyRules, Address] | None = None
         if self._saved is None:

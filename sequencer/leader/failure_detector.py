@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.generations import generation_of, is_other_generation
 from corfu.layout import Layout, Unit
 from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import UnitKey
@@ -279,6 +280,9 @@ class FailureDetector:
         for unit in state.registered:
             reply = tracker.last_reply(unit)
             if reply is None or tracker.silent_s(unit, now) > context.settings.unit_silent_s:
+                continue
+            # Rule `unfenced-stay-out`.
+            if is_other_generation(reply.probed.epoch, generation_of(state.last_epoch)):
                 continue
             weaker = (
                 state.active.sync is SyncMode.ALWAYS and reply.probed.sync is not SyncMode.ALWAYS

@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from corfu.generations import generation_of
 from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.layout import Leader, Replica
 from corfu.messages import (
     GATEWAYS_VERSION,
     DirectoryIs,
     GetDirectory,
+    GetLogBounds,
     GetStatus,
     GoalIs,
     Rejected,
@@ -27,7 +29,7 @@ from corfu.sequencer.state.machine import (
     active_goals,
     apply,
     cancel_problem,
-    find_replica,
+    find_replaceable,
     goal_record,
     is_listed,
     reached,
@@ -238,7 +240,7 @@ class ReplicaReplacer:
         context, new = self._context, goal.replica
         assert new is not None
         state = context.state
-        old = find_replica(state, goal.replaced)
+        old = find_replaceable(state, goal.replaced)
         if old is None or is_listed(state.replicas, new):
             return  # the next term's epoch publishes the change
         if old.id == context.core.identity.replica:
@@ -266,7 +268,7 @@ class ReplicaReplacer:
             replica for replica in others if replica.id == own or self._is_reachable(replica)
         ]
         # The new replica counts: it is reachable, and needs no vote to fetch the state.
-        if len(reachable) + 1 < majority(len(state.replicas)):
+        if len(reachable) + 1 < majority(len(others) + 1):
             silent = [replica.id for replica in others if replica not in reachable]
             return (
                 f"replicas {silent} do not answer: the remaining replicas might not be a majority"
@@ -289,6 +291,10 @@ class ReplicaReplacer:
             return f"replica {new.id} does not answer at {new.address}"
         if (answer.replica, answer.incarnation) != (new.id, new.incarnation):
             return f"another replica answers at {new.address}"
+        if generation_of(context.state.last_epoch):
+            bounds = GetLogBounds(context.driver.new_request())
+            if await context.ask(new.address, bounds, context.settings.seal_s) is None:
+                return f"replica {new.id} runs a version without recovery: upgrade it first"
         if context.core.directory.is_open:
             ask = GetDirectory(context.driver.new_request())
             answer = await context.ask(new.address, ask, context.settings.seal_s)

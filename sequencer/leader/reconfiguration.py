@@ -17,7 +17,7 @@ from corfu.layout import Layout, Leader, Unit
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
 from corfu.placement import Move
 from corfu.sequencer.state.machine import successor
-from corfu.sequencer.state.model import ActivateLayout, ProposeLayout, SealedUnit
+from corfu.sequencer.state.model import ActivateLayout, Noop, ProposeLayout, SealedUnit
 from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import probe_of
 from corfu.types import Epoch, Incarnation, Offset, UnitId
@@ -26,7 +26,7 @@ from .archive import ask_to_use_archive
 from .context import RetryBackoff, TermContext
 from .failure_detector import FailureDetector
 from .placement import PlacementRepair, with_move
-from .seal_check import seal_problems
+from .seal_check import LOST_OWN_STATE, seal_problems
 
 _PLAN_POLL_S = 0.02
 """How often a wait for silent units checks whether the plan still includes them."""
@@ -88,6 +88,9 @@ class Reconfigurator:
             # Propose nothing until all units reply; otherwise each retry would use up an epoch.
             if not await self._retry_for_all(units, self._probe, "reached"):
                 continue
+            if await self._has_lost_state(units):
+                await backoff.wait()
+                continue
             # Probing took time, and abandoning a unit is irreversible. Check again, since a unit
             # that replies by now must not be abandoned.
             if self.plan()[1].abandoned != proposal.abandoned:
@@ -107,6 +110,23 @@ class Reconfigurator:
                 self._log_activation(intent.layout, survey)
                 return sealed
             await backoff.wait()
+
+    async def _has_lost_state(self, units: tuple[Unit, ...]) -> bool:
+        """Return True, with an alarm, if units know an epoch that the replicas never assigned.
+
+        Rule `lost-state-touches-nothing`: further intents would reach that epoch, and the intact
+        units would then be sealed, and look damaged.
+        """
+        context = self._context
+        replies = filter(None, map(context.core.tracker.last_reply, units))
+        epochs = {reply.probed.unit: reply.probed.epoch for reply in replies}
+        if max(epochs.values(), default=0) <= context.state.last_epoch:
+            return False
+        # A leader that is merely deposed gets no command chosen.
+        await context.decide(Noop())
+        if ahead := [id_ for id_, epoch in epochs.items() if epoch > context.state.last_epoch]:
+            self._log_once(f"ALARM: units {ahead} know a later epoch: {LOST_OWN_STATE}")
+        return bool(ahead)
 
     def _log_activation(self, layout: Layout, survey: UnitSurvey) -> None:
         context = self._context

@@ -15,6 +15,11 @@ from corfu.messages import Block, Sealed
 from corfu.sequencer.state.model import ReplicaState
 from corfu.types import Offset, UnitId
 
+LOST_OWN_STATE = (
+    "the sequencer has lost its own state. Keep the units' folders, which hold the log, and see "
+    "corfu recover --help"
+)
+
 
 class SealProblem(NamedTuple):
     """A reason not to activate a layout; `lost` is the unit that has lost data, if any."""
@@ -69,19 +74,12 @@ def _tails_too_high(
     high = [
         id_ for id_, answer in sorted(sealed.items()) if answer.local_tail > state.reserved_until
     ]
-    chains = {
-        index
-        for index, chain in enumerate(layout.open_segment.chains)
-        if any(id_ in chain for id_ in high)
-    }
-    if len(chains) > 1:
-        # One unit may be damaged. But if several chains hold such offsets, the sequencer granted
-        # them and has lost its own state. Skipping ahead would hide that.
+    chains = [chain for each in layout.segments for chain in each.chains if {*chain} & {*high}]
+    if len(high) > 1 or any(len(chain) == 1 for chain in chains):
+        # One unit may be damaged, if another unit of its chain disagrees. Otherwise the sequencer
+        # granted these offsets and has lost its own state. Skipping ahead would hide that.
         return [
-            SealProblem(
-                f"units {high} of several chains hold offsets above {state.reserved_until}: "
-                "the sequencer has lost its own state"
-            )
+            SealProblem(f"units {high} hold offsets above {state.reserved_until}: {LOST_OWN_STATE}")
         ]
     return [
         SealProblem(f"unit {id_} holds offsets above {state.reserved_until}: damaged", id_)

@@ -10,8 +10,18 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+from corfu.generations import generation_of
 from corfu.layout import Layout, Segment, Unit, overlap
-from corfu.messages import Fill, Filled, Rejected, Trim, Trimmed, TrimReached, TrimTo
+from corfu.messages import (
+    Fill,
+    Filled,
+    GenerationTrimTo,
+    Rejected,
+    Trim,
+    Trimmed,
+    TrimReached,
+    TrimTo,
+)
 from corfu.sequencer.state.archive import RaiseLogStart
 from corfu.sequencer.state.model import CloseUntil, RaiseTrimMark
 from corfu.types import Offset, Range, UnitId
@@ -252,10 +262,12 @@ class TrimOperation:
 
     async def _ask(self, unit: Unit, mark: Offset, budget_s: float) -> Trimmed | None:
         context = self._context
-        message = TrimTo(
+        fields = (
             context.driver.new_request(), unit.id, unit.incarnation,
             mark, context.state.closed_until,
         )  # fmt: skip
+        generation = generation_of(context.state.last_epoch)
+        message = GenerationTrimTo(*fields, generation) if generation else TrimTo(*fields)
         reply = await context.ask(unit.address, message, budget_s)
         if not isinstance(reply, Trimmed):
             return None

@@ -386,8 +386,8 @@ class PaxosNode:
 
     def _alarm_bootstrap(self, message: PaxosMessage, sender: Address) -> None:
         self._context.alarm(
-            f"replica {message.replica} at {sender} was formatted with another bootstrap: format"
-            " it anew, with that of the others"
+            f"replica {message.replica} at {sender} was formatted with another bootstrap: keep"
+            " the folders that have served clients, and format the new ones with their bootstrap"
         )
 
     def _is_valid(self, message: PaxosMessage) -> bool:

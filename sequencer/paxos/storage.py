@@ -198,7 +198,7 @@ def read_snapshot(disk: Disk) -> tuple[Slot, ReplicaState]:
         raise CorruptionError(SNAPSHOT_NAME, str(error)) from error
 
 
-def _read_applied(disk: Disk, identity: ReplicaIdentity) -> tuple[Slot, ReplicaState, Directory]:
+def read_applied(disk: Disk, identity: ReplicaIdentity) -> tuple[Slot, ReplicaState, Directory]:
     """Return slot, state and directory, completing a snapshot that a crash interrupted."""
     snapshot, state = read_snapshot(disk)
     if state.cluster != identity.cluster:
@@ -388,7 +388,7 @@ def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) 
             replaced.
         OSError: A disk operation failed.
     """
-    snapshot, state, directory = _read_applied(disk, identity)
+    snapshot, state, directory = read_applied(disk, identity)
     replayed = _Replayed()
     recovered = _recover(disk, identity, settings.journal, replayed)
     doubt = AcceptorDoubt.NONE
@@ -457,6 +457,17 @@ def directory_operations(
     return (
         own + _keep_old_versions_out(identity, directory) if snapshot < directory.opened_at else own
     )
+
+
+def forced_snapshot_operations(
+    identity: ReplicaIdentity, slot: Slot, state: ReplicaState, directory: Directory
+) -> tuple[DiskOperation, ...]:
+    """Return the operations that install a state which Paxos has not chosen, above all votes.
+
+    The first rename makes it take effect. The directory must be open.
+    """
+    image = replace_file(DIRECTORY_NAME, encode_image(slot, state, directory))
+    return image + _keep_old_versions_out(identity, directory) + snapshot_operations(slot, state)
 
 
 def _keep_old_versions_out(

@@ -7,10 +7,19 @@ from msgspec.structs import replace
 from corfu.types import Slot
 
 from .archive import CommitCut, ConfigureArchive, RaiseLogStart, capped_trim_mark
+from .chain_loss import lose_offsets
 from .directory import CreateStreams, Directory, DirectoryCommand
 from .guarded import AddGuarded
 from .machine import apply, losses_of
-from .model import ACCEPTED, ApplyResult, Command, RaiseTrimMark, ReplicaState, rejected
+from .model import (
+    ACCEPTED,
+    ApplyResult,
+    Command,
+    LoseOffsets,
+    RaiseTrimMark,
+    ReplicaState,
+    rejected,
+)
 from .policies import reveal
 
 
@@ -19,6 +28,8 @@ def apply_command(
 ) -> tuple[ReplicaState, ApplyResult]:
     """Return the state after the command chosen at `slot`. The directory is changed in place."""
     match command:
+        case LoseOffsets(loss):
+            return lose_offsets(state, loss)
         case RaiseTrimMark(mark):
             command = RaiseTrimMark(capped_trim_mark(directory, mark))
         case RaiseLogStart(mark):

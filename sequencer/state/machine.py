@@ -58,7 +58,7 @@ def replace_replica(
     state: ReplicaState, command: ReplaceReplica
 ) -> tuple[ReplicaState, ApplyResult]:
     """Apply ReplaceReplica."""
-    old = find_replica(state, command.old)
+    old = find_replaceable(state, command.old)
     if old is None or old.incarnation != command.incarnation:
         return rejected(state, f"replica {command.old} is not a member, or has another incarnation")
     reason = replacement_problem(state, command.old, command.new) or _cancelled(state, command.new)
@@ -67,6 +67,8 @@ def replace_replica(
     others = [replica for replica in state.replicas if replica != old]
     replicas = tuple(sorted((*others, command.new), key=lambda replica: replica.id))
     removed = (*state.removed, old)[-REMOVED_MAX:]
+    if old in state.vacancies:
+        removed = tuple(each for each in state.removed if each != old)
     return replace(state, replicas=replicas, removed=removed), ACCEPTED
 
 
@@ -89,11 +91,16 @@ def find_replica(state: ReplicaState, id_: ReplicaId) -> Replica | None:
     return next((replica for replica in state.replicas if replica.id == id_), None)
 
 
+def find_replaceable(state: ReplicaState, id_: ReplicaId) -> Replica | None:
+    """Return the replica or the vacancy with this id; None if there is neither."""
+    return next((each for each in (*state.replicas, *state.vacancies) if each.id == id_), None)
+
+
 def replacement_problem(state: ReplicaState, old: ReplicaId, new: Replica) -> str | None:
     """Return why `new` cannot replace the replica `old`; None if it can."""
-    if find_replica(state, old) is None:
+    if find_replaceable(state, old) is None:
         return f"replica {old} is not a member"
-    if len(state.replicas) == 1:
+    if [replica.id for replica in state.replicas] == [old]:
         # Once it stepped down, no replica would be left to tell the new one what was chosen.
         return "the only replica cannot be replaced"
     # Require a new id and a new incarnation, so that no vote, ballot or message of a removed or

@@ -19,6 +19,7 @@ from corfu import schema
 from corfu.errors import UsageError, WireError
 from corfu.goals import Goal, GoalRecord
 from corfu.layout import Layout, Leader, Replica, Segment, Unit, problems
+from corfu.messages import ChainLoss
 from corfu.types import (
     NO_BALLOT,
     NO_INCARNATION,
@@ -111,7 +112,8 @@ class ReplicaState(Struct, frozen=True):
         cluster: The cluster id.
         formatted: Digest of the state at slot 0, computed with this field set to 0.
         replicas: The current membership.
-        removed: The most recently replaced replicas, which can never return.
+        removed: The most recently replaced replicas, which can never return. A forced recovery
+            adds the `vacancies`.
         registered: Units that have registered but were never in an activated layout.
         active: The active layout. At epoch 0 it is the bootstrap layout, which is the base of the
             first epoch and is never served.
@@ -164,6 +166,11 @@ class ReplicaState(Struct, frozen=True):
         This is never the intent or the layout of epoch 0, since no unit was sealed for those.
         """
         return self.active if self.active.epoch else None
+
+    @property
+    def vacancies(self) -> tuple[Replica, ...]:
+        """The places of replicas that a forced recovery has removed, until they are replaced."""
+        return tuple(each for each in self.removed if each.incarnation == NO_INCARNATION)
 
     def replica(self, id_: ReplicaId) -> Replica:
         """Return the replica with this id. Raises KeyError if there is none."""
@@ -400,6 +407,12 @@ class MoveReplica(Struct, frozen=True):
     address: Address
 
 
+class LoseOffsets(Struct, frozen=True):
+    """Command for `DeclareLoss`; see `chain_loss.py`."""
+
+    loss: ChainLoss
+
+
 StateCommand = (
     Noop
     | ReserveOffsets
@@ -415,7 +428,7 @@ StateCommand = (
     | ReplaceReplica
     | MoveReplica
 )
-Command = StateCommand | DirectoryCommand
+Command = StateCommand | LoseOffsets | DirectoryCommand
 
 KINDS: dict[int, type[Command]] = {
     0: Noop,
@@ -467,6 +480,7 @@ KINDS: dict[int, type[Command]] = {
     61: AddGatewayStream,
     62: ChangeGatewayStream,
     63: OpenTablePolicies,
+    90: LoseOffsets,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

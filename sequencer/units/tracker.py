@@ -13,8 +13,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.addresses import is_name, is_unspecified
+from corfu.generations import generation_of
 from corfu.layout import Replica, Unit
-from corfu.messages import Probe, Probed, UnitStatus, UnitView
+from corfu.messages import GenerationProbe, Probe, Probed, UnitStatus, UnitView
 from corfu.sequencer.events import PendingEffects
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import ReplicaState
@@ -588,10 +589,10 @@ def known_units(state: ReplicaState) -> tuple[Unit, ...]:
 
 def probe_of(unit: Unit, state: ReplicaState, request: RequestId) -> Probe:
     """Return a probe for a unit, carrying the offset marks of `state`."""
-    return Probe(
-        request, unit.id, unit.incarnation,
-        state.trim_mark, state.closed_until, state.reserved_until,
-    )  # fmt: skip
+    marks = state.trim_mark, state.closed_until, state.reserved_until
+    if generation := generation_of(state.last_epoch):
+        return GenerationProbe(request, unit.id, unit.incarnation, *marks, generation)
+    return Probe(request, unit.id, unit.incarnation, *marks)
 
 
 # Verification of newly registered units.

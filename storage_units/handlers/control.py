@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from corfu.effects import Effect, Send
+from corfu.generations import generation_of, is_other_generation
 from corfu.layout import Layout, problems
 from corfu.messages import (
+    GenerationProbe,
+    GenerationTrimTo,
     Install,
     Installed,
     Probe,
@@ -78,6 +81,26 @@ class ControlHandler:
         if (message.unit, message.incarnation) == (unit_state.unit, unit_state.incarnation):
             return None
         return self.refuse(message, Reason.WRONG_INCARNATION, sender)
+
+    def generation_problem(self, message: ControlRequest) -> Reason | None:
+        """Return why a request from the other side of a forced recovery is not obeyed, or None.
+
+        Rules `marks-in-generation` and `unfenced-stay-out`. All other requests must name exactly
+        the sealed epoch.
+        """
+        sealed = self._context.unit_state.sealed
+        match message:
+            case GenerationProbe() | GenerationTrimTo():
+                generation = message.generation
+            case Probe() | TrimTo():
+                generation = 0
+            case Seal():
+                generation = generation_of(message.epoch)
+            case _:
+                return None
+        if not is_other_generation(sealed, generation):
+            return None
+        return Reason.STALE_EPOCH if generation < generation_of(sealed) else Reason.LOST_STATE
 
     def refuse(self, message: ControlRequest, reason: Reason, sender: Address) -> list[Effect]:
         """Return a refusal that reports the unit's sealed epoch."""

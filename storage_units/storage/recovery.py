@@ -113,8 +113,8 @@ def recover_store(
     except JournalLostError as error:
         raise CorruptionError(
             "journal",
-            f"{error}: reformat the unit (corfu-storage format --force); its data is then rebuilt "
-            "from the other units of its chains",
+            f"{error}: if each of its chains has another unit that serves, run corfu-storage "
+            "format --force, and its data is rebuilt from them. Otherwise keep this folder",
         ) from error
     except JournalError as error:
         raise CorruptionError("journal", str(error)) from error

@@ -8,7 +8,7 @@ from corfu.errors import CorruptionError
 from corfu.journal.format import DamagedRecordError
 from corfu.ports import Disk
 from corfu.sequencer.paxos import storage as replica_identity
-from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, RestoredReplica, _read_applied, restore
+from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, RestoredReplica, read_applied, restore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage import identity as unit_identity
@@ -136,7 +136,7 @@ class ReplicaSubject(Subject):
         }
         values |= _learnt(restored)
         # The snapshot that `restore` has unpacked, identified by its slot and verified digest.
-        rows = _read_applied(disk, identity)[2].pack()
+        rows = read_applied(disk, identity)[2].pack()
         values[STATE_FROM + acceptor.snapshot] = (disk.read(SNAPSHOT_NAME, 10, 16), rows)
         marks = {
             "promised": (acceptor.promised.round, int(acceptor.promised.replica)),

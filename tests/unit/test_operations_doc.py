@@ -29,7 +29,7 @@ LOG_FUNCTIONS = {
     "tell",
     "write_line",
 }
-ALARM_FUNCTIONS = {"alarm", "SealProblem"}
+ALARM_FUNCTIONS = {"alarm", "Alarm", "SealProblem"}
 """Callables whose first argument is logged with the prefix "ALARM: "."""
 
 PASSED_ON = {
@@ -98,6 +98,13 @@ def _rows() -> list[str]:
 def test_every_line_that_is_logged_has_a_row_with_its_meaning_and_what_to_do() -> None:
     missing = {line: where for line, where in _logged().items() if line not in _rows()}
     assert missing == {}
+
+
+def test_advice_to_reformat_always_has_a_condition_that_protects_the_last_copy() -> None:
+    actions = re.findall(r"\| ([^|\n]*reformat[^|\n]*) \|$", LOG_MESSAGES, re.MULTILINE | re.I)
+    conditions = "has left all chains", "the others have a leader", "has never served"
+    assert actions
+    assert [each for each in actions if not any(map(each.__contains__, conditions))] == []
 
 
 def test_every_row_is_a_line_that_is_logged_once() -> None:

@@ -52,6 +52,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "chain": "corfu.tools.cli.cluster.chain:chain",
         "layout": "corfu.tools.cli.cluster.layout:layout",
         "sequencer": "corfu.tools.cli.cluster.sequencer:sequencer",
+        "recover": "corfu.tools.cli.cluster.recover:recover",
         "scrub": "corfu.tools.cli.cluster.scrub:scrub",
         "debug": "corfu.tools.cli.cluster.debug:debug",
     },

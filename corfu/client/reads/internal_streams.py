@@ -18,7 +18,7 @@ _LOOKUP_S = 1.0
 _RETRY_S = 10.0
 """Time between lookups while no leader answers, so that they hardly delay the reader."""
 
-_COMMAND_MAGIC = b"\xc0\xfa"
+COMMAND_MAGIC = b"\xc0\xfa"
 _CHECKPOINT_MAGIC_AT, _CHECKPOINT_MAGIC = 8, b"\x78\x01"
 """A checkpoint's record has an offset and then zlib data, which starts with these bytes."""
 
@@ -99,7 +99,7 @@ def has_gateway_format(value: Value, stream: StreamId) -> bool:
     is_checkpoint = len(records) == 1 and records[0].startswith(
         _CHECKPOINT_MAGIC, _CHECKPOINT_MAGIC_AT
     )
-    if not (is_checkpoint or all(record.startswith(_COMMAND_MAGIC) for record in records)):
+    if not (is_checkpoint or all(record.startswith(COMMAND_MAGIC) for record in records)):
         return False
     try:
         # Gateways write both in hash slot 0, and without timestamps.

@@ -58,6 +58,22 @@ class CheckpointPointer(NamedTuple):
     work: int = 0
     level: int = LATEST_LEVEL
 
+    @staticmethod
+    def of_cell(cell: Cell) -> CheckpointPointer:
+        """Decode the pointer's cell. Raises NewerFormatError and ConflictError."""
+        if (level := int.from_bytes(cell.value[:2])) > LATEST_LEVEL:
+            raise NewerFormatError(level, "the checkpoint pointer")
+        if len(cell.value) != _POINTER.size:
+            raise ConflictError(
+                f"the gateways' checkpoint pointer has {len(cell.value)} bytes, not {_POINTER.size}"
+            )
+        _, *fields = _POINTER.unpack(cell.value)
+        return CheckpointPointer._make([*fields, level])
+
+    def to_cell(self, number: int) -> Cell:
+        """Return the pointer's cell, with this version number."""
+        return Cell(POINTER_CELL, number, _POINTER.pack(self.level, *self[:-1]))
+
 
 class CheckpointStore:
     """Reads and writes checkpoints and their pointer. Every call may raise UnavailableError."""
@@ -83,21 +99,15 @@ class CheckpointStore:
     async def update(self, transform: Callable[[CheckpointPointer], CheckpointPointer]) -> None:
         """Update the pointer by compare-and-set, until `transform` leaves it unchanged."""
         while (new := transform(self.pointer)) != self.pointer:
-            cell = Cell(POINTER_CELL, self._number + 1, _POINTER.pack(new.level, *new[:-1]))
+            cell = new.to_cell(self._number + 1)
             self._update_from(
                 await self._log.directory.raise_cell(cell, request_deadline(self._log))
             )
 
     def _update_from(self, cell: Cell) -> None:
-        if (level := int.from_bytes(cell.value[:2])) > LATEST_LEVEL:
-            raise NewerFormatError(level, "the checkpoint pointer")
-        if len(cell.value) != _POINTER.size:
-            raise ConflictError(
-                f"the gateways' checkpoint pointer has {len(cell.value)} bytes, not {_POINTER.size}"
-            )
+        pointer = CheckpointPointer.of_cell(cell)
         if cell.number > self._number:
-            _, *fields = _POINTER.unpack(cell.value)
-            self._number, self.pointer = cell.number, CheckpointPointer._make([*fields, level])
+            self._number, self.pointer = cell.number, pointer
 
     async def write(
         self,

@@ -206,7 +206,7 @@ def test_process_that_left_without_a_bound_fails_with_a_remedy() -> None:
     machine.loop.run(serve())
     (error,) = machine.failures
     assert isinstance(error, UnitRemovedError)
-    assert "format it again" in str(error)
+    assert "keep it for corfu recover salvage" in str(error)
     assert machine.new_identities == []
 
 

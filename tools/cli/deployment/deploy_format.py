@@ -242,7 +242,7 @@ def _require_majority(bootstrap: Bootstrap, id_: ReplicaId, statuses: Sequence[S
     if not others:
         raise CommandError(
             f"replica {id_} is the cluster's only replica, so no other can restore its state: "
-            "mount its disk, or create a new cluster with corfu deploy init",
+            "mount its disk, or keep the units' folders and run corfu recover salvage",
             Status.NO,
         )
     if added := set(others.values()) - {each.address for each in bootstrap.replicas}:
@@ -252,7 +252,8 @@ def _require_majority(bootstrap: Bootstrap, id_: ReplicaId, statuses: Sequence[S
         raise CommandError(
             f"replica {id_} can be formatted again only while {len(others) // 2 + 1} of the other "
             f"{len(others)} replicas run with their data, and {len(voters)} did so: start them and "
-            "try again. If this cluster has never run, generate it again with corfu deploy init",
+            "try again, or see corfu recover --help if their disks are lost. "
+            "If this cluster has never run, generate it again with corfu deploy init",
             Status.UNAVAILABLE,
         )
 

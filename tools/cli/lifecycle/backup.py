@@ -91,7 +91,7 @@ def create(url: str, follow: bool, keep_s: int | None, opts: CommonOptions) -> N
     """Copy everything that is new since the last backup, and add a restore point."""
     require_role(Role.ADMIN, "a backup")
     settings = BackupSettings(keep_s=keep_s, timeout_s=opts.timeout)
-    with _writable(url) as store, progress_line() as progress:
+    with writable_store(url) as store, progress_line() as progress:
         progress("connecting")
         point = opts.run(lambda log: _back_up(log, store, settings, progress, opts, follow=follow))
     if point.missed_from is not None or not all(gap.is_deleted for gap in point.gaps):
@@ -99,7 +99,7 @@ def create(url: str, follow: bool, keep_s: int | None, opts: CommonOptions) -> N
 
 
 @contextmanager
-def _writable(url: str) -> Iterator[ArchiveStore]:
+def writable_store(url: str) -> Iterator[ArchiveStore]:
     """Yield the store at a URL. A folder is created and locked."""
     if (folder := folder_of(url)) is None:
         yield open_store(url)

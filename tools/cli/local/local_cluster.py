@@ -347,7 +347,8 @@ class LocalCluster:
         if all(WAITING_LOG_TEXT in process.output() for process in units):
             raise CommandError(
                 f"{self.folder} was not stopped cleanly before the last reboot, so with --sync os "
-                "it may have lost acknowledged entries: start over with another --data",
+                "it may have lost acknowledged entries: keep it for corfu recover salvage, and "
+                "start over with another --data",
                 Status.LOCAL,
             )
 

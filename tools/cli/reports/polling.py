@@ -21,6 +21,7 @@ from corfu.health import (
     with_overload,
     with_refused,
     with_socket_buffers,
+    with_vacancies,
 )
 from corfu.keys import AccessKey
 from corfu.messages import (
@@ -313,7 +314,7 @@ async def _take_snapshot(
     counts = {each.address: each.counts or {} for each in found}
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
-    health = await client.with_trim_holds(health, counts)
+    health = await client.with_trim_holds(with_vacancies(health, counts), counts)
     archive = await read_archive(client, health, counts)
     archive = await read_loss(client, archive, None if before is None else before.archive)
     health = with_archive(health, archive)

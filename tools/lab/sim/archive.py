@@ -56,7 +56,7 @@ class SimulatedArchive:
     def __init__(self, world: World) -> None:
         self._world = world
         options = world.options
-        store = SimObjectStore(world) if options.object_store else None
+        store = self.object_store = SimObjectStore(world) if options.object_store else None
         stores = {} if store is None else {STORE_URL: store}
         world.archiver_hosts += [
             archiver_host(world, number + 1, options.archiver, stores)

@@ -16,6 +16,7 @@ from corfu.archiver.settings import ArchiverSettings
 from corfu.formats.compression import Compression
 from corfu.gateway.kafka.state.levels import FIRST_LEVEL, LATEST_LEVEL
 
+from .disasters import with_disasters
 from .draw import draw
 from .options import (
     ARCHIVE_STEPS,
@@ -61,7 +62,9 @@ def draw_features(seed: int) -> frozenset[str]:
 
 
 def draw_with_features(seed: int, features: Collection[str]) -> Options:
-    """Return a seed's options with any subset of `FEATURES`."""
+    """Return a seed's options with any subset of `FEATURES`, and "disasters"."""
+    if "disasters" in features:
+        return with_disasters(draw_with_features(seed, {*features} - {"disasters"}))
     options = draw_with_gateways(seed) if "kafka" in features else draw(seed)
     if "archive" in features:
         options = with_archive(options, seed)
@@ -236,6 +239,8 @@ def _with_pulsar(options: Options, seed: int) -> Options:
 def _with_small_cluster(options: Options) -> Options:
     """Return the options with one replica and one chain, unless the run's faults need more."""
     if options.goals or options.machines or options.kinds in (RESTORE_KINDS, OUTAGE_KINDS):
+        return options
+    if options.disasters:
         return options
     width = min(2, options.units_per_chain)
     return replace(options, replicas=1, chains=1, units_per_chain=width, spares=0, keys="off")

@@ -28,6 +28,9 @@ RULES = ("nonce", "plain", "three-times", "tag", "role", "pass", "copy", "revoke
 PLAINTEXT = b""
 """Key name used for a datagram that is not encrypted."""
 
+RECOVERY_ADDRESS = Address("10.0.251.1", 7000)
+"""The machine of `corfu recover`, which has the servers' key."""
+
 AGE_S_MAX = 120.0
 """Maximum age at which an encrypted datagram may be accepted, by the receiver's clock."""
 
@@ -195,6 +198,8 @@ class LinkAuditor:
         """Return the rule that forbids accepting an encrypted datagram, or None."""
         name, direction = key_name_of(original.data), original.data[2]
         host = self._world.host_at.get(target)
+        if RECOVERY_ADDRESS in (target, original.source):
+            return None if direction == _TO_SERVER else "role: a reply under a client's key"
         if host is None:
             # Clients match replies by request id, so they may accept duplicates.
             is_own = direction == _TO_CLIENT and self._world.key_at.get(target) == name

@@ -220,14 +220,15 @@ def is_redundant(world: World, host: Host) -> bool:
     layout = states[0].active
     number = world.units.index(host) + 1
     return all(
-        any(_is_serving(world, layout, id_) for id_ in chain if id_ != number)
+        any(is_serving(world, layout, id_) for id_ in chain if id_ != number)
         for segment in layout.segments
         for chain in segment.chains
         if number in chain
     )
 
 
-def _is_serving(world: World, layout: Layout, id_: UnitId) -> bool:
+def is_serving(world: World, layout: Layout, id_: UnitId) -> bool:
+    """Return True if the incarnation that a layout lists runs, and has served an epoch."""
     host = world.units[id_ - 1]
     process = host.process
     if not isinstance(process, UnitProcess) or not process.serves or host.paused:

@@ -47,6 +47,7 @@ class Nemesis:
         self._rng = generator("faults", world.seed)
         self._tasks: list[asyncio.Task[None]] = []
         self._scheduler: asyncio.Task[None] | None = None
+        self._drawn = 0
         self._no_rot = asyncio.Event()
         self._no_rot.set()
         self.injected: list[Fault] = []
@@ -88,7 +89,6 @@ class Nemesis:
 
     async def _schedule(self) -> None:
         options, loop = self._world.options, self._world.loop
-        number = 0
         while True:
             await asyncio.sleep(self._rng.expovariate(1 / options.fault_gap_s))
             await self._no_rot.wait()
@@ -110,7 +110,7 @@ class Nemesis:
             has_archive_faults = options.archivers and options.archive_kinds
             if has_archive_faults and self._rng.random() < options.archive_fault_share:
                 kind = self._rng.choice(options.archive_kinds)
-            number += 1
+            number = self._drawn = self._drawn + 1
             if options.only_faults is not None and number not in options.only_faults:
                 continue
             self.injected.append(Fault(number, loop.now, kind))

@@ -223,6 +223,9 @@ class Options:
     parallel_persist: bool = UnitSettings().parallel_persist
     """Whether units forward before their own fsync."""
 
+    disasters: bool = False
+    """Whether most replicas are lost, or a chain loses power, in the middle of the run."""
+
     minority_stops: bool = False
     """Whether to check liveness: after healing, stop a minority and require client progress."""
 

@@ -78,7 +78,9 @@ def missing_redundancy(world: World) -> str | None:
     for segment in layout.segments:
         for chain in segment.chains:
             # An abandoned chain stays empty. The history checker is given the lost ranges.
-            if len(chain) < width and (chain or not world.options.goals):
+            if len(chain) < width and (
+                chain or not (world.options.goals or world.options.disasters)
+            ):
                 return f"chain {chain} of the segment at {segment.start}"
     return placement_problem(state, world.locations)
 

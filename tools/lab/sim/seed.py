@@ -12,7 +12,7 @@ from corfu.errors import UnavailableError
 from corfu.keys import Role
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Outcome, Trim
-from corfu.tools.lab.history.options import CheckOptions
+from corfu.tools.lab.history.options import CheckOptions, LostChain
 from corfu.tools.lab.workload.final_log import FinalLogError, compare_units, read_final_log
 from corfu.tools.lab.workload.recorder import Recorder
 from corfu.tools.lab.workload.records import create_streams
@@ -20,6 +20,7 @@ from corfu.tools.lab.workload.workload import Workload
 from corfu.types import Offset
 
 from .archive import SimulatedArchive
+from .disasters import Disasters
 from .draw import draw
 from .gateway_fleet import fleet_faults
 from .group_faults import GroupFaults
@@ -183,8 +184,7 @@ async def _run(
         operator.begin()
     if keys is not None:
         keys.begin()
-    await _work(world, history)
-    await nemesis.heal()
+    lost = await _work_under_faults(world, nemesis, archive, history)
     if archive is not None:
         archive.stop_writing()
     try:
@@ -213,7 +213,7 @@ async def _run(
         raise RuleBroken(f"liveness: not recovered in {options.settle_s} s: {pending}") from None
     compare_replicas(world)
     if options.clients:
-        _check_history(history, final, groups, operator)
+        _check_history(history, final, groups, lost if operator is None else operator.lost_chains())
     large.check(final)
     if gateways is not None:
         gateways.check(final if archive is None else archive.for_topics(final))
@@ -315,12 +315,12 @@ async def _end_work(
 
 
 def _check_history(
-    history: list[Operation], final: FinalLog, groups: SimulatedGroups, operator: Operator | None
+    history: list[Operation], final: FinalLog, groups: SimulatedGroups, lost: tuple[LostChain, ...]
 ) -> None:
     options = groups.world.options
     known = CheckOptions(
         allow_lost_unshown=options.may_lose,
-        lost_chains=() if operator is None else operator.lost_chains(),
+        lost_chains=lost,
         leases_hold=groups.leases_hold,
         appends_complete=not (
             options.gateways or options.large_writers or options.archivers or options.has_tables
@@ -359,6 +359,22 @@ async def _create_streams(world: World) -> None:
     async with await world.client()[0].open() as log:
         await log.tail()
         await create_streams(log)
+
+
+async def _work_under_faults(
+    world: World, nemesis: Nemesis, archive: SimulatedArchive | None, history: list[Operation]
+) -> tuple[LostChain, ...]:
+    """Run the faults, and again after the run's disaster. Return what the disaster has cost."""
+    await _work(world, history)
+    await nemesis.heal()
+    if not world.options.disasters:
+        return ()
+    disasters = Disasters(world, None if archive is None else archive.object_store)
+    await disasters.run()
+    nemesis.begin()
+    await _work(world, history)
+    await nemesis.heal()
+    return tuple(disasters.lost_chains)
 
 
 async def _work(world: World, history: list[Operation]) -> None:

@@ -26,7 +26,7 @@ from corfu.tools.cli.gateways.gateway import require_extra
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 
-from .features import FEATURES, draw_features, draw_with_features, with_low_cost
+from .features import draw_features, draw_with_features, with_low_cost
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
 from .seed import SeedReport
@@ -185,6 +185,9 @@ settings that still fail.
 @click.option("--transactions", is_flag=True, help="Add tables, processing and mirrors.")
 @click.option("--queue", is_flag=True, help="Add a work queue, with workers that fail.")
 @click.option("--mixed", is_flag=True, help="Let each seed add a random subset of those five.")
+@click.option(
+    "--disasters", is_flag=True, help="Lose most replicas or a chain's power, and recover."
+)
 @click.option("--shrink", "to_shrink", type=int, metavar="SEED", help="Minimize a failing seed.")
 @click.option("--no-shrink", is_flag=True, help="Do not minimize a failing seed.")
 @click.option("--trace", is_flag=True, help="Print every run's event list and trace hash.")
@@ -210,7 +213,7 @@ def simulate(
         require_extra()
     if mixed or features["pulsar"]:
         require_pulsar_extra()
-    choices = SeedChoices(mode, sets, frozenset(name for name in FEATURES if features[name]), mixed)
+    choices = SeedChoices(mode, sets, frozenset(name for name in features if features[name]), mixed)
     try:
         choices.options(start)
     except (OverrideError, ValueError) as error:

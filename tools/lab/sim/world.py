@@ -35,6 +35,7 @@ from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import Bootstrap, ReplicaState
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.settings import UnitSettings
+from corfu.storage_units.storage.identity import UnitRemovedError
 from corfu.types import (
     Address,
     ClusterId,
@@ -648,6 +649,9 @@ class Host:
 
     def _died(self, error: BaseException) -> None:
         self.world.note(self.name, f"dies of {error!r}")
+        if isinstance(error, UnitRemovedError) and "lost majority" in self.world.faults:
+            self.world.loop.call_soon(self._return_as_spare, context=self.world.network.context)
+            return
         if isinstance(error, ExpelledError):
             self.world.retire(self)
         elif not isinstance(error, Crashed | OSError) or not self.may_crash:
@@ -659,6 +663,10 @@ class Host:
         """Restart the process after the unit has taken a new incarnation."""
         self.world.note(self.name, "is reborn")
         self.world.loop.call_soon(self._start_again, context=self.world.network.context)
+
+    def _return_as_spare(self) -> None:
+        self.world.wipe(self)
+        self.start()
 
     def _start_again(self) -> None:
         self.kill()

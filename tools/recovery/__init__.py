@@ -1,0 +1,1 @@
+"""Disaster recovery: from lost replicas, and from the power loss of a chain. Uses only ports."""

@@ -1,0 +1,101 @@
+"""Finds the archive's current manifest without the sequencer, from the files that exist."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from xxhash import xxh3_64_intdigest
+
+from corfu.archiver.data_file import decode_footer
+from corfu.archiver.manifest import (
+    MANIFEST,
+    DataFile,
+    Manifest,
+    check_digest,
+    number_in,
+    stored_file,
+)
+from corfu.archiver.store import ArchiveStore, BadFileError
+from corfu.messages import StoredFile
+from corfu.types import ClusterId, StreamId
+
+from .servers import RecoveryError
+
+
+@dataclass(frozen=True)
+class FoundArchive:
+    """The newest manifest, if possible one whose files all exist. `file` is None without any."""
+
+    stores: Sequence[ArchiveStore]
+    file: StoredFile | None
+    manifest: Manifest
+
+    async def streams_of(self, file: DataFile) -> set[StreamId]:
+        """Return the streams that have records in a data file. Raises StoreError."""
+        length, problems = file.stored.size - file.footer_at, []
+        for store in self.stores:
+            try:
+                blocks = decode_footer(file, await store.get(file.name, file.footer_at, length))
+                return {stream for block in blocks for stream in block.contents.streams}
+            except BadFileError as error:
+                problems.append(error)
+        raise problems[0]
+
+
+async def read_any_copy(stores: Sequence[ArchiveStore], file: StoredFile) -> bytes:
+    """Return a file from the first store that has it intact. Raises StoreError."""
+    problems = []
+    for store in stores:
+        try:
+            check_digest(file, data := await store.get(file.name, 0, file.size))
+        except BadFileError as error:
+            problems.append(error)
+        else:
+            return data
+    raise problems[0]
+
+
+async def find_archive(stores: Sequence[ArchiveStore], cluster: ClusterId) -> FoundArchive:
+    """Return the archive in an object store, or in the folders of some archivers.
+
+    The newest manifest may never have been committed. It is valid all the same, because it was
+    made from the last committed one and from closed offsets.
+
+    Raises:
+        RecoveryError: There are manifests, but none can be used.
+        StoreError: A store has failed.
+    """
+    listings = [await store.sizes(cluster.hex()) for store in stores]
+    names = {name for listing in listings for name in listing if number_in(name, cluster)}
+    found, problems = [], []
+    for name in sorted((name for name in names if name.endswith(MANIFEST)), reverse=True):
+        for store, listing in zip(stores, listings, strict=True):
+            try:
+                if name in listing:
+                    data = await store.get(name, 0, listing[name])
+                    found.append(FoundArchive(stores, *_verified(name, data, cluster)))
+                    break
+            except BadFileError as error:
+                problems.append(error)
+    if problems and not found:
+        raise RecoveryError(f"{problems[0]}: give the folders of all archivers, with --archive")
+    complete = [each for each in found if names >= {file.name for file in each.manifest.files}]
+    return next(iter(complete or found), FoundArchive(stores, None, Manifest()))
+
+
+def _verified(name: str, data: bytes, cluster: ClusterId) -> tuple[StoredFile, Manifest]:
+    """Decode a manifest, whose name is the only record of its digest. Raises BadFileError."""
+    file = StoredFile(name, len(data), xxh3_64_intdigest(data))
+    manifest = Manifest.decode(file, data)
+    if file != stored_file(cluster, manifest.number, MANIFEST, data):
+        raise BadFileError(name, "is damaged: it fails its digest")
+    return file, manifest
+
+
+def unexplained_trim(trim_mark: int) -> RecoveryError:
+    """Return the refusal to go on while dropped offsets may be in an archive that was not given."""
+    return RecoveryError(
+        f"the units have dropped the offsets below {trim_mark:,}: add --archive with the archive's "
+        "URL or an archiver's folder. If there is no archive, add --trimmed"
+    )

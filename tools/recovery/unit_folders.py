@@ -1,0 +1,109 @@
+"""Reads the log from the folders of stopped units, without changing them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from corfu.generations import generation_of
+from corfu.storage_units.storage.offline import OfflineStore
+from corfu.tools.backup.files import EntryRow
+from corfu.types import OFFSET_MAX, Offset, Range, State, UnitId
+
+from .servers import RecoveryError, chain_offsets, ids_text
+
+
+class UnitFolders:
+    """The log that some folders hold together.
+
+    Attributes:
+        layout: The newest layout that any of them knows.
+        requires_keys: Whether any of them refuses clients without a key.
+        offsets: From the trim mark to the end of what any of them holds.
+    """
+
+    def __init__(self, folders: Sequence[OfflineStore]) -> None:
+        """Raises RecoveryError unless the folders are of one cluster, which has run."""
+        states = [folder.store.unit_state for folder in folders]
+        if len(clusters := {state.cluster.hex() for state in states}) > 1:
+            raise RecoveryError(f"the folders belong to the clusters {', '.join(sorted(clusters))}")
+        if not (layouts := [state.layout for state in states if state.layout is not None]):
+            raise RecoveryError("no folder is that of a unit that has been in a chain")
+        layout = self.layout = max(layouts, key=lambda each: each.epoch)
+        generation = generation_of(layout.epoch)
+        if old := [s.unit for s in states if s.sealed and generation_of(s.sealed) < generation]:
+            raise RecoveryError(
+                f"units {ids_text(old)} have missed a recovery, so their log may differ from that "
+                "of the others: salvage them separately"
+            )
+        self.requires_keys = any(folder.requires_keys for folder in folders)
+        self._folders = folders
+        self._members: dict[UnitId, list[OfflineStore]] = {}
+        listed = {(unit.id, unit.incarnation) for unit in layout.units}
+        for folder, state in zip(folders, states, strict=True):
+            if (state.unit, state.incarnation) in listed:
+                self._members.setdefault(state.unit, []).append(folder)
+        self._with_losses = [state for state in states if state.lost]
+        self._closed_until = max(state.closed_until for state in states)
+        end = max(folder.store.horizon(is_head=False) for folder in folders)
+        self.offsets = Range(max(state.trim_mark for state in states), end)
+
+    def missing_chains(self) -> list[tuple[UnitId, ...]]:
+        """Return the chains with untrimmed offsets of which no folder was given."""
+        found = chain_offsets(self.layout, Range(self.offsets.start, OFFSET_MAX))
+        return sorted({chain for chain, _ in found if self._members.keys().isdisjoint(chain)})
+
+    def notes(self) -> list[str]:
+        """Describe why entries beyond the end may have existed."""
+        notes, end = [], self.offsets.end
+        if missing := {unit.id for unit in self.layout.units} - self._members.keys():
+            notes.append(
+                f"the folders of units {ids_text(missing)} were not given. If the cluster has gone "
+                f"on with only those, the entries from offset {end:,} on are missing"
+            )
+        return notes + [
+            f"units {ids_text(chain)} were not stopped cleanly with --sync os, so entries from "
+            f"offset {end:,} on may be missing"
+            for chain in self.layout.open_segment.chains
+            if (own := self._folders_of(chain)) and all(each.has_lost_power for each in own)
+        ]
+
+    def _folders_of(self, chain: tuple[UnitId, ...]) -> list[OfflineStore]:
+        return [folder for id_ in chain for folder in self._members.get(id_, ())]
+
+    def rows(self, start: Offset) -> Iterator[EntryRow]:
+        """Yield the entries and the LOST offsets from `start` on, in log order."""
+        for offset in map(Offset, range(start, self.offsets.end)):
+            if (entry := self.entry_at(offset)) != b"":
+                yield EntryRow(offset, entry)
+
+    def entry_at(self, offset: Offset) -> bytes | None:
+        """Return an offset's entry, no bytes for junk, or None if it is LOST."""
+        chain = self.layout.segment_of(offset).chain_of(offset)
+        if not chain or any(state.is_lost(offset) for state in self._with_losses):
+            return None
+        members = self._folders_of(chain)
+        # Rule `head-decides`. A unit outside the chain may hold a value that lost, unless the
+        # offset was closed while it was a member.
+        others = (each for each in self._folders if offset < each.store.unit_state.closed_until)
+        for folders in (members, others):
+            for folder in folders:
+                if (value := folder.read(offset)) is not None:
+                    return value.entry
+        complete = [folder for folder in members if _is_complete(folder)]
+        # Rule `new-head-holds`.
+        for folder in complete:
+            if (value := folder.read(offset, tentative=True)) is not None:
+                return value.entry
+        # An acknowledged entry is at every unit of its chain (rules `bad-never-empty` and
+        # `torn-everywhere-empty`).
+        is_unwritten = any(
+            each.store.state(offset) is State.EMPTY or offset in each.store.damage.doubtful
+            for each in complete
+        )
+        return b"" if is_unwritten and offset >= self._closed_until else None
+
+
+def _is_complete(folder: OfflineStore) -> bool:
+    """Return True if a folder shows a record, intact or not, for all that it has acknowledged."""
+    damage = folder.store.damage
+    return not (folder.has_lost_power or damage.serials or damage.missing)
