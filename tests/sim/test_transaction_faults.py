@@ -32,7 +32,7 @@ from tests.planted.mirrors import mirror_options
 from tests.sim.archive import archive_test
 from tests.sim.gateways import OPTIONS
 from tests.sim.harness import passing_run
-from tests.sim.mirrors import SHOP, opened, running, sell_all
+from tests.sim.mirrors import SHOP, catch_up, opened, running, sell_all
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
@@ -172,7 +172,7 @@ async def test_promotion_warns_until_a_whole_step_has_read_only_the_units(east):
     log, west = await east.archive_on(), Target(east)
     await create_group(east, log, "seller", "carts")
     spec = MirrorSpec(("carts",), ("seller",), "")
-    await run_until_killed(await opened(east, west, spec), 1)
+    await catch_up(east, west, spec)
     await log.stream("carts").append(b"evicted")
     await east.run_archive(log)
     await log.stream("carts").append(b"on the units")

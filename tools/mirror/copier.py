@@ -228,7 +228,6 @@ class Mirror:
     async def _store_snapshot(self, snapshot: SourceSnapshot, shapes: SourceShapes) -> None:
         """Store the consumers, once all records below a later tail are copied."""
         store, limit = self._store, self._state.listed_until
-        await self._store_groups(snapshot.groups)
         # A job is parked before a cursor passes it, and stays parked until a cursor is reset.
         rows = encode_queues(snapshot.queues, limit) | snapshot.pulsar_rows
         for name in self._source_groups.keys() - snapshot.groups.keys():
@@ -238,6 +237,7 @@ class Mirror:
                 {k: v for k, v in decode_queues(store.rows).items() if k == own}, limit
             )
         await store.replace_rows((PARKED_PREFIX, CURSOR_PREFIX, PULSAR_PREFIX), rows)
+        await self._store_groups(snapshot.groups)
         if snapshot.kafka is not None:
             await store.replace_rows((KAFKA_PREFIX,), snapshot.kafka.rows(limit))
         await store.put_streams(
