@@ -131,8 +131,7 @@ def limits_text(limits: StreamPolicy | Retention) -> str:
 
 
 def _policy_text(owner: PolicyOwner, policy: StreamPolicy) -> str:
-    keeps = "keeps at least" if owner is PolicyOwner.UNADOPTED else "keeps"
-    parts = ["the log's retention" if policy.inherits else f"{keeps} {limits_text(policy)}"]
+    parts = ["the log's retention" if policy.inherits else f"keeps {limits_text(policy)}"]
     if policy.compacts and owner is not PolicyOwner.UNADOPTED:
         times = {
             "tombstones": policy.tombstones_s,
@@ -140,5 +139,9 @@ def _policy_text(owner: PolicyOwner, policy: StreamPolicy) -> str:
             "maximum lag": policy.lag_s_max,
         }
         parts += ["compacted", *(f"{k} {duration_text(s)}" for k, s in times.items() if s)]
-    setters = {PolicyOwner.TOPIC: "Kafka configs", PolicyOwner.GATEWAY: "gateway clients"}
-    return ", ".join([*parts, f"set by {setters[owner]}"] if owner in setters else parts)
+    notes = {
+        PolicyOwner.TOPIC: "set by Kafka configs",
+        PolicyOwner.GATEWAY: "set by gateway clients",
+        PolicyOwner.UNADOPTED: "only as a minimum",
+    }
+    return ", ".join([*parts, notes[owner]] if owner in notes else parts)
