@@ -13,20 +13,19 @@ from corfu.client.empty_ranges import record_empty_range
 from corfu.client.log_client import LogClient
 from corfu.client.stream_policies import store_deletion
 from corfu.display import size_text
-from corfu.escaping import escape_name
 from corfu.keys import Role
 from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamState
 from corfu.places import trim_end
-from corfu.tools.cli.clients.group_listing import list_groups
 from corfu.tools.cli.clients.stream_policy import StreamBytes, measure, read_state
 from corfu.tools.cli.common.arguments import OFFSET, OffsetCommand
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
-from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
 from corfu.tools.cli.lifecycle.archive_progress import wait_for_worker
 from corfu.types import Offset
+
+from .deletion_warnings import deletion_warnings
 
 _EPILOG = """\
 The archive must be on. The command returns once the storage units have evicted those offsets, so
@@ -61,7 +60,7 @@ Examples:
   corfu stream rm scratch              asks first on a terminal
   corfu stream rm scratch --dry-run    show the effect without applying it
 
-This is refused while a consumer group reads the stream. A later append brings the name back.
+This is refused while a group or a queue reads the stream. A later append brings the name back.
 
 {_EPILOG}"""
 )
@@ -135,30 +134,9 @@ async def _plan(log: LogClient, name: str, offset: Offset | None) -> _Deletion:
     status, tail = await log.archive.status(request_deadline(log)), await log.tail()
     before = max(state.start, status.log_start)
     start = max(before, tail if offset is None else trim_end(offset, status.log_start, tail))
-    await _check_readers(log, name, start, hides=offset is None)
+    for warning in await deletion_warnings(log, name, start, hides=offset is None):
+        warn(warning)
     # Without a policy, the measurement counts only what this deletion removes.
     trial = replace(state, owner=PolicyOwner.ADMIN, policy=KEEP_FOREVER, start=start)
     size = StreamBytes.of(await measure(log, trial), state.stream)
     return _Deletion(name, state, before, start, offset is None, size, start <= status.archived)
-
-
-async def _check_readers(log: LogClient, name: str, start: Offset, *, hides: bool) -> None:
-    """Warn about groups and Kafka clients. Raise CommandError if a group prevents a deletion."""
-    listing = await list_groups(log)
-    for group in (each for each in listing.native if name in each.streams):
-        if hides:
-            raise CommandError(
-                f"the group {group.name} reads stream {name}: remove it first "
-                f"(corfu group rm {group.name})",
-                Status.USAGE,
-            )
-        if group.cursor.offset < start:
-            warn(f"the group {group.name} is at {group.cursor}, and may miss records")
-    for kafka in listing.kafka:
-        if any(lag for (topic, _), lag in kafka.lag.items() if topic == name):
-            warn(f"the Kafka group {escape_name(kafka.name)} is behind, and may miss records")
-    if (shape := log.directory.shapes.get(name)) is not None:
-        if shape.compacted:
-            warn(f"{name} is a compacted Kafka topic, in which a program may keep its state")
-        if hides:
-            warn(f"the Kafka topic {name} remains, without records: a Kafka client can delete it")

@@ -1,0 +1,110 @@
+"""Finds the consumers that a deletion affects, and the state that outlives a deleted stream."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Iterator, Mapping
+
+from corfu.client.log_client import LogClient
+from corfu.errors import CorfuError
+from corfu.escaping import escape_name
+from corfu.queues.ranges import parked_records, stored_ranges
+from corfu.queues.table import QueueTable
+from corfu.tools.cli.clients.group_listing import GroupListing, list_groups
+from corfu.tools.cli.clients.queue_client import queue_of_group
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.tables import counted
+from corfu.tools.mirror.catalogs import CatalogReader
+from corfu.tools.mirror.subscriptions import SubscriptionReader
+from corfu.tools.stream_state import (
+    KAFKA_GROUPS,
+    KINESIS_CONSUMERS,
+    PULSAR_SUBSCRIPTIONS,
+    SCHEMAS,
+    StateKind,
+)
+from corfu.types import Offset
+
+
+async def deletion_warnings(log: LogClient, name: str, start: Offset, *, hides: bool) -> list[str]:
+    """Return the warnings for deleting a stream's records below `start`, or the whole stream.
+
+    Raises:
+        CommandError: `hides` is set, and a group or a queue reads the stream.
+    """
+    listing, warnings, queues = await list_groups(log), [], []
+    for group in (each for each in listing.native if name in each.streams):
+        queue = await queue_of_group(log, group.name)
+        reader, own = ("group", group.name) if queue is None else ("queue", queue)
+        if hides:
+            raise CommandError(
+                f"the {reader} {own} reads stream {name}: remove it first "
+                f"(corfu {reader} rm {own})",
+                Status.USAGE,
+            )
+        if group.cursor.offset < start:
+            warnings.append(f"the {reader} {own} is at {group.cursor}, and may miss records")
+        if queue is not None:
+            queues.append(queue)
+    warnings += _kafka_warnings(log, listing, name, hides=hides)
+    try:
+        warnings += [each async for each in _queue_warnings(log, queues, start)]
+        warnings += [each async for each in _gateway_warnings(log, name, start, hides=hides)]
+    except CorfuError as error:
+        # A deletion is the remedy for a full archive, so unreadable tables must not prevent it.
+        warnings.append(f"the effect on queues, Pulsar and Kinesis is unknown: {error}")
+    return warnings
+
+
+def _kafka_warnings(
+    log: LogClient, listing: GroupListing, name: str, *, hides: bool
+) -> Iterator[str]:
+    if listing.problem:
+        yield listing.problem
+    for group in listing.kafka:
+        if any(lag for (topic, _), lag in group.lag.items() if topic == name):
+            yield f"the Kafka group {escape_name(group.name)} is behind, and may miss records"
+    if (shape := log.directory.shapes.get(name)) is not None:
+        if shape.compacted:
+            yield f"{name} is a compacted Kafka topic, in which a program may keep its state"
+        if hides:
+            has_groups = any(topic == name for each in listing.kafka for topic, _ in each.offsets)
+            yield _remains("Kafka", f"topic {name}", {KAFKA_GROUPS: has_groups})
+
+
+async def _queue_warnings(log: LogClient, queues: list[str], start: Offset) -> AsyncIterator[str]:
+    """Parked jobs lie below a queue's cursor, so the cursor does not show their loss."""
+    for queue in queues:
+        rows = await QueueTable(log.internals, queue, "skip").rows()
+        parked, _ = parked_records(rows, stored_ranges(rows))
+        if count := sum(position.offset < start for position in parked):
+            yield f"the queue {queue} may lose {counted(count, 'delayed or unfinished job')}"
+
+
+async def _gateway_warnings(
+    log: LogClient, name: str, start: Offset, *, hides: bool
+) -> AsyncIterator[str]:
+    catalogs = await CatalogReader(log, [name]).read(await log.tail())
+    if name in catalogs.topics and not json.loads(catalogs.topics[name])["is_deleted"]:
+        partitions, _ = await SubscriptionReader(log).read({name: log.directory.known[name]})
+        # The name of a subscription's queue starts with its partition, as a u16.
+        behind = {
+            queue[2:].decode(errors="replace")
+            for (_, queue), state in partitions.items()
+            if min([*state.parked, *(cursor for *_, cursor in state.cursors)]).offset < start
+        }
+        for subscription in sorted(behind):
+            yield f"the Pulsar subscription {escape_name(subscription)} may miss messages"
+        if hides:
+            kinds = {PULSAR_SUBSCRIPTIONS: bool(partitions), SCHEMAS: name in catalogs.schemas}
+            yield _remains("Pulsar", f"topic {name}", kinds)
+    if hides and (row := catalogs.kinesis.get(name)) is not None and not row.is_deleted:
+        yield _remains("Kinesis", f"stream {name}", {KINESIS_CONSUMERS: bool(row.consumers)})
+
+
+def _remains(protocol: str, what: str, kinds: Mapping[StateKind, bool]) -> str:
+    kept = [kind.name.removeprefix(f"{protocol} ") for kind, exists in kinds.items() if exists]
+    rest = f", but with its {' and '.join(kept)}" if kept else ""
+    return (
+        f"the {protocol} {what} remains, without records{rest}: a {protocol} client can delete it"
+    )
