@@ -51,6 +51,7 @@ SHELLS = (
     "corfu/fastpath/__init__.py",
     "corfu/sync",
     "archiver/s3.py",
+    "archiver/s3_environment.py",
     "archiver/server.py",
     "gateway/hosting.py",
     "gateway/http_server.py",

@@ -235,7 +235,8 @@ class ArchiveHandler:
             self._directory.ask_to_retry(message, sender)
 
     def _on_set_policy(self, message: SetStreamPolicy, sender: Address, now: float) -> None:
-        change, core = message.change, self._core
+        change = message.change
+        core = self._core
         may_open = (
             core.leads and core.directory.has_archive and not core.directory.supports_table_policies
         )

@@ -10,10 +10,8 @@ OTHER_NAME = r'(?:environ\.get\(|environ\[|getenv\(|envvar=|_VARIABLE = |(?="AWS
 UNLISTED = {
     "PATH",
     "PYTHONUNBUFFERED",
-    # The nemesis sets these for its own boto3 client.
+    # The nemesis removes these for its own boto3 client.
     "AWS_",
-    "AWS_CONFIG_FILE",
-    "AWS_SHARED_CREDENTIALS_FILE",
 }
 
 
