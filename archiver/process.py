@@ -127,7 +127,7 @@ class ArchiverProcess:
             self._datagrams, cluster=cluster, settings=settings.link, rng=self._rng,
             entropy=self._entropy, loop=self._loop, core=lambda _: _Core(self._counts),
             on_fatal=self._fail, native=self._native, log=self._log_line, on_event=self._on_message,
-            key=self._key_manager.policy,
+            key=self._key_manager.policy, servers=lambda: settings.sequencers,
         )  # fmt: skip
         self._key_manager.attach(driver)
         if driver.handshaker is not None:

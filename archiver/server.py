@@ -18,10 +18,10 @@ from corfu.fastpath import native
 from corfu.keys import ClusterKey
 from corfu.messages import GetStatus, StatusIs
 from corfu.ports import DeniedError, UnansweredError
+from corfu.runtime.binding import ServerAddresses, choose_server_addresses, host_towards
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.endpoint import client_driver
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
-from corfu.runtime.resolver import resolve_host
 from corfu.runtime.server_log import ServerLog
 from corfu.runtime.serving import (
     announce_ready,
@@ -31,7 +31,6 @@ from corfu.runtime.serving import (
     real_ports,
     reporting_drops,
 )
-from corfu.runtime.sockets import source_towards
 from corfu.runtime.udp import BoundDatagrams, bind_udp
 from corfu.types import Address, ClusterId, Incarnation
 
@@ -43,7 +42,6 @@ from .store import ArchiveStore
 DEFAULT_PORT = 9900
 
 _STATUS_TIMEOUT_S = 1.0
-_RESOLVE_TIMEOUT_S = 5.0
 
 
 class StartError(CorfuError):
@@ -185,6 +183,9 @@ async def _bind(options: ServerOptions, log: ServerLog) -> tuple[BoundDatagrams,
     """Open the socket. Return it, and the address to advertise if that is not the socket's."""
     replicas, advertise = options.settings.sequencers, options.settings.advertise
     listen = options.listen or Address(await _local_host(replicas, log), DEFAULT_PORT)
+    listen, advertise = await choose_server_addresses(
+        ServerAddresses(listen, advertise), lambda: replicas, log.write_line
+    )
     is_wildcard = advertise is None and is_unspecified(listen)
     host = await _local_host(replicas, log) if is_wildcard else None
     try:
@@ -199,10 +200,8 @@ async def _local_host(replicas: tuple[Address, ...], log: ServerLog) -> str:
     """Return the IP address from which this machine reaches the replicas, once it has a route."""
     is_reported = False
     while True:
-        for replica in replicas:
-            for address in await resolve_host(replica, _RESOLVE_TIMEOUT_S):
-                if (source := source_towards(address)) is not None:
-                    return source
+        if (source := await host_towards(replicas)) is not None:
+            return source
         if not is_reported:
             log.write_line(f"waiting for a route to {', '.join(map(str, replicas))}")
         is_reported = True

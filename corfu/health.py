@@ -82,6 +82,8 @@ def leader_of(answers: Sequence[StatusIs]) -> StatusIs | None:
 
 def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
     """Assess a cluster from the status replies of its replicas. There must be at least one."""
+    # A replica may have been asked at several of its addresses.
+    answers = list({(each.replica, each.incarnation): each for each in answers}.values())
     leader = leader_of(answers)
     best = leader or max(answers, key=lambda answer: answer.applied)
     replicas = _replicas(answers, best)

@@ -18,6 +18,7 @@ from corfu.ports import Datagrams, Disk, DiskOperation, DiskWorker
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import KeyManager
+from corfu.runtime.resolver import Resolver
 from corfu.types import Address, Epoch, Incarnation, ReplicaId, Slot
 
 from .address_updater import AddressUpdater
@@ -60,6 +61,7 @@ from .settings import SequencerSettings
 from .state.credentials import rules_of
 from .state.directory import Directory
 from .state.model import Bootstrap, ReplicaState, first_state
+from .units.tracker import known_units
 
 _SNAPSHOT_GATHER_S = 0.05
 """Delay before a snapshot, so that slots applied shortly afterwards are included."""
@@ -154,6 +156,7 @@ class ReplicaProcess:
         advertise: Address | None = None,
         sequencers: tuple[Address, ...] = (),
         native: ModuleType | None = None,
+        resolver: Resolver | None = None,
         source_towards: Callable[[Address], str | None] | None = None,
         wall: Callable[[], float] | None = None,
         keys: tuple[ClusterKey, ...] = (),
@@ -173,6 +176,7 @@ class ReplicaProcess:
             advertise: The address at which others reach it, if that is not the bound one.
             sequencers: Further addresses of other replicas, in case all have moved.
             native: The fast-path module; None selects the Python fallback.
+            resolver: Resolves host names. Defaults to the system resolver.
             source_towards: Returns the local IP address used to reach an address. None if the
                 machine has only one.
             wall: Returns the Unix time, to store past epochs and the last backup; None for neither.
@@ -189,6 +193,7 @@ class ReplicaProcess:
         self._on_fatal = on_fatal
         self._advertise = advertise
         self._sequencers = sequencers
+        self._resolver = resolver
         self._source_towards = source_towards
         self._native = native
         self._wall = wall
@@ -262,9 +267,12 @@ class ReplicaProcess:
             on_fatal=self._failed,
             native=self._native,
             log=self._log,
+            resolver=self._resolver,
+            servers=self._server_addresses,
             on_event=self._handle_event,
             key=key_manager.policy,
         )
+        core.locator.resolve = self._driver.resolve
         key_manager.attach(self._driver)
         if self._driver.handshaker is not None:
             self._driver.handshaker.set_address(self._advertise or self._datagrams.address)
@@ -291,6 +299,14 @@ class ReplicaProcess:
             core.backup_handler.restore(read_last_backup(self._disk), began)
             self._spawn(self._save_last_backup(self._wall), "last backup")
         self._spawn(self._address_updater.announce(), "announce")
+
+    def _server_addresses(self) -> list[Address]:
+        core = self.core
+        return [
+            *map(core.paxos.address_of, core.state.replicas),
+            *(unit.address for unit in known_units(core.state)),
+            *(each.address for each in core.archive_handler.archivers(self._loop.time())),
+        ]
 
     async def drain(self) -> None:
         """Shut down cleanly: transfer leadership, commit pending writes, and stop.

@@ -21,6 +21,7 @@ from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.layout import Unit
 from corfu.messages import GetImage, GetState, ImagePart, StateIs
 from corfu.ports import DeniedError, UnansweredError
+from corfu.runtime.binding import ServerAddresses, choose_server_addresses
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.endpoint import client_driver
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
@@ -475,15 +476,25 @@ def _own_address(folder: Path) -> Address:
     raise UsageError("this replica is not in the cluster (yet): pass --listen HOST:PORT")
 
 
+def _listed_servers(folder: Path) -> list[Address]:
+    """Return the addresses of the replicas and units in the folder's snapshot."""
+    with contextlib.closing(FileDisk(folder)) as disk:
+        _, state = read_snapshot(disk)
+    return [each.address for each in state.replicas] + [each.address for each in state.active.units]
+
+
 async def _serve(options: argparse.Namespace, keys: tuple[ClusterKey, ...], log: ServerLog) -> None:
-    listen: Address = options.listen or _own_address(options.folder)
+    given = ServerAddresses(options.listen or _own_address(options.folder), options.advertise)
+    listen, advertise = await choose_server_addresses(
+        given, partial(_listed_servers, options.folder), log.write_line
+    )
     datagrams = await bind_server(listen, log)
     link = link_settings(datagrams.address, options.datagram_bytes)
     run = ServerRun(options.folder, datagrams, log)
     process = ReplicaProcess(
         **run.ports,
         settings=structs.replace(options.settings, link=link),
-        advertise=options.advertise,
+        advertise=advertise,
         sequencers=options.sequencers,
         source_towards=source_towards,
         wall=time.time,

@@ -31,6 +31,7 @@ from corfu.ports import (
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager, rules_operations
+from corfu.runtime.resolver import Resolver
 from corfu.types import Address, ClusterId, Incarnation, Offset, SyncMode, UnitId
 
 from .registrar import Registrar
@@ -154,6 +155,7 @@ class UnitProcess:
         on_fatal: Callable[[Exception], None] | None = None,
         on_new_incarnation: Callable[[], None] | None = None,
         native: ModuleType | None = None,
+        resolver: Resolver | None = None,
         source_towards: Callable[[Address], str | None] | None = None,
         keys: tuple[ClusterKey, ...] = (),
     ) -> None:
@@ -175,6 +177,7 @@ class UnitProcess:
                 `UnitProcess`. Also called after a recovery from a power loss, which keeps the
                 incarnation.
             native: The Rust extension for the fast path, or None to use only Python.
+            resolver: Resolves host names. Defaults to the system resolver.
             source_towards: Returns the IP address from which this machine sends to an address. None
                 if the machine has only one address.
             keys: The cluster keys, oldest first.
@@ -182,6 +185,7 @@ class UnitProcess:
         self._keys = keys
         self._key_manager: KeyManager | None = None
         self._version = FORMAT_VERSION
+        self._resolver = resolver
         self._source_towards = source_towards
         self._disk = disk
         self._worker = worker
@@ -342,6 +346,8 @@ class UnitProcess:
             native=self._native,
             disk_thread=self._disk_thread,
             log=self._log,
+            resolver=self._resolver,
+            servers=self._server_addresses,
             on_event=self._handle_recovery if core is None else self._handle_key_message,
             key=self.key_manager.policy,
         )
@@ -536,6 +542,11 @@ class UnitProcess:
 
     def _layout(self) -> Layout | None:
         return None if self._core is None else self._core.store.unit_state.layout
+
+    def _server_addresses(self) -> tuple[Address, ...]:
+        layout = self._layout()
+        units = () if layout is None else layout.units
+        return (*self._replicas(), *(unit.address for unit in units))
 
     def _replicas(self) -> tuple[Address, ...]:
         layout = self._layout()

@@ -17,6 +17,7 @@ from corfu.addresses import parse_server_address
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.keys import ClusterKey
 from corfu.placement import checked_name
+from corfu.runtime.binding import ServerAddresses, choose_server_addresses
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.portability import read_boot_id
@@ -289,6 +290,11 @@ async def _serve(
     options: argparse.Namespace, keys: tuple[ClusterKey, ...], boot_id: str, log: ServerLog
 ) -> bool:
     """Run the unit until it stops. Return True if it must run again, as a new incarnation."""
+    options.listen, options.advertise = await choose_server_addresses(
+        ServerAddresses(options.listen, options.advertise),
+        lambda: options.sequencers,
+        log.write_line,
+    )
     datagrams = await bind_server(options.listen, log)
     run = ServerRun(options.folder, datagrams, log)
     process = UnitProcess(

@@ -15,7 +15,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corfu.addresses import GivenAddresses, is_loopback, is_name, parse_addresses
+from corfu.address_map import AddressMap, GivenAddressMap
+from corfu.addresses import GivenAddresses, is_loopback, is_name, is_unspecified, parse_addresses
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
 from corfu.client.log_client import LogClient
@@ -29,7 +30,7 @@ from corfu.keys import TEXT_PREFIX, AccessKey, Role, parse_key
 from corfu.log import close_with_loop
 from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
-from corfu.runtime.endpoint import open_client_endpoint
+from corfu.runtime.endpoint import address_map_of, open_client_endpoint
 from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from corfu.runtime.key_files import KeyFile, find_key
 from corfu.runtime.loggers import log_opened
@@ -50,7 +51,12 @@ class ClusterLogOpener(LogOpener[LogClient]):
         link: LinkSettings,
         trace: Trace | None,
         key: AccessKey | None = None,
+        address_map: AddressMap | None = None,
+        remote_settings: ClientSettings | None = None,
     ) -> None:
+        """`remote_settings` apply if `sequencers` are on loopback, but the units are not."""
+        self._address_map = address_map
+        self._remote_settings = remote_settings
         self._sequencers = sequencers
         self._settings = settings
         self._link = link
@@ -58,6 +64,23 @@ class ClusterLogOpener(LogOpener[LogClient]):
         self._key = key
 
     async def _open(self) -> LogClient:
+        log = await self._open_client()
+        units = [unit.address for unit in log._backend.cluster.layout.units]
+        is_local = all(is_loopback(each) or is_unspecified(each) for each in units)
+        if self._remote_settings is not None and not is_local:
+            # The settings for loopback do not suit a network, which would fragment their datagrams.
+            await log.close(timeout=0)
+            self._settings, self._remote_settings = self._remote_settings, None
+            if self._link.datagram_bytes_max == LOOPBACK_DATAGRAM_BYTES_MAX:
+                default_bytes = LinkSettings().datagram_bytes_max
+                self._link = replace(self._link, datagram_bytes_max=default_bytes)
+            log = await self._open_client()
+        log_opened(log.client_id, f"the log of cluster {log.cluster}")
+        if self._trace is not None:
+            self._trace(log, log.cluster)
+        return log
+
+    async def _open_client(self) -> LogClient:
         logs: list[LogClient] = []
 
         def fail(error: Exception) -> None:
@@ -66,7 +89,11 @@ class ClusterLogOpener(LogOpener[LogClient]):
 
         try:
             endpoint = await open_client_endpoint(
-                self._sequencers, settings=self._link, on_fatal=fail, key=self._key
+                self._sequencers,
+                settings=self._link,
+                on_fatal=fail,
+                key=self._key,
+                address_map=self._address_map,
             )
         except OSError as error:
             raise UnavailableError(f"cannot open a local socket: {error}") from error
@@ -109,7 +136,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
             on_close=close,
             compiled=None if module is None else FastPathBinding(module, driver, self._link),
             retransmissions=lambda: driver.counters().retransmits,
-            heartbeat_runner=ThreadHeartbeatRunner(self._link, self._key),
+            heartbeat_runner=ThreadHeartbeatRunner(self._link, self._key, self._address_map),
             role=Role.ADMIN if self._key is None else self._key.role,
         )
         logs.append(log)
@@ -121,9 +148,6 @@ class ClusterLogOpener(LogOpener[LogClient]):
         except BaseException:
             await log.close(timeout=0)
             raise
-        log_opened(log.client_id, f"the log of cluster {log.cluster}")
-        if self._trace is not None:
-            self._trace(log, log.cluster)
         return log
 
 
@@ -152,10 +176,16 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
     A record handler that blocks the event loop therefore does not cost the member its slots.
     """
 
-    def __init__(self, link: LinkSettings, key: AccessKey | None = None) -> None:
+    def __init__(
+        self,
+        link: LinkSettings,
+        key: AccessKey | None = None,
+        address_map: AddressMap | None = None,
+    ) -> None:
         super().__init__(lease_clock(), f"{socket.gethostname()}:{os.getpid()}")
         self._link = link
         self._key = key
+        self._address_map = address_map
 
     def lock(self) -> AbstractContextManager[object]:
         """See `HeartbeatRunner`."""
@@ -188,7 +218,12 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
         failure: asyncio.Queue[Exception] = asyncio.Queue()
         try:
             endpoint = await open_client_endpoint(
-                replicas, id_, settings=self._link, on_fatal=failure.put_nowait, key=self._key
+                replicas,
+                id_,
+                settings=self._link,
+                on_fatal=failure.put_nowait,
+                key=self._key,
+                address_map=self._address_map,
             )
         except OSError as error:
             raise UnavailableError(f"cannot open a local socket: {error}") from error
@@ -230,13 +265,14 @@ def connect(
     settings: ClientSettings | None = None,
     link: LinkSettings | None = None,
     tracing: Tracing = False,
+    address_map: GivenAddressMap | None = None,
 ) -> ClusterLogOpener:
     """Open the log of a running cluster.
 
     Args:
         cluster: Addresses of the sequencer replicas: "HOST:PORT,HOST:PORT,...", or a list of
             "HOST:PORT" or (host, port). A host is a name or an IP address; a name is resolved again
-            when its address stops replying. Defaults to the environment variable CORFU_CLUSTER.
+            every few seconds. Defaults to the environment variable CORFU_CLUSTER.
         key: This program's access key (`corfu key create`), as the path of its file or as its text.
             Defaults to the file named by the environment variable CORFU_KEY, then to systemd's
             credential corfu.key, then to no key.
@@ -257,10 +293,14 @@ def connect(
         link: Transport settings, such as datagram size and retransmission times.
         tracing: True to create an OpenTelemetry span for each call with the global tracer provider,
             or the provider to use. Requires the `otel` extra.
+        address_map: Where this program reaches servers whose ports are published, as with
+            `docker run -p`: "172.17.0.2:9710=localhost:19710,...", or a dict. Without ports, a rule
+            applies to all ports of a host, and the host "*" matches every server. Defaults to the
+            environment variable CORFU_ADDRESS_MAP.
 
     Raises:
         UsageError: `cluster` is missing or malformed, a library for `compression` or `tracing` is
-            not installed, or a dictionary or the key file is invalid.
+            not installed, or a dictionary, the key file or the address map is invalid.
         AccessError: When awaited: the cluster refuses the key, or requires one.
         UnavailableError: When awaited: no replica replied. The message lists those tried.
     """
@@ -287,11 +327,20 @@ def connect(
             raise UsageError(f"cache_bytes must be an integer of 0 or more, not {cache_bytes!r}")
         settings = replace(settings, cache_bytes=cache_bytes)
     is_local = all(map(is_loopback, sequencers))
+    remote_settings = settings if is_local else None
     if is_local and settings.spread_path_s == ClientSettings().spread_path_s:
         # On loopback a slow reply means load, not distance, and fan-out would add load.
         settings = replace(settings, spread_path_s=math.inf)
     link = link or default_link(sequencers)
-    return ClusterLogOpener(sequencers, settings, link, trace_of(tracing), _access_key(key))
+    return ClusterLogOpener(
+        sequencers,
+        settings,
+        link,
+        trace_of(tracing),
+        _access_key(key),
+        address_map_of(address_map),
+        remote_settings,
+    )
 
 
 def default_link(sequencers: Sequence[Address]) -> LinkSettings:

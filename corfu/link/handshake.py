@@ -254,6 +254,7 @@ class Handshaker:
 
     def _handle_control(self, peer: Address, name: KeyName, control: bytes, now: float) -> None:
         control_type, subject, number = CONTROL_BODY.unpack(control)
+        peer = self._asked_address(peer, subject[:8])
         if control_type in (ControlType.HELLO, ControlType.HELLO_BACK):
             if self.policy is not None:
                 self._answer_hello(peer, name, subject, number, now)
@@ -363,6 +364,16 @@ class Handshaker:
             self.on_cookie_issued(to, now)
         return self.cipher.cookie_for(to, now)
 
+    def _asked_address(self, sender: Address, nonce: bytes) -> Address:
+        """Return the address to which a client sent the hello with this nonce, or else `sender`.
+
+        A server that listens on all addresses may reply from another one. Servers do not accept
+        that, because they identify each other by address (rule `greeting-not-diverted`).
+        """
+        if self.policy is not None:
+            return sender
+        return next((to for to, each in self._handshakes.items() if each.nonce == nonce), sender)
+
     def _pending_handshake(self, peer: Address, nonce: bytes, now: float) -> _Handshake | None:
         """Return the handshake that a reply with this nonce belongs to, unless it has expired."""
         handshake = self._handshakes.get(peer)
@@ -436,9 +447,9 @@ class Handshaker:
     def _handle_plaintext(self, peer: Address, frame: Frame, now: float) -> None:
         is_diagnostic = frame.payload[:1] == bytes([DIAGNOSTIC_PROBE])
         if frame.kind == REFUSAL or (frame.kind == FRAGMENT_ACK and is_diagnostic):
-            if self._names and self._pending_handshake(
-                peer, frame.request.sequence.to_bytes(8), now
-            ):
+            nonce = frame.request.sequence.to_bytes(8)
+            peer = self._asked_address(peer, nonce)
+            if self._names and self._pending_handshake(peer, nonce, now):
                 # A server without a key acknowledges the diagnostic probe like any other probe.
                 denial_code = (
                     frame.epoch if frame.kind == REFUSAL else DenialReason.SERVER_WITHOUT_KEY

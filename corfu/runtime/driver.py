@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from msgspec import structs
 
+from corfu.addresses import is_loopback, is_name
 from corfu.codec import Encoded, encode
 from corfu.config import BURST_BYTES_MAX, RECEIVE_BUFFER_COUNTER
 from corfu.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
@@ -32,12 +33,13 @@ from corfu.messages import (
     GetCounts,
     GetServer,
     GetSpace,
+    LookedUp,
+    LookUp,
     Message,
     ReadDelayed,
     ServerIs,
     SpaceIs,
 )
-from corfu.name_cache import NameCache
 from corfu.ports import (
     BufferedDatagrams,
     Datagrams,
@@ -48,6 +50,7 @@ from corfu.ports import (
     ReplyHandler,
     UnansweredError,
 )
+from corfu.runtime.address_book import AddressBook
 from corfu.runtime.committer import COMMIT_BOUNDS_US, Committer
 from corfu.runtime.cores import (
     CommitAwareCore,
@@ -61,8 +64,8 @@ from corfu.runtime.cores import (
 from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
-from corfu.runtime.resolver import Resolver, system_resolver
-from corfu.runtime.sockets import family_of, granted_bytes
+from corfu.runtime.resolver import Resolver, Servers, system_resolver
+from corfu.runtime.sockets import granted_bytes
 from corfu.types import Address, RequestId
 from corfu.version import VERSION_COUNTER_PREFIX, installed_version
 
@@ -80,7 +83,7 @@ TIMER_EARLY_S = 0.01
 COALESCED_SLEEP_FRACTION_MIN = 0.8
 """Fraction of its duration after which `Driver.sleep_coalesced` may return early."""
 
-_INTERCEPTED_TYPES = ROLE_BY_FIELDS | {GetServer, GetCounts, GetSpace}
+_INTERCEPTED_TYPES = ROLE_BY_FIELDS | {GetServer, GetCounts, GetSpace, LookUp}
 
 _INPUT_FIRST_S = 0.004
 """Queued bulk work waits while the socket has unread datagrams, but no longer than this."""
@@ -90,6 +93,9 @@ _DENIAL_LOG_INTERVAL_S = 60.0
 
 _RESOLVE_POLL_S = 0.02
 """Interval at which a request polls for the result of a host name lookup."""
+
+_LOOK_UP_S = 0.5
+"""Timeout of a `LookUp`, which replicas of earlier versions ignore."""
 
 
 class _MultipartReply:
@@ -128,6 +134,7 @@ class Driver:
         fast_path: Endpoint | None = None,
         disk_thread: DiskThread | None = None,
         resolver: Resolver | None = None,
+        servers: Servers | None = None,
         log: Callable[[str], None] | None = None,
         on_event: Callable[[Any], None] | None = None,
         handshaker: Handshaker | None = None,
@@ -147,6 +154,7 @@ class Driver:
                 link handles everything.
             disk_thread: Executes the commits that the fast path starts. The caller closes it.
             resolver: Resolves host names. Defaults to the system resolver.
+            servers: Returns the addresses of the cluster's servers. None in a client.
             log: Writes a line to the server log. None if the process has no operator.
             on_event: Receives the core's `Notify` events. None if the core emits none.
             handshaker: Encrypts and decrypts all datagrams. None without a key.
@@ -210,8 +218,13 @@ class Driver:
         self._worker = worker
         self._loop = loop
         self._on_fatal = on_fatal
-        self._names = NameCache()
-        self._resolver = resolver or system_resolver(loop, family_of(datagrams.address))
+        resolver = resolver or system_resolver(loop, datagrams.address, servers)
+        self.addresses = AddressBook(resolver, loop.time, self._on_address_change)
+        self._names = self.addresses.names
+        self._servers = servers
+        self._kept_alive: tuple[Address, ...] = ()
+        self.on_address_change: Callable[[], None] = _no_op
+        """Called whenever a host name has a new address."""
         self._log = log
         self._on_event = on_event
         self._asks: dict[RequestId, asyncio.Future[Message | ForeignPeer | Denial | None]] = {}
@@ -364,16 +377,55 @@ class Driver:
     def resolve(self, to: Address) -> Address | None:
         """Return the numeric form of an address, or None if its host name is not resolved (yet).
 
-        Names are resolved off the event loop, and again when the resolved address stops responding.
+        Names are resolved off the event loop, and again every few seconds while they are in use.
         """
-        at = self._names.resolve(to)
-        if at is not to and self._names.claim_lookup(to, self._loop.time()):
-            self._resolver(to, partial(self._names.record_lookup, to))
-        return at
+        return self.addresses.resolve(to)
+
+    def _on_address_change(self) -> None:
+        if self._kept_alive and not self._stopped:
+            self.keep_alive(self._kept_alive)
+            self.on_address_change()
+
+    def look_up_at(
+        self,
+        replicas: tuple[Address, ...],
+        name: Address,
+        found: Callable[[tuple[Address, ...]], None],
+    ) -> None:
+        """Ask replicas for a server's numeric address. Call `found` once, as a `Resolver` does."""
+        if self._stopped:
+            return
+        reply: asyncio.Future[Message | ForeignPeer | Denial | None] = self._loop.create_future()
+
+        def on_reply(_: object) -> None:
+            match reply.result():
+                case LookedUp(_, address):
+                    found((address,))
+                case _:
+                    found(())
+
+        reply.add_done_callback(on_reply)
+        is_asked = False
+        for at in filter(None, map(self.resolve, replicas if self.link.cluster else ())):
+            message = LookUp(self.new_request(), *name)
+            if self.link.ask(at, message, self._loop.time(), _LOOK_UP_S):
+                self._asks[message.request], is_asked = reply, True
+        if not is_asked:
+            reply.set_result(None)
+        self._schedule_flush()
+
+    def _answer_look_up(self, message: LookUp, sender: Address, now: float) -> None:
+        # Clients must not be able to make a server look up arbitrary names.
+        name = Address(message.host, message.port)
+        if self._servers is not None and is_name(name) and name in self._servers():
+            at = self.resolve(name)
+            if at is not None and (is_loopback(sender) or not is_loopback(at)):
+                self.link.send(sender, LookedUp(message.request, at), now)
 
     def window_bytes(self, to: Address) -> int:
         """Return the congestion window for requests to an address."""
-        return self.link.window_usage(self._names.numeric.get(to) or to, self._loop.time())[1]
+        at = self._names.numeric.get(to) or self.resolve(to) or to
+        return self.link.window_usage(at, self._loop.time())[1]
 
     async def is_port_closed(self, to: Address) -> bool:
         """Return True if the host reports that no process listens at an address."""
@@ -389,7 +441,8 @@ class Driver:
     def keep_alive(self, addresses: Iterable[Address]) -> None:
         """Keep firewalls open for replies from exactly these addresses, by sending keepalives."""
         if not self._stopped:
-            resolved = [at for to in addresses if (at := self.resolve(to)) is not None]
+            self._kept_alive = tuple(addresses)
+            resolved = filter(None, map(self.resolve, self._kept_alive))
             self.link.keep_alive(resolved, self._loop.time())
             self._schedule_flush()
 
@@ -410,7 +463,7 @@ class Driver:
         # A timeout sets the result to None. If it set an exception and the task was cancelled,
         # asyncio would log that the exception was never retrieved.
         future: asyncio.Future[Message | ForeignPeer | Denial | None] = self._loop.create_future()
-        at = self._names.numeric.get(to) or self.resolve(to)
+        at = self._names.numeric.get(to) or self.addresses.destination(to)
         if at is None:
             started_at = self._loop.time()
             at = await self._wait_resolved(to, budget_s)
@@ -436,6 +489,9 @@ class Driver:
                 self._schedule_flush()
             raise UnansweredError(f"no answer from {to} within {budget_s} s")
         if isinstance(reply, Message):
+            if self._names.unanswered:
+                # A server with several addresses may have replied from another one.
+                self._names.record_response(at)
             return reply
         if isinstance(reply, ForeignPeer):
             raise OtherClusterError(to, reply.cluster)
@@ -448,7 +504,7 @@ class Driver:
             UnansweredError: The name was not resolved within `budget_s` seconds.
         """
         until = self._loop.time() + budget_s
-        while (at := self.resolve(to)) is None:
+        while (at := self.addresses.destination(to)) is None:
             remaining_s = until - self._loop.time()
             if remaining_s <= 0:
                 raise UnansweredError(f"no address is known for the name {to.host}")
@@ -542,7 +598,7 @@ class Driver:
             self._committer.on_fast_path_commit()
 
     def _transmit(self, send: Send | SendEncoded) -> None:
-        at = self._names.numeric.get(send.to) or self.resolve(send.to)
+        at = self._names.numeric.get(send.to) or self.addresses.destination(send.to)
         if at is None:
             # Drop it like a lost datagram: the request will be retransmitted.
             return
@@ -695,8 +751,8 @@ class Driver:
     def _deliver(self, message: Message, sender: Address, now: float) -> None:
         if self._stopped:
             return
-        if self._names.found_any:
-            self._names.record_response(sender, now)
+        if self._names.unanswered:
+            self._names.record_response(sender)
         if type(message) in REPLIES:
             if type(message) is ReadDelayed:
                 self.link.on_read_delayed(message, sender, now)
@@ -731,6 +787,8 @@ class Driver:
         elif type(message) is GetCounts:
             since_ms = round((now - self._started_at) * 1000)
             self.link.send(sender, CountsAre(message.request, since_ms, self._counts()), now)
+        elif type(message) is LookUp:
+            self._answer_look_up(message, sender, now)
         elif type(message) is GetSpace:
             self.link.send(sender, SpaceIs(message.request, self._allocation_error()), now)
         elif (
@@ -944,4 +1002,4 @@ class Driver:
 
 
 def _no_op() -> None:
-    """Default post-receive hook, for endpoints without a fast-path handler."""
+    """Default of the hooks that only a fast-path handler needs."""

@@ -12,21 +12,24 @@ import os
 import random
 import weakref
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import structs
 
-from corfu.addresses import is_loopback, is_name
+from corfu.address_map import ADDRESS_MAP_VARIABLE, AddressMap, GivenAddressMap
 from corfu.config import CIPHER_OVERHEAD_BYTES, LinkSettings
+from corfu.errors import UsageError
 from corfu.fastpath import native as compiled
 from corfu.keys import AccessKey
 from corfu.link import KeyPolicy, Link
 from corfu.ports import Datagrams, DiskWorker
+from corfu.runtime.binding import choose_client_host
 from corfu.runtime.cores import Core
 from corfu.runtime.driver import Driver
 from corfu.runtime.portability import is_linux
-from corfu.runtime.resolver import Resolver, resolve_host
+from corfu.runtime.resolver import Resolver, Servers
 from corfu.runtime.udp import BoundDatagrams, bind_udp
 from corfu.types import Address, ClusterId, Incarnation
 
@@ -34,9 +37,6 @@ if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, Endpoint
     from corfu.link.handshake import Handshaker
     from corfu.runtime.socket_filter import SocketFilter
-
-_RESOLVE_TIMEOUT_S = 2.0
-"""How long to wait for a peer's name to resolve when choosing IPv4 or IPv6. The default is IPv4."""
 
 _handshakers: weakref.WeakSet[Handshaker] = weakref.WeakSet()
 
@@ -64,6 +64,7 @@ def open_endpoint(
     native: ModuleType | None = None,
     disk_thread: DiskThread | None = None,
     resolver: Resolver | None = None,
+    servers: Servers | None = None,
     log: Callable[[str], None] | None = None,
     on_event: Callable[[Any], None] | None = None,
     key: AccessKey | KeyPolicy | None = None,
@@ -83,6 +84,7 @@ def open_endpoint(
         native: The Rust module, which enables the fast path. If None, Python handles everything.
         disk_thread: See `Driver`.
         resolver: See `Driver`.
+        servers: See `Driver`.
         log: See `Driver`.
         on_event: See `Driver`.
         key: A client's access key or a server's key policy. If None, traffic is unencrypted.
@@ -109,6 +111,7 @@ def open_endpoint(
         fast_path=fast_path_endpoint(native, cluster, settings),
         disk_thread=disk_thread,
         resolver=resolver,
+        servers=servers,
         log=log,
         on_event=on_event,
         handshaker=handshaker,
@@ -188,14 +191,19 @@ async def open_client_endpoint(
     core: Callable[[Link], Core] | None = None,
     on_fatal: Callable[[Exception], None] | None = None,
     key: AccessKey | None = None,
+    address_map: AddressMap | None = None,
 ) -> ClientEndpoint:
     """Open an endpoint on a free port for requests to `peers`; see `open_endpoint`.
 
     Raises:
         OSError: No socket could be bound.
+        UsageError: The environment's address map, which is the default, is invalid.
     """
     native = compiled()
-    datagrams = await bind_udp(await choose_bind_host(peers), 0, native=native)
+    if address_map is None:
+        address_map = address_map_of(None)
+    host = await choose_client_host(tuple(address_map.apply(peer) or peer for peer in peers))
+    datagrams = await bind_udp(host, 0, native=native)
     driver = open_endpoint(
         datagrams,
         cluster=cluster,
@@ -208,24 +216,19 @@ async def open_client_endpoint(
         native=native,
         key=key,
     )
+    driver.addresses.address_map = address_map
+    driver.addresses.fallback = partial(driver.look_up_at, peers)
     return ClientEndpoint(driver, datagrams)
 
 
-async def choose_bind_host(peers: tuple[Address, ...]) -> str:
-    """Return the host to bind: loopback if all peers are on loopback, else the wildcard address.
-
-    With the wildcard address, the kernel chooses the interface for each peer.
-    """
-    numeric = next((peer for peer in peers if not is_name(peer)), None)
-    if numeric is None:
-        # A socket reaches only one address family, so resolve a name to learn which is needed.
-        found = await resolve_host(peers[0], _RESOLVE_TIMEOUT_S)
-        ipv6 = bool(found) and all(":" in address.host for address in found)
-    else:
-        ipv6 = ":" in numeric.host
-    if all(map(is_loopback, peers)):
-        return "::1" if ipv6 else "127.0.0.1"
-    return "::" if ipv6 else "0.0.0.0"  # noqa: S104 - only replies are handled
+def address_map_of(given: GivenAddressMap | None) -> AddressMap:
+    """Parse an address map, by default that of the environment. Raises UsageError."""
+    if given is not None:
+        return AddressMap(given)
+    try:
+        return AddressMap(os.environ.get(ADDRESS_MAP_VARIABLE, ""))
+    except UsageError as error:
+        raise UsageError(f"{ADDRESS_MAP_VARIABLE}: {error}") from None
 
 
 @contextlib.asynccontextmanager

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 
 import corfu.client.connecting
 import corfu.embedded.opening
+from corfu.address_map import GivenAddressMap
 from corfu.addresses import GivenAddresses
 from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
@@ -47,6 +48,7 @@ def connect(
     settings: ClientSettings | None = None,
     link: LinkSettings | None = None,
     tracing: Tracing = False,
+    address_map: GivenAddressMap | None = None,
 ) -> SyncLog:
     """Open the log of a running cluster. See `corfu.connect`."""
     opening = corfu.client.connecting.connect(
@@ -60,6 +62,7 @@ def connect(
         cache_bytes=cache_bytes,
         settings=settings,
         link=link,
+        address_map=address_map,
         tracing=tracing,
     )
     return SyncLog(lambda: opening, traced=tracing is not False)

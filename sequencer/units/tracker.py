@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.addresses import is_name, is_unspecified
+from corfu.addresses import is_loopback, is_name, is_unspecified
 from corfu.generations import generation_of
 from corfu.layout import Replica, Unit
 from corfu.messages import GenerationProbe, Probe, Probed, UnitStatus, UnitView
@@ -349,6 +349,9 @@ def _ms(seconds: float) -> int:
 # probe at the new address, and has been silent at the old one both before and after that. This
 # prevents two mistakes: a copy of a unit's data folder cannot displace the unit, and a restarted
 # unit behind NAT cannot replace its public address with its private one.
+#
+# A claimed host name is resolved again for each probe, and only the numeric address at which the
+# unit itself replied is accepted. An outdated DNS record therefore never moves a unit.
 
 
 class _AddressClaim(Struct):
@@ -358,6 +361,8 @@ class _AddressClaim(Struct):
     at: float
     probe_next: bool = False
     """Whether the next probe goes to the claimed address."""
+    probed: Address | None = None
+    """The numeric form of the claimed address, for the current probe."""
     answered: bool = False
     contested: bool = False
     """Whether the unit has replied at its old address since the claim."""
@@ -369,6 +374,9 @@ class UnitLocator:
     def __init__(self) -> None:
         self._claims: dict[UnitKey, _AddressClaim] = {}
         self._moved_to: dict[UnitKey, Address] = {}
+        self._listed: dict[UnitKey, Address] = {}
+        self.resolve: Callable[[Address], Address | None] = lambda address: address
+        """Returns the numeric form of an address from a cache, or None. The process sets it."""
 
     def locate(self, unit: Unit) -> Unit:
         """Return the unit with its current address, as far as that is known."""
@@ -378,21 +386,22 @@ class UnitLocator:
     def probe_address(self, unit: Unit) -> Address:
         """Return the address to which the unit's next probe is sent."""
         claim = self._claims.get(_key(unit))
-        if claim is not None and claim.probe_next:
-            return claim.address
+        if claim is not None and claim.probe_next and claim.probed is not None:
+            return claim.probed
         return self.locate(unit).address
 
     def record_claim(self, unit: Unit, listed: Unit, sender: Address, now: float) -> bool:
         """Record a unit's claimed address; return True if it still replies at the old one."""
         key, at = _key(unit), self.locate(listed).address
         # For a host name, the sender's address shows what the name resolves to.
-        if at in (unit.address, sender if is_name(unit.address) else None):
+        is_at_name = is_name(unit.address) and at == sender and not is_loopback(at)
+        if is_at_name or at == unit.address:
             self._claims.pop(key, None)
             return False
         claim = self._claims.get(key)
         if claim is None or claim.address != unit.address:
             claim = self._claims[key] = _AddressClaim(unit.address, now)
-        return claim.contested
+        return self.resolve(unit.address) not in (at, None) and claim.contested
 
     def record_miss(self, unit: Unit) -> None:
         """Record a missed probe; while a claim is open, the next probe tries the other address."""
@@ -401,27 +410,44 @@ class UnitLocator:
         if claim is None:
             return
         if claim.answered and not claim.probe_next:
-            self._moved_to[key] = claim.address
-            del self._claims[key]
+            self._accept(key)
         else:
-            claim.probe_next, claim.answered = not claim.probe_next, False
+            claim.probed, claim.answered = self.resolve(claim.address), False
+            claim.probe_next = not claim.probe_next and claim.probed is not None
+
+    def _accept(self, key: UnitKey) -> None:
+        address = self._claims.pop(key).probed
+        assert address is not None
+        self._moved_to[key] = address
 
     def record_reply(self, unit: Unit, asked_at: float) -> None:
         """Record that a unit has answered its latest probe."""
         claim = self._claims.get(_key(unit))
         if claim is None:
             return
-        if claim.probe_next:
+        # Rule `loopback-stays-local`. A leader of an earlier version may have listed its own view
+        # of a name. The unit keeps replying there, but only to this machine.
+        is_local_view = is_name(claim.address) and is_loopback(self.locate(unit).address)
+        if claim.probe_next and is_local_view and claim.probed and not is_loopback(claim.probed):
+            self._accept(_key(unit))
+        elif claim.probe_next:
             claim.probe_next, claim.answered = False, True
+        elif is_local_view and (at := self.resolve(claim.address)) and not is_loopback(at):
+            claim.probe_next, claim.probed = True, at
         else:
             claim.answered = False
             claim.contested = claim.contested or asked_at > claim.at
 
     def retain(self, units: Iterable[Unit]) -> None:
-        """Forget all units except these."""
-        known = set(map(_key, units))
+        """Forget all units except these, and the moves that a newer layout has superseded."""
+        before, known = self._listed, {_key(unit): unit.address for unit in units}
+        self._listed = known
         self._claims = {key: claim for key, claim in self._claims.items() if key in known}
-        self._moved_to = {key: found for key, found in self._moved_to.items() if key in known}
+        self._moved_to = {
+            key: found
+            for key, found in self._moved_to.items()
+            if key in known and before.get(key, known[key]) == known[key]
+        }
 
 
 def _key(unit: Unit) -> UnitKey:

@@ -41,6 +41,9 @@ _TIMER_SLACK_S = 0.0005
 class FastPathEndpoint(Endpoint, Protocol):
     """An endpoint that supports the fast path."""
 
+    on_address_change: Callable[[], None]
+    """Called whenever a host name has a new address."""
+
     def attach(self, handler: FastPathHandler, after_poll: Callable[[], None]) -> None:
         """Route received messages to a fast-path handler, and call back after each poll."""
         ...
@@ -190,6 +193,7 @@ class FastPathAppender:
         self._can_send = False
         """Whether the addresses of the leader and the chains' heads are known."""
         compiled.endpoint.attach(self._fast_handler, self._after_poll)
+        compiled.endpoint.on_address_change = lambda: cluster.on_change()
         tokens.oldest_fast_path_request = self.client.oldest
 
     def defer(self, call: Call) -> None:
@@ -228,7 +232,11 @@ class FastPathAppender:
         self._loop = asyncio.get_running_loop()
         layout, leader = self._cluster.layout, self._cluster.leader
         segment = layout.open_segment
-        heads = [layout.unit(chain[0]).address for chain in segment.chains]
+        resolve = self._endpoint.resolve
+        leader = leader and resolve(leader)
+        listed = [layout.unit(chain[0]).address for chain in segment.chains]
+        # A head whose published name is unresolved leaves the native client without a layout.
+        heads = list(filter(None, map(resolve, listed))) if all(map(resolve, listed)) else []
         if not self.load.entries:
             self._layouts.clear()
         self._layouts[layout.epoch] = layout

@@ -35,19 +35,22 @@ def test_numeric_address_is_never_looked_up() -> None:
         assert not names.claim_lookup(ONE, 0.0)
 
 
-def test_name_is_looked_up_again_only_when_nobody_answers_there() -> None:
+@pytest.mark.rule("names-expire")
+def test_name_is_looked_up_again_although_its_address_responds() -> None:
     names = NameCache()
     assert found(names, 0.0, ONE) == ONE
-    at = 0.0
-    while at < 3 * TTL_S:
-        at += SILENT_S / 2
-        names.record_response(ONE, at)
-        assert not names.claim_lookup(NAME, at)
-    assert not names.claim_lookup(NAME, at + SILENT_S / 2)
-    assert found(names, at + SILENT_S, TWO) == TWO
-    # That address is silent too. Do not retry at once, because the host may be starting.
-    assert not names.claim_lookup(NAME, at + 2 * SILENT_S)
-    assert names.claim_lookup(NAME, at + SILENT_S + TTL_S)
+    names.record_send(ONE, 0.0)
+    names.record_response(ONE)
+    assert not names.claim_lookup(NAME, TTL_S - 0.1)
+    assert found(names, TTL_S, TWO) == TWO
+
+
+def test_name_is_looked_up_sooner_if_its_address_is_silent() -> None:
+    names = NameCache()
+    assert found(names, 0.0, ONE) == ONE
+    names.record_send(ONE, 1.0)
+    assert not names.claim_lookup(NAME, 1.0 + SILENT_S / 2)
+    assert found(names, 1.0 + SILENT_S, TWO) == TWO
 
 
 def test_failed_lookup_is_retried_soon_and_keeps_the_previous_address() -> None:
@@ -60,8 +63,11 @@ def test_failed_lookup_is_retried_soon_and_keeps_the_previous_address() -> None:
 def test_name_of_several_hosts_rotates_when_one_is_silent() -> None:
     names = NameCache()
     assert found(names, 0.0, ONE, TWO) == ONE
-    assert found(names, TTL_S, ONE, TWO) == TWO
-    assert found(names, 2 * TTL_S, ONE, TWO) == ONE
+    assert found(names, TTL_S, TWO, ONE) == ONE, "an unused address is not silent"
+    names.record_send(ONE, TTL_S)
+    assert found(names, 2 * TTL_S, ONE, TWO) == TWO
+    names.record_send(TWO, 2 * TTL_S)
+    assert found(names, 3 * TTL_S, ONE, TWO) == ONE
 
 
 class Named:

@@ -169,6 +169,44 @@ def test_name_that_resolves_to_the_known_address_is_not_a_move() -> None:
     assert places.probe_address(UNIT) == OLD
 
 
+def test_unit_moves_only_to_the_address_at_which_it_replied() -> None:
+    named = replace(UNIT, address=Address("unit-1.example", 9710))
+    places, records = UnitLocator(), {named.address: NEW}
+    places.resolve = records.get
+    places.record_claim(named, UNIT, NEW, 1.0)
+    places.record_miss(UNIT)
+    places.record_reply(UNIT, 2.0)
+    # Another name server still has the old record.
+    records[named.address] = OLD
+    places.record_miss(UNIT)
+    assert places.locate(UNIT) == MOVED
+
+
+def test_newer_layout_supersedes_a_known_move() -> None:
+    places = UnitLocator()
+    places.retain([UNIT])
+    places.record_claim(MOVED, UNIT, NEW, 1.0)
+    places.record_miss(UNIT)
+    places.record_reply(UNIT, 2.0)
+    places.record_miss(UNIT)
+    places.retain([UNIT])
+    assert places.locate(UNIT) == MOVED
+    places.retain([MOVED])
+    assert places.locate(UNIT) == UNIT
+
+
+def test_loopback_address_of_a_name_is_replaced_although_the_unit_replies_there() -> None:
+    named = replace(UNIT, address=Address("node1", 9710))
+    listed = replace(UNIT, address=Address("127.0.1.1", 9710))
+    places = UnitLocator()
+    places.resolve = {named.address: NEW}.get
+    places.record_claim(named, listed, NEW, 1.0)
+    places.record_reply(listed, 2.0)
+    assert (places.locate(listed), places.probe_address(listed)) == (listed, NEW)
+    places.record_reply(listed, 3.0)
+    assert places.locate(listed) == MOVED
+
+
 def test_moved_replica_keeps_its_id_and_cannot_take_a_used_address() -> None:
     state = fresh()
     one, two = state.replicas[:2]

@@ -76,6 +76,8 @@ class AdminClient:
         self.key = key
         self.denials: dict[Address, DeniedError] = {}
         """The replicas that denied the last status request, with their errors."""
+        self._listed_as: dict[Address, Address] = {}
+        """The listed address of the member that last replied at each address."""
 
     @property
     def driver(self) -> Driver:
@@ -86,6 +88,10 @@ class AdminClient:
     def may_lack_key(self) -> bool:
         """Whether a replica does not recognise the key. A revoked key is recognised."""
         return any(not each.certain for each in self.denials.values())
+
+    def own_address(self, server: Address) -> Address | None:
+        """Return a server's numeric address within the cluster, even if its port is published."""
+        return self._driver.addresses.resolve_unmapped(server)
 
     def new_request(self) -> RequestId:
         """Return the id for the next message."""
@@ -124,6 +130,11 @@ class AdminClient:
                 if answer is not None
             )
             raise UsageError(f"the addresses must all belong to one cluster: {owners}")
+        for to, answer in zip(replicas, answers, strict=True):
+            self._listed_as.pop(to, None)
+            for member in () if answer is None else answer.replicas:
+                if answer is not None and member.replica == answer.replica:
+                    self._listed_as[to] = member.address
         if found:
             self._driver.link.cluster = found[0].layout.cluster
         return found
@@ -279,6 +290,10 @@ class AdminClient:
         member_by_address = {resolve(member) or member: member for member in members}
         asked = tuple(member_by_address.get(resolve(each) or each, each) for each in asked)
         more = tuple(sorted(members - {*asked}))
+        # So does any other address at which it has replied, such as localhost.
+        asked = tuple(
+            each if each in members else self._listed_as.get(each, each) for each in asked
+        )
         health = assess(asked, [*answers, *await self._statuses(more, budget_s)])
         return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
 

@@ -313,7 +313,7 @@ async def _take_snapshot(
     health = with_refused(health, refused)
     counts = {each.address: each.counts or {} for each in found}
     health = with_overload(with_disk_usage(health, counts), counts)
-    health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
+    health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = await client.with_trim_holds(with_vacancies(health, counts), counts)
     archive = await read_archive(client, health, counts)
     archive = await read_loss(client, archive, None if before is None else before.archive)
