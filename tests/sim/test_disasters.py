@@ -8,10 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 import corfu
+from corfu.archiver.manifest import MANIFEST, stored_file
 from corfu.generations import generation_of
 from corfu.journal.format import spare_name
 from corfu.keys import Role
 from corfu.messages import GuardedKind, Probe, RecoveryStep, Refused, TrimTo
+from corfu.sequencer.state.archive import progress_of
 from corfu.storage_units.storage.identity import UnitRemovedError, read_identity
 from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.backup.catalog import read_catalog, verify
@@ -19,6 +21,7 @@ from corfu.tools.lab.sim.disasters import RecoveryOperator
 from corfu.tools.lab.sim.disk import Crashed
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.recovery import wait_for_redundancy
+from corfu.tools.recovery.archive import find_archive
 from corfu.tools.recovery.directory import DirectoryHints
 from corfu.tools.recovery.salvage import Salvage
 from corfu.tools.recovery.servers import RecoveryError
@@ -179,6 +182,23 @@ async def test_recovery_that_loses_power_at_each_disk_operation_can_be_run_again
     assert allowed > 8
     assert [each.id for each in survivor.process.core.state.vacancies] == [2, 3]
     assert await contents(world) == written
+
+
+@archive_test(**SHAPE | {"archivers": 2})
+async def test_uncommitted_manifest_with_one_copy_is_not_adopted(world):
+    log, operator = await world.archive_on(), RecoveryOperator(world)
+    await log.append(b"archived")
+    await world.run_archive(log)
+    kill(*world.replicas, *world.archivers)
+    archives = list(map(operator.folder_of, world.archivers))
+    committed = await find_archive(archives, world.cluster)
+    later = replace(committed.manifest, number=committed.manifest.number + 1)
+    file = stored_file(world.cluster, later.number, MANIFEST, later.encode())
+    await archives[0].put(file.name, later.encode())
+    recovery = operator.replica_recovery(world.replicas[0], archives)
+    assert progress_of((await recovery.plan()).directory).manifest == committed.file
+    await archives[1].put(file.name, later.encode())
+    assert progress_of((await recovery.plan()).directory).manifest == file
 
 
 @keyed_test()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from xxhash import xxh3_64_intdigest
@@ -25,11 +25,17 @@ from .servers import RecoveryError
 
 @dataclass(frozen=True)
 class FoundArchive:
-    """The newest manifest, if possible one whose files all exist. `file` is None without any."""
+    """A manifest, and the stores with its files. `file` is None if nothing was archived yet."""
 
     stores: Sequence[ArchiveStore]
     file: StoredFile | None
     manifest: Manifest
+
+    @property
+    def names(self) -> set[str]:
+        """The names of the manifest and of its data files."""
+        own = () if self.file is None else (self.file.name,)
+        return {*own, *(file.name for file in self.manifest.files)}
 
     async def streams_of(self, file: DataFile) -> set[StreamId]:
         """Return the streams that have records in a data file. Raises StoreError."""
@@ -56,11 +62,16 @@ async def read_any_copy(stores: Sequence[ArchiveStore], file: StoredFile) -> byt
     raise problems[0]
 
 
-async def find_archive(stores: Sequence[ArchiveStore], cluster: ClusterId) -> FoundArchive:
+async def find_archive(
+    stores: Sequence[ArchiveStore],
+    cluster: ClusterId,
+    suffices: Callable[[Manifest], bool] = lambda _: False,
+) -> FoundArchive:
     """Return the archive in an object store, or in the folders of some archivers.
 
     The newest manifest may never have been committed. It is valid all the same, because it was
-    made from the last committed one and from closed offsets.
+    made from the last committed one and from closed offsets. But it may lack its second copy (rule
+    `stored-before-named`), so an older one is preferred if that has one, and `suffices`.
 
     Raises:
         RecoveryError: There are manifests, but none can be used.
@@ -80,8 +91,15 @@ async def find_archive(stores: Sequence[ArchiveStore], cluster: ClusterId) -> Fo
                 problems.append(error)
     if problems and not found:
         raise RecoveryError(f"{problems[0]}: give the folders of all archivers, with --archive")
-    complete = [each for each in found if names >= {file.name for file in each.manifest.files}]
-    return next(iter(complete or found), FoundArchive(stores, None, Manifest()))
+    empty = FoundArchive(stores, None, Manifest())
+    copied = [
+        each
+        for each in (*found, empty)
+        if suffices(each.manifest)
+        and sum(listing.keys() >= each.names for listing in listings) >= min(2, len(stores))
+    ]
+    complete = [each for each in found if names >= each.names]
+    return (copied or complete or found or [empty])[0]
 
 
 def _verified(name: str, data: bytes, cluster: ClusterId) -> tuple[StoredFile, Manifest]:

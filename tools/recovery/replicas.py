@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from corfu.archiver.manifest import Manifest
 from corfu.archiver.store import ArchiveStore, BadFileError
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
 from corfu.generations import generation_of, next_generation_epoch
@@ -21,8 +22,10 @@ from corfu.messages import CHECKPOINTS_STREAM, GetStatus, RecoveryStep, StatusIs
 from corfu.ports import Disk
 from corfu.sequencer.paxos.storage import forced_snapshot_operations
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.archive import progress_of
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.gateways import cell_of
+from corfu.sequencer.state.marks import LOG_START, mark_of
 from corfu.sequencer.state.model import ReplicaState, encode_image
 from corfu.trim_holds import POINTER_CELL
 from corfu.types import Address, Epoch, Offset, Range, Slot
@@ -163,8 +166,14 @@ class ReplicaRecovery:
         survivor = self.survivor
         is_on = survivor.directory.has_archive
         is_on |= any(unit.report.uses_archive for unit in view.members.values())
+
+        def suffices(manifest: Manifest) -> bool:
+            end = max(manifest.end, mark_of(survivor.directory, LOG_START))
+            is_current = manifest.number >= progress_of(survivor.directory).number
+            return is_on and is_current and end >= view.trim_mark
+
         if self.archives:
-            archive = await find_archive(self.archives, survivor.state.cluster)
+            archive = await find_archive(self.archives, survivor.state.cluster, suffices)
             if is_on or archive.file is not None:
                 return archive
         if is_on:
