@@ -9,6 +9,7 @@ from statistics import median
 
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
+from corfu.maintenance import detached_units
 from corfu.messages import VACANCY_COUNTER, RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.placement import UnitLocation
 from corfu.types import Address, Offset, Range, ReplicaId, SyncMode, UnitId
@@ -338,10 +339,19 @@ def is_retired(best: StatusIs, unit: UnitStatus) -> bool:
     return unit.unit in best.drained and all(each.id != unit.unit for each in best.layout.units)
 
 
+def is_detached(best: StatusIs, unit: UnitStatus) -> bool:
+    """Return True if the unit has left its chains for maintenance."""
+    key = (unit.unit, unit.incarnation)
+    return any((each.id, each.incarnation) == key for each in detached_units(best.layout))
+
+
 def _unit_problems(best: StatusIs, unit: UnitStatus) -> list[str]:
     if is_retired(best, unit):
         return []
     name = f"storage unit {unit.unit} at {unit.address}"
+    if is_detached(best, unit):
+        remedy = f"run corfu maintenance end {unit.unit}" if is_up(unit) else "start it again"
+        return [f"{name} is in maintenance (see corfu maintenance ls): when that is done, {remedy}"]
     if unit.heard_ms is None:
         # A running unit is also silent if it belongs to another cluster or has another folder.
         return [

@@ -11,10 +11,13 @@ from msgspec import Struct
 from corfu.effects import Effect, Notify, Persist, Send
 from corfu.layout import Replica
 from corfu.messages import (
+    AnnounceStop,
+    GetMaintenance,
     GetRetention,
     Message,
     SetArchive,
     SetGoal,
+    SetMaintenance,
     SetRetention,
     Trim,
 )
@@ -51,6 +54,17 @@ class GoalRequested(Struct, frozen=True):
 
     request: SetGoal
     sender: Address
+
+
+class MaintenanceRequested(Struct, frozen=True):
+    """A request about maintenance has arrived. Emitted only while this replica leads."""
+
+    request: AnnounceStop | SetMaintenance | GetMaintenance
+    sender: Address
+
+
+class MaintenanceChanged(Struct, frozen=True):
+    """The maintenance windows have changed, and should be stored."""
 
 
 class RetentionRequested(Struct, frozen=True):
@@ -113,6 +127,8 @@ TermEvent = (
     | UnitsChanged
     | TrimRequested
     | GoalRequested
+    | MaintenanceRequested
+    | MaintenanceChanged
     | RetentionRequested
     | ArchiveRequested
     | GroupScanRequested

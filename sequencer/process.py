@@ -28,6 +28,8 @@ from .events import (
     GoalRequested,
     GroupScanRequested,
     KeysRequested,
+    MaintenanceChanged,
+    MaintenanceRequested,
     OrderReceived,
     ReplicaEvent,
     ReplicaMoveReported,
@@ -67,6 +69,9 @@ _SNAPSHOT_GATHER_S = 0.05
 _SNAPSHOT_RETRY_S = 1.0
 _HAND_OVER_S = 0.5
 _HAND_OVER_POLL_S = 0.02
+
+_REDIRECT_S = 0.5
+"""How long a stopping replica tells clients about its successor, which saves them a timeout."""
 
 _DOUBT_TEXTS = {
     AcceptorDoubt.BLANK: "a new folder: it asks the other replicas before it votes",
@@ -175,7 +180,8 @@ class ReplicaProcess:
             native: The fast-path module; None selects the Python fallback.
             source_towards: Returns the local IP address used to reach an address. None if the
                 machine has only one.
-            wall: Returns the Unix time, to store past epochs and the last backup; None for neither.
+            wall: Returns the Unix time, to store past epochs, the last backup and maintenance
+                windows. With None, they are not stored.
             keys: The cluster keys, oldest first.
         """
         self._disk = disk
@@ -203,6 +209,7 @@ class ReplicaProcess:
         self._address_updater: AddressUpdater | None = None
         self._applied = asyncio.Event()
         self._backup_changed = asyncio.Event()
+        self._maintenance_changed = asyncio.Event()
         self._epoch_begins = asyncio.Event()
         self._past_epoch: Epoch | None = None
         """The newest epoch that was saved to the epoch history."""
@@ -285,18 +292,25 @@ class ReplicaProcess:
         )
         self._spawn(self._save_snapshots(), "snapshots")
         if self._wall is not None:
-            core.epoch_times.restore(read_past(self._disk), self._loop.time() - self._wall())
-            self._spawn(self._save_past(self._wall), "past epochs")
-            began = self._loop.time() - self._wall()
-            core.backup_handler.restore(read_last_backup(self._disk), began)
-            self._spawn(self._save_last_backup(self._wall), "last backup")
+            self._keep_dated_files(self._wall)
         self._spawn(self._address_updater.announce(), "announce")
+
+    def _keep_dated_files(self, wall: Callable[[], float]) -> None:
+        """Load the files that hold Unix times, and start the tasks that update them."""
+        core, began = self.core, self._loop.time() - wall()
+        core.epoch_times.restore(read_past(self._disk), began)
+        self._spawn(self._save_past(wall), "past epochs")
+        core.backup_handler.restore(read_last_backup(self._disk), began)
+        self._spawn(self._save_last_backup(wall), "last backup")
+        if not core.maintenance_handler.windows.load(self._disk, began):
+            self._log("the file with the maintenance windows is damaged, and is ignored")
+        self._spawn(self._save_maintenance(wall), "maintenance windows")
 
     async def drain(self) -> None:
         """Shut down cleanly: transfer leadership, commit pending writes, and stop.
 
         A leader keeps running until its successor has a majority, or a short timeout expires. That
-        saves clients the wait for an election timeout.
+        saves clients the wait for an election timeout. It then redirects them for a moment.
         """
         await self._hand_over()
         self._cancel_tasks()
@@ -309,9 +323,13 @@ class ReplicaProcess:
             return
         core, driver = self._core, self._driver
         ends = driver.now() + _HAND_OVER_S
+        led = core.leads
         while core.leads and driver.now() < ends and len(core.state.replicas) > 1:
             driver.run(core.hand_over(driver.now()))
             await driver.sleep(_HAND_OVER_POLL_S)
+        if led and not core.leads:
+            driver.run(core.step_down(driver.now(), _REDIRECT_S))
+            await driver.sleep(_REDIRECT_S)
 
     def kill(self) -> None:
         """Stop immediately, as in a crash."""
@@ -342,6 +360,8 @@ class ReplicaProcess:
                 | UnitsChanged()
                 | TrimRequested()
                 | GoalRequested()
+                | MaintenanceRequested()
+                | MaintenanceChanged()
                 | RetentionRequested()
                 | ArchiveRequested()
                 | GroupScanRequested()
@@ -349,6 +369,8 @@ class ReplicaProcess:
                 if isinstance(event, StateChanged):
                     self._key_handler.on_applied()
                     self._note_applied()
+                elif isinstance(event, MaintenanceChanged):
+                    self._maintenance_changed.set()
                 if self._term is not None:
                     self._term.handle_event(event)
             case ReplicaMoveReported(member):
@@ -450,6 +472,16 @@ class ReplicaProcess:
             last = self.core.backup_handler.export(self._loop.time() - wall())
             if error := await self._run_disk_operations(last_backup_operations(last)):
                 self._log(f"the time of the last backup could not be written: {error}")
+
+    async def _save_maintenance(self, wall: Callable[[], float]) -> None:
+        """Save the maintenance windows, so that they survive a restart of all replicas."""
+        windows = self.core.maintenance_handler.windows
+        while True:
+            await self._maintenance_changed.wait()
+            self._maintenance_changed.clear()
+            operations = windows.save_operations(self._loop.time() - wall())
+            if error := await self._run_disk_operations(operations):
+                self._log(f"the maintenance windows could not be written: {error}")
 
     async def _run_disk_operations(self, operations: tuple[DiskOperation, ...]) -> OSError | None:
         """Run disk operations alongside the journal's; return the error, or None."""

@@ -18,6 +18,7 @@ from corfu.effects import Effect
 from corfu.generations import generation_of
 from corfu.journal.planner import Journal
 from corfu.layout import Unit
+from corfu.maintenance import COPIED_COUNTER
 from corfu.messages import (
     FEATURE_RELAY,
     VACANCY_COUNTER,
@@ -106,6 +107,7 @@ from .handlers.gateway_reports import GatewayReportHandler
 from .handlers.grants import GrantTimes, MedianWriteLatency, WriteReports
 from .handlers.groups import ConsumerGroupHandler
 from .handlers.guarded import GuardedHandler
+from .handlers.maintenance import MaintenanceHandler
 from .handlers.relay import RelayHandler
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tenants import MARKED_REQUESTS, TenantHandler
@@ -183,6 +185,7 @@ class ReplicaCore:
         )
         self.placement_bytes_needed: dict[UnitId, int] = {}
         """The free disk space that units need before the leader can move copies to them."""
+        self.rebuild_copied_bytes = 0
         self._settings = settings
         self._out = PendingEffects()
         self._scheduler = Scheduler(WorkLimits())
@@ -228,6 +231,7 @@ class ReplicaCore:
         self.group_handler = ConsumerGroupHandler(self, self._out, settings)
         self.archive_handler = ArchiveHandler(self, self._out, self.directory_handler)
         self.backup_handler = BackupHandler(self._out)
+        self.maintenance_handler = MaintenanceHandler(self, self._out, self.tracker)
         self.tenant_handler = TenantHandler(self, self._out, self.directory_handler)
         self._gateway_reports = GatewayReportHandler(self.directory_handler)
         self._handlers = self._table()
@@ -260,6 +264,7 @@ class ReplicaCore:
             **self.directory_handler.handlers,
             **self.group_handler.handlers,
             **self.archive_handler.handlers,
+            **self.maintenance_handler.handlers,
             **self.tenant_handler.handlers,
             **self._gateway_reports.handlers,
             **GuardedHandler(
@@ -339,6 +344,7 @@ class ReplicaCore:
             "write_p50_us": self._median_latency.usual_us(now),
             **self.backup_handler.counts(now),
             **{f"{VACANCY_COUNTER}{each.id}": 1 for each in self.state.vacancies},
+            COPIED_COUNTER: self.rebuild_copied_bytes,
             REPAIR_COUNTER: int(self._settings.repair_placement),
             **{f"{PINNED_COUNTER}{id_}": 1 for id_ in sorted(pinned_units(self.state))},
             **{f"{SPACE_COUNTER}{id_}": size for id_, size in self.placement_bytes_needed.items()},
@@ -768,6 +774,7 @@ class ReplicaCore:
             )
             self.reject(message.request, sender, Rejection.MALFORMED, text)
             return
+        self.tracker.record_registration(unit, now)
         self._out.send(sender, reply, ordered=False)
         if self._paxos.leads and not known:
             self._registration_prober.probe(unit, self.state, now)

@@ -74,6 +74,9 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     power cut then drops no unit that is merely slow.
     """
 
+    stop_grace_s: float = 600.0
+    """How long a unit that stopped cleanly keeps its place before a spare copies its entries."""
+
     change_gap_s: float = 10.0
     """Minimum age of an epoch before a non-urgent change, such as a join or a merge."""
 
@@ -189,6 +192,8 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("member_dead_s must be in [0.1, 3600]")
         if not self.placement_delay_s > 0:
             raise ValueError("placement_delay_s must be above 0")
+        if not self.stop_grace_s >= 0:
+            raise ValueError("stop_grace_s must be at least 0")
         if not self.sample_s > 0:
             raise ValueError("sample_s must be above 0")
         if self.clients_max < 1 or self.answers_max < 1:

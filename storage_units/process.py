@@ -17,7 +17,7 @@ from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalError
 from corfu.keys import ClusterKey
 from corfu.layout import Layout, Unit
-from corfu.messages import GetKeyUses, ReadRun, RecoverUnit, SetKeyRules
+from corfu.messages import AnnounceStop, GetKeyUses, ReadRun, RecoverUnit, SetKeyRules
 from corfu.ports import (
     Allocate,
     Datagrams,
@@ -33,6 +33,7 @@ from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager, rules_operations
 from corfu.types import Address, ClusterId, Incarnation, Offset, SyncMode, UnitId
 
+from .hand_over import HandOver
 from .registrar import Registrar
 from .settings import UnitSettings
 from .storage.identity import (
@@ -372,7 +373,12 @@ class UnitProcess:
             self._driver.stop()
 
     async def drain(self) -> None:
-        """Shut down cleanly: commit pending records, send their replies, mark the folder clean."""
+        """Shut down cleanly: hand over, commit pending records, and mark the folder clean."""
+        if self.serves and not self._stopped:
+            await self._hand_over()
+            if self._stopped:
+                # The process has failed meanwhile, so its folder must not be marked as clean.
+                return
         self._stop_tasks()
         await self._drain()
         self._upgrade_identity_version()
@@ -382,6 +388,17 @@ class UnitProcess:
                 self._disk.sync(name)
             self._disk.sync_folder()
             write_identity(self._disk, replace(self.identity, clean=True), self._version)
+
+    async def _hand_over(self) -> None:
+        if not (replicas := tuple(dict.fromkeys(self._replicas()))):
+            return
+        if self._registrar is not None:
+            # It must not start a new incarnation while the process stops.
+            self._registrar.cancel()
+        own = self.identity.unit, self.identity.incarnation, self.core.session
+        hand_over = HandOver(self.driver, lambda request: AnnounceStop(request, *own))
+        if (reason := await hand_over.run(replicas)) is not None:
+            self._log(f"stops without a hand-over: {reason}")
 
     async def _drain(self) -> None:
         await self.driver.drain()

@@ -309,5 +309,5 @@ async def _serve(
         await run.serve(process)
     except _NewIncarnation:
         run.close()
-        return True
+        return not run.is_stopping
     return False

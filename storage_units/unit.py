@@ -193,6 +193,11 @@ class StorageUnit:
         return self._store.journal
 
     @property
+    def session(self) -> Incarnation:
+        """The 16 bytes that identify this process."""
+        return self._session
+
+    @property
     def store(self) -> Store:
         """The unit's entries and durable state."""
         return self._store

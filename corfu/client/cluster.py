@@ -7,6 +7,7 @@ to an older epoch, so it ignores replicas that lag.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from types import ModuleType
@@ -41,6 +42,9 @@ T = TypeVar("T")
 
 _SECOND_ASK_S = 0.05
 """Time to wait for one replica's layout before also asking a second replica."""
+
+_SUCCESSOR_CHECK_S = 0.02
+"""Time to wait for a leader that may have stopped, before asking another replica about it."""
 
 _LATE_S = 1.0
 """Time for which a replica that missed `_SECOND_ASK_S` is skipped."""
@@ -169,6 +173,7 @@ class Cluster:
         self._silent_until = 0.0
         self._late: Address | None = None
         self._late_until = 0.0
+        self._ask_first: Address | None = None
         self._keeps_all_alive = False
         self._silent_times = 0
         self._foreign_clusters: dict[Address, ClusterId] = {}
@@ -262,11 +267,13 @@ class Cluster:
                     f"{foreign.hex()} and others to {self.layout.cluster.hex()}"
                 )
 
-    async def refresh(self) -> bool:
+    async def refresh(self, first: Address | None = None) -> bool:
         """Ask a replica for a newer layout. Return True if there was one.
 
-        Replicas are asked in turn, because the previous one may be partitioned from the rest.
+        Replicas are asked in turn, because the previous one may be partitioned from the rest. If a
+        replica is known to have a new layout, pass it as `first`.
         """
+        self._ask_first = first or self._ask_first
         before = self._layout
         await self._refreshing.join()
         return self._layout is not before
@@ -338,7 +345,7 @@ class Cluster:
             last_error = "the replicas that answered know no leader"
             self._set_leader(None)
             newer = self._layout is not None and reply.epoch > self._layout.epoch
-            if newer and await self.refresh() and reply.leader is None:
+            if newer and await self.refresh(to) and reply.leader is None:
                 # The new epoch's leader is about to grant, while the next replica may be dead.
                 to = self._leader_by_layout() or self._next_replica()
                 continue
@@ -353,6 +360,34 @@ class Cluster:
                 to = self._next_replica()
                 await self.endpoint.sleep(backoff.next_s())
         raise UnavailableError(f"{doing}: no leader answered in time: {last_error}")
+
+    async def ask_unless_replaced(self, to: Address, message: Message, budget_s: float) -> Message:
+        """Ask the presumed leader. If it is late, and a new layout has another, return NotLeader.
+
+        This saves a whole timeout if the leader has stopped since this client's last request.
+        """
+        loop, epoch = asyncio.get_running_loop(), self.layout.epoch
+        waiting = asyncio.timeout(None)
+
+        async def look_for_successor() -> None:
+            await self.endpoint.sleep(_SUCCESSOR_CHECK_S)
+            self._mark_late(to)
+            await self.refresh()
+            leader = self._leader_by_layout() or to
+            if self.layout.epoch > epoch and self._resolved(leader) != self._resolved(to):
+                waiting.reschedule(-math.inf)
+
+        try:
+            async with waiting:
+                looking = background_task(loop, look_for_successor())
+                try:
+                    return await self.endpoint.ask(to, message, budget_s)
+                finally:
+                    looking.cancel()
+        except TimeoutError:
+            if not waiting.expired():
+                raise
+        return NotLeader(message.request, self.layout.epoch, self._leader_by_layout())
 
     async def confirmed_tail(self, deadline: float) -> TailIs:
         """Return the tail, confirmed by a majority in a round that started after this call.
@@ -452,7 +487,7 @@ class Cluster:
         asks: set[asyncio.Task[None]] = set()
         try:
             for wait_s in (_SECOND_ASK_S, None):
-                replica = self._next_replica()
+                replica, self._ask_first = self._ask_first or self._next_replica(), None
                 ask = self._ask_layout_of(replica, budget_s)
                 asks.add(background_task(loop, ask))
                 done, _ = await asyncio.wait(
@@ -462,11 +497,14 @@ class Cluster:
                     return
                 if wait_s is not None:
                     # After a failure, refreshes follow quickly. Skip this replica in them.
-                    self._late = self._resolved(replica)
-                    self._late_until = self.endpoint.now() + _LATE_S
+                    self._mark_late(replica)
         finally:
             for each in asks:
                 each.cancel()
+
+    def _mark_late(self, replica: Address) -> None:
+        self._late = self._resolved(replica)
+        self._late_until = self.endpoint.now() + _LATE_S
 
     async def _ask_layout_of(self, replica: Address, budget_s: float) -> None:
         epoch = Epoch(0) if self._layout is None else self._layout.epoch

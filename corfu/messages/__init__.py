@@ -6,6 +6,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `data`: reads and writes between clients and storage units.
 - `units`: control of the storage units by the sequencer and tools.
 - `sequencer`: requests to the sequencer.
+- `maintenance`: maintenance and clean stops of storage units.
 - `paxos`: messages between sequencer replicas.
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
   metadata and access keys.
@@ -28,6 +29,7 @@ from corfu.messages.kinds import NUMBERED
 from corfu.messages.kinds import REPLIES as REPLIES
 from corfu.messages.kinds import Message as Message
 from corfu.messages.kinesis import *
+from corfu.messages.maintenance import *
 from corfu.messages.paxos import *
 from corfu.messages.pulsar import *
 from corfu.messages.recovery import *

@@ -184,13 +184,17 @@ class ServerRun:
 
     def __init__(self, folder: Path, datagrams: BoundDatagrams, log: ServerLog) -> None:
         self._folder = folder
-        self._ended: asyncio.Future[BaseException | None] = asyncio.Future()
+        self._ended = asyncio.Event()
+        self._failure: BaseException | None = None
+        self.is_stopping = False
+        """Whether a signal has asked the process to stop."""
         self.ports = real_ports(FileDisk(folder), datagrams, log, self.end)
 
     def end(self, failure: BaseException | None = None) -> None:
-        """Make `serve` return, or raise `failure`. Only the first call counts."""
-        if not self._ended.done():
-            self._ended.set_result(failure)
+        """Make `serve` return, or raise `failure`. Only the first failure counts."""
+        self._failure = self._failure or failure
+        self.is_stopping |= failure is None
+        self._ended.set()
 
     def start(self, process: ServerProcess) -> None:
         """Start the process, which SIGTERM and SIGINT stop from now on."""
@@ -206,9 +210,11 @@ class ServerRun:
     async def serve(self, process: ServerProcess) -> None:
         """Wait for a signal and drain the process, or kill it and raise its failure."""
         with reporting_drops(self.ports["datagrams"], self.ports["log"]):
-            failure = await self._ended
-        if failure is None:
+            await self._ended.wait()
+        if self._failure is None:
             await process.drain()
+        # A process keeps serving while it hands over, so it may fail even then.
+        if (failure := self._failure) is None:
             self.close()
             return
         process.kill()

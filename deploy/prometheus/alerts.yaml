@@ -38,7 +38,7 @@ groups:
         annotations:
           summary: Copies share a machine or zone and have not been moved (chain count {{ $value }}, see corfu status)
       - alert: CorfuUnitDown
-        expr: corfu_unit_up == 0
+        expr: corfu_unit_up == 0 unless corfu_unit_maintenance == 1
         for: 5m
         annotations:
           summary: Unit {{ $labels.unit }} is not responding

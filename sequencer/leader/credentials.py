@@ -67,6 +67,7 @@ from corfu.messages import (
     SetArchive,
     SetGoal,
     SetKeyRules,
+    SetMaintenance,
     SetRetention,
     SetStreamPolicy,
     SigningKey,
@@ -105,7 +106,7 @@ from corfu.types import Address, Incarnation, Offset, RequestId
 from .context import TermContext
 
 ORDERS = (
-    *(Trim, SetGoal, Transfer, SetRetention, ResetGroup, RemoveGroup),
+    *(Trim, SetGoal, SetMaintenance, Transfer, SetRetention, ResetGroup, RemoveGroup),
     *(CreateKey, RequireKeys, RevokeKey),
     *(SetArchive, SetStreamPolicy, RunArchive, AbandonArchiveFile),
 )
@@ -312,13 +313,15 @@ def _login(key: AccessKey, hash_: ScramHash, salt: bytes) -> Login:
     return Login(key.name, *hash_.verifiers(key.text().encode(), salt))
 
 
-def _order_text(order: Message) -> str | None:
+def _order_text(order: Message) -> str | None:  # noqa: C901 - one case each
     """Return a description of an order for the log; None for a dry run."""
     match order:
         case Trim():
             return f"trim below {order.mark}"
         case SetGoal(dry_run=False):
             return f"{'lift the ' if order.undo else ''}{order.goal}"
+        case SetMaintenance(dry_run=False):
+            return f"{order.action.name.lower()} the maintenance of units {list(order.units[:64])}"
         case Transfer():
             return f"hand the lead to replica {order.to}"
         case SetRetention():

@@ -139,6 +139,10 @@ class FailureDetector:
         found = self._context.state.active.unit(unit)
         self._lost.add((found.id, found.incarnation))
 
+    def has_lost_state(self, unit: Unit) -> bool:
+        """Return True if a seal reply has shown that a unit lost its data."""
+        return (unit.id, unit.incarnation) in self._lost
+
     def record_activation(self, survey: UnitSurvey) -> None:
         """Record which link reports caused units to be dropped from the new active layout."""
         listed = {unit.id for unit in self._context.state.active.units}

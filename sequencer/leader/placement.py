@@ -17,6 +17,7 @@ from corfu.display import size_text
 from corfu.goals import GoalKind
 from corfu.health import FREE_BYTES_MIN
 from corfu.layout import Unit
+from corfu.maintenance import detached_units
 from corfu.messages import CountsAre, GetCounts
 from corfu.placement import (
     REPAIR_COUNTER,
@@ -202,6 +203,7 @@ def is_stable(state: ReplicaState, survey: UnitSurvey, proposal: ProposeLayout) 
         and all(len(chain) >= state.wanted_replicas for chain in chains)
         and all(unit.id in survey.answering for unit in state.active.units)
         and not (survey.dead or survey.doubtful or survey.frozen)
+        and not (survey.leaving or detached_units(state.active))
         and not active_goals(state, *GoalKind)
         and not changes(state, proposal)
         and not rebuilds(state)

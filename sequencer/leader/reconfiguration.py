@@ -25,6 +25,7 @@ from corfu.types import Epoch, Incarnation, Offset, UnitId
 from .archive import ask_to_use_archive
 from .context import RetryBackoff, TermContext
 from .failure_detector import FailureDetector
+from .maintenance import MaintenancePolicy
 from .placement import PlacementRepair, with_move
 from .seal_check import LOST_OWN_STATE, seal_problems
 
@@ -46,6 +47,7 @@ class Reconfigurator:
         self._placement = placement
         self._context = context
         self._detector = detector
+        self.maintenance = MaintenancePolicy(context, detector.has_lost_state)
         self._logged: set[str] = set()
 
     def plan(self) -> tuple[UnitSurvey, ProposeLayout]:
@@ -62,7 +64,8 @@ class Reconfigurator:
 
     def survey(self) -> UnitSurvey:
         """Return the current assessment of the units."""
-        return replace(self._detector.survey(), locations=self._placement.tracker.locations)
+        survey = replace(self._detector.survey(), locations=self._placement.tracker.locations)
+        return self.maintenance.apply(survey)
 
     @property
     def due_move(self) -> Move | None:

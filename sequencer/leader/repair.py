@@ -7,7 +7,7 @@ to a unit that joins or rejoins a chain.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from msgspec import Struct
@@ -32,6 +32,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import DeclareLost, RecordRebuilt
+from corfu.sequencer.units.detached import unrecorded_ranges
 from corfu.sequencer.units.planner import RebuildTask, rebuilds
 from corfu.types import JUNK_ID, OFFSET_MAX, Digest, Offset, Range, State, UnitId
 
@@ -375,7 +376,11 @@ def rest_s(settings: SequencerSettings, worked_s: float, copied_bytes: int) -> f
 class Rebuilder:
     """Runs the rebuilds of one epoch, one at a time and rate-limited."""
 
-    def __init__(self, context: TermContext, layout: Layout) -> None:
+    def __init__(
+        self, context: TermContext, layout: Layout, is_paused: Callable[[], bool] = lambda: False
+    ) -> None:
+        """`is_paused` is True during a hand-over, when a substitute looks like a replacement."""
+        self._is_paused = is_paused
         self._context = context
         self._layout = layout
         self._logged: set[tuple[UnitId, Offset]] = set()
@@ -385,6 +390,9 @@ class Rebuilder:
         """Rebuild until nothing is left to copy. Cancelled when the epoch ends."""
         context = self._context
         backoff = RetryBackoff(context)
+        for command in unrecorded_ranges(context.state):
+            # If the epoch has ended, the next one records the range.
+            await context.decide(command)
         # The set of rebuilds changes only with the layout, which starts a new `Rebuilder`.
         while todo := [each for each in rebuilds(context.state) if each.reached < each.end]:
             moved, closed = False, context.state.closed_until
@@ -418,6 +426,8 @@ class Rebuilder:
         Returns True on success, False if the copy must wait, and None if the epoch has ended.
         """
         context = self._context
+        if self._is_paused():
+            return False
         if context.state.closed_until < end:
             return False
         if (task.unit.id, task.start) not in self._logged:
@@ -475,6 +485,7 @@ class Rebuilder:
             task.unit.incarnation,
         ):
             return None
+        context.core.rebuild_copied_bytes += reply.copied_bytes
         return reply.copied_bytes
 
     async def _items(

@@ -15,6 +15,7 @@ from typing import Any
 
 from corfu.goals import GoalKind
 from corfu.layout import Layout, Unit
+from corfu.maintenance import attached_units
 from corfu.messages import (
     Sealed,
     Trim,
@@ -24,6 +25,8 @@ from corfu.sequencer.events import (
     ArchiveRequested,
     GoalRequested,
     GroupScanRequested,
+    MaintenanceChanged,
+    MaintenanceRequested,
     RetentionRequested,
     StateChanged,
     TermEvent,
@@ -35,7 +38,7 @@ from corfu.sequencer.state.machine import (
 )
 from corfu.sequencer.units.planner import changes
 from corfu.sequencer.units.tracker import ProbeReply, UnitKey
-from corfu.types import Address, Offset, RequestId, UnitId
+from corfu.types import Address, RequestId, UnitId
 
 from .archive import ArchiveManager
 from .context import RetryBackoff, TermContext
@@ -43,6 +46,8 @@ from .credentials import KeyDistributor
 from .failure_detector import FailureDetector
 from .goals import GoalHandler
 from .group_scanner import GroupScanner
+from .maintenance import maintenance_step
+from .maintenance_requests import MaintenanceRequests
 from .placement import PlacementRepair
 from .reconfiguration import Reconfigurator, install
 from .repair import DoubtResolver, Rebuilder
@@ -56,6 +61,9 @@ _INSTALL_GRACE_S = 1.0
 _WATCHES_PER_PROBE = 2
 _IDLE_POLL_S = 1.0
 """How often an idle leader re-plans, since some layout changes become due with time alone."""
+
+_STEP_GAP_S = 0.15
+"""Minimum age of an epoch before a step of a maintenance, so that no append waits for two."""
 
 _TRIMMED_MAX = 256
 """Number of trim replies that are cached for retransmitted requests."""
@@ -90,6 +98,7 @@ class EpochRunner:
         self._sessions = {id_: answer.session for id_, answer in sealed.items()}
         self.closer = OffsetCloser(context, layout)
         self._begun_at = context.now()
+        self._is_step_due = False
         self._installed_at: dict[UnitKey, float] = {}
         self._resolved_at: dict[UnitId, float] = {}
         self._doubted_at: dict[UnitId, float] = {}
@@ -106,7 +115,7 @@ class EpochRunner:
             context.driver.run(context.core.begin_granting(context.now()))
             self._start(self.closer.run(), "close")
             self._start(self.closer.watch(), "look what to close")
-            self._start(Rebuilder(context, self.layout).run(), "rebuild")
+            self._start(Rebuilder(context, self.layout, self._is_handing_over).run(), "rebuild")
             heads = heads_of(self.layout)
             for unit in self.layout.units:
                 if unit.id in heads:
@@ -118,8 +127,12 @@ class EpochRunner:
 
     @property
     def uses_archive(self) -> bool:
-        """Whether every unit of the layout answers Reads below its trim mark with a stop entry."""
-        return self._has_archive and len(self._installed_at) == len(self.layout.units)
+        """Whether every unit of a chain answers Reads below its trim mark with a stop entry."""
+        keys = ((unit.id, unit.incarnation) for unit in attached_units(self.layout))
+        return self._has_archive and all(key in self._installed_at for key in keys)
+
+    def _is_handing_over(self) -> bool:
+        return bool(self._reconfigurator.maintenance.leaving)
 
     def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = self._context.spawn(coroutine, name)
@@ -172,7 +185,7 @@ class EpochRunner:
     async def _watch(self) -> str:
         """Monitor goals and units until a new epoch is needed, and return the reason."""
         context = self._context
-        units = self.layout.chain_units(Offset(0))
+        units = attached_units(self.layout)
         while True:
             await self._goals.advance()
             self._wakeup.clear()
@@ -185,7 +198,8 @@ class EpochRunner:
             reason = self._needs_other_chains()
             if reason is not None:
                 return reason
-            busy = context.core.tracker.has_suspects or active_goals(context.state, *GoalKind)
+            busy = context.core.tracker.has_suspects or bool(active_goals(context.state, *GoalKind))
+            busy = busy or self._is_step_due or self._is_handing_over()
             pause_s = context.settings.probe_s / _WATCHES_PER_PROBE if busy else _IDLE_POLL_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
@@ -207,6 +221,10 @@ class EpochRunner:
             return f"units {gone} are dead"
         if proposal.abandoned:
             return f"units {list(proposal.abandoned)} are abandoned"
+        step = maintenance_step(context.state, survey, proposal)
+        self._is_step_due = step is not None
+        if step is not None and context.now() - self._begun_at >= _STEP_GAP_S:
+            return step
         # While appends are refused, waiting gains nothing.
         refused = not self.layout.open_segment.chains and proposal.open_chains
         if refused or context.now() - self._begun_at >= context.settings.change_gap_s:
@@ -264,6 +282,9 @@ class LeaderTerm:
         )
         self._reconfigurator = Reconfigurator(context, detector, placement)
         self._goals = GoalHandler(context, self._reconfigurator.survey, keys)
+        self._maintenance = MaintenanceRequests(
+            context, self._reconfigurator.maintenance, self._reconfigurator.survey
+        )
         self._group_scanner = GroupScanner(context)
         self._outage_chains: frozenset[int] = frozenset()
         """The chains that were last logged as accepting no appends."""
@@ -274,6 +295,7 @@ class LeaderTerm:
         reconfigurator = self._reconfigurator
         backoffs: dict[str, tuple[RetryBackoff, float]] = {}
         reason = "a new leader"
+        self._maintenance.share_windows()
         try:
             while True:
                 has_archive = context.core.directory.has_archive
@@ -308,6 +330,7 @@ class LeaderTerm:
         """Stop the tasks that must not outlive the term, even if `run` never started."""
         self._retention_manager.close()
         self._archive.close()
+        self._maintenance.close()
         self._group_scanner.close()
         self._context.core.placement_bytes_needed = {}
 
@@ -332,6 +355,12 @@ class LeaderTerm:
                 self._begin_trim(request, sender)
             case GoalRequested(request, sender):
                 self._goals.handle(request, sender)
+            case MaintenanceRequested(request, sender):
+                self._maintenance.handle(request, sender)
+                self._wakeup.set()
+            case MaintenanceChanged():
+                self._maintenance.share_windows()
+                self._wakeup.set()
             case RetentionRequested(request, sender):
                 self._retention_manager.handle(request, sender)
             case ArchiveRequested(request, sender):

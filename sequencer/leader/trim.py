@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from corfu.generations import generation_of
 from corfu.layout import Layout, Segment, Unit, overlap
+from corfu.maintenance import attached_units
 from corfu.messages import (
     Fill,
     Filled,
@@ -186,7 +187,7 @@ class TrimOperation:
         if request.count_freed:
             # Take the baseline before the mark is chosen, because probes also carry the mark to the
             # units, and the space freed then must count.
-            await self._ask_each(context.state.active.units, mark_before, self._before)
+            await self._ask_each(attached_units(context.state.active), mark_before, self._before)
         await wait_for_limit(context, target)
         allowed = current_holds(context).allowed(target)
         if allowed == target or allowed > context.core.log_start:
@@ -196,8 +197,9 @@ class TrimOperation:
             return limit_rejection(context, request.request, target)
         # Once every unit of the active layout has the mark durably, none returns a trimmed value
         # again. With an archive their mark may be higher, and the deletion of a stream needs that.
+        # A detached unit gets the mark with its next seal.
         units_mark = max(mark, context.state.trim_mark)
-        while lacking := [u for u in context.state.active.units if u not in self._after]:
+        while lacking := [u for u in attached_units(context.state.active) if u not in self._after]:
             await asyncio.gather(*(self._push(unit, units_mark) for unit in lacking))
         if request.count_freed:
             await self._wait_for_freeing(mark)
@@ -231,7 +233,7 @@ class TrimOperation:
     async def _push(self, unit: Unit, mark: Offset) -> None:
         """Send the trim mark to a unit, retrying for as long as the unit is in the layout."""
         backoff = RetryBackoff(self._context)
-        while unit in self._context.state.active.units:
+        while unit in attached_units(self._context.state.active):
             reply = await self._ask(unit, mark, self._context.settings.seal_s)
             if reply is not None and reply.mark >= mark:
                 self._after[unit] = reply
@@ -244,7 +246,7 @@ class TrimOperation:
         give_up = context.now() + FREEING_S
         while context.now() < give_up:
             # A unit that has left the layout is not waited for.
-            listed = context.state.active.units
+            listed = attached_units(context.state.active)
             freeing = [u for u, reply in self._after.items() if reply.freeing and u in listed]
             if not freeing:
                 return
@@ -278,7 +280,7 @@ class TrimOperation:
     def _reached(self, request: Trim, mark_before: Offset, mark: Offset) -> TrimReached:
         files = freed = 0
         at_least = not request.count_freed
-        units = self._context.state.active.units
+        units = attached_units(self._context.state.active)
         for unit in units:
             before, after = self._before.get(unit), self._after.get(unit)
             if after is None or after.freeing:

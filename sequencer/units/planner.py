@@ -18,13 +18,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from typing import NamedTuple
 
 from msgspec import Struct
 
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.layout import Layout, Leader, Segment, Unit
+from corfu.maintenance import detached_units
 from corfu.placement import Chain, Overlap, UnitLocation, location_of, overlap_of
 from corfu.sequencer.state.machine import (
     abandoned_units,
@@ -47,6 +47,9 @@ from corfu.sequencer.state.model import (
 )
 from corfu.types import Offset, Range, UnitId
 
+from .detached import held_chains, substitutes, with_returned
+from .lineages import connected_units, distinct_open_chains, open_chain_indexes
+
 # The input of a plan: the health of the units, as the leader sees it.
 
 
@@ -61,6 +64,9 @@ class UnitSurvey(Struct, frozen=True):
         doubtful: Units of the layout with unresolved damage or doubt.
         frozen: Units of the layout that saw a Conflict.
         locations: The locations that units have reported. Others are known only by their address.
+        leaving: Units that hand over their chains for maintenance.
+        returning: Detached units that may rejoin their chains.
+        expired: Detached units that are no longer waited for.
     """
 
     dead: frozenset[UnitId]
@@ -70,6 +76,9 @@ class UnitSurvey(Struct, frozen=True):
     doubtful: frozenset[UnitId] = frozenset()
     frozen: frozenset[UnitId] = frozenset()
     locations: Mapping[UnitId, UnitLocation] = {}
+    leaving: frozenset[UnitId] = frozenset()
+    returning: frozenset[UnitId] = frozenset()
+    expired: frozenset[UnitId] = frozenset()
 
 
 # The chains of the next open segment, from T on: the surviving units of the old chains, plus
@@ -99,7 +108,9 @@ class OpenChainPlanner:
         # An abandoned unit may return as a new incarnation at any time. It must not rejoin the
         # layout before the goal has ended, or the goal would apply to the new incarnation.
         given_up = {id_ for g in active_goals(state, GoalKind.ABANDON_CHAIN) for id_ in g.units}
-        barred = kept | given_up | {*state.drained}
+        detached = {unit.id for unit in detached_units(state.active)}
+        self._in_maintenance = survey.leaving | (detached - survey.expired)
+        barred = kept | given_up | {*state.drained} | self._in_maintenance
         left = [spare.id for spare in survey.spares if spare.id not in barred]
         self._joined = frozenset(left)
         self._replacements = replacements(state)
@@ -121,6 +132,7 @@ class OpenChainPlanner:
         """Return the open chains, and the spares that they use."""
         state = self._state
         self._gather_old_holders()
+        self._return_detached()
         self._fill()
         self._open_new(state.wanted_chains - len(self._opened) - self._dead_lineages())
         self._fill_from_closed_segments()
@@ -144,7 +156,7 @@ class OpenChainPlanner:
                 if not rest:
                     continue
                 lineage = open_chain_indexes(state, chains, opened)[index]
-                has_own = _distinct_open_chains(state.active, chains, opened)[index] is not None
+                has_own = distinct_open_chains(state.active, chains, opened)[index] is not None
                 if not has_own and len(opened) < state.wanted_chains:
                     at = index if len(chains) == state.wanted_chains else len(opened)
                     opened.insert(at, rest)
@@ -153,6 +165,13 @@ class OpenChainPlanner:
                 else:
                     continue
                 used.update(rest)
+
+    def _return_detached(self) -> None:
+        """Put the returning units in their former places, or else use them like spares."""
+        state = self._state
+        units = [u for u in detached_units(state.active) if u.id in self._survey.returning]
+        self._opened = with_returned(state, self._opened, units)
+        self._unused_spares[:0] = sorted({unit.id for unit in units}.difference(*self._opened))
 
     def _join(self, lineage: list[UnitId], rest: list[UnitId]) -> list[UnitId]:
         """Append holders of old entries to a short chain; return the units that joined."""
@@ -196,7 +215,7 @@ class OpenChainPlanner:
         usable = set(filter(self._counts_as_copy, listed | self._joined))
         if len(usable) < state.wanted_chains * state.wanted_replicas:
             return
-        if self._closed_segments_will_change():
+        if self._in_maintenance or self._closed_segments_will_change():
             return
         self._opened = [chain for chain in opened if len(chain) >= state.active.min_replicas]
         self._unused_spares = sorted(usable.difference(*self._opened))
@@ -272,56 +291,6 @@ class OpenChainPlanner:
         return sum(lineage.isdisjoint(open_units) for lineage in lineages)
 
 
-def open_chain_indexes(
-    state: ReplicaState, chains: Sequence[Chain], opened: Sequence[Sequence[UnitId]]
-) -> list[int | None]:
-    """Return, for each chain of a segment, the index of the open chain of its lineage."""
-    found = _distinct_open_chains(state.active, chains, opened)
-    # A chain may no longer share any unit with its newest chain. It is then matched by its index,
-    # or else with an open chain that no other chain of the segment matches.
-    free = [number for number in range(len(opened)) if number not in found]
-    alone = [index for index, number in enumerate(found) if number is None and chains[index]]
-    for index in sorted(alone, key=lambda each: each not in free):
-        if len(opened) < max(len(chains), state.wanted_chains) or not free:
-            # While an open chain is missing, this chain may belong to the missing one.
-            break
-        found[index] = free.pop(free.index(index) if index in free else 0)
-    return found
-
-
-def _distinct_open_chains(
-    layout: Layout, chains: Sequence[Chain], opened: Sequence[Sequence[UnitId]]
-) -> list[int | None]:
-    """Match the chains of a segment with connected open chains, using each at most once.
-
-    After an exchange, a chain shares units with two open chains, so the most shared units decide.
-    """
-    found: list[int | None] = [None] * len(chains)
-    place = {id_: number for number, each in enumerate(opened) for id_ in each}
-    for widen in (set, partial(connected_units, layout)):
-        shared = Counter(
-            (index, place[id_])
-            for index, chain in enumerate(chains)
-            if found[index] is None
-            for id_ in widen(chain)
-            if id_ in place
-        )
-        for index, number in sorted(shared, key=lambda at: (-shared[at], at[0] != at[1], at)):
-            if found[index] is None and number not in found:
-                found[index] = number
-    return found
-
-
-def connected_units(layout: Layout, chain: Chain) -> set[UnitId]:
-    """Return all units that are connected to `chain` through shared chains, transitively."""
-    connected, chains = set(chain), [set(c) for segment in layout.segments for c in segment.chains]
-    while more := [
-        each for each in chains if not each.isdisjoint(connected) and not each <= connected
-    ]:
-        connected.update(*more)
-    return connected
-
-
 class RebuildTask(Struct, frozen=True):
     """One rebuild: `unit` must copy the entries of one chain in the segment `[start, end)`.
 
@@ -346,7 +315,10 @@ def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayo
         tuple(_without(chain, survey, abandoned) for chain in segment.chains)
         for segment in active.segments
     )
-    opened, joined = OpenChainPlanner(state, survey, below).chains()
+    opened, joined = OpenChainPlanner(state, survey, _excluding(below, survey.leaving)).chains()
+    # Rule `detached-once-closed`: above closed_until, the unit could keep a value that loses.
+    detaching = survey.leaving - {unit.id for unit in active.chain_units(state.closed_until)}
+    below = _excluding(below, detaching)
     spares = {unit.id: unit for unit in survey.spares if unit.id in joined}
     listed = {unit.id: unit for unit in active.units}
     below = tuple(
@@ -355,6 +327,7 @@ def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayo
     )
     below_ids = {id_ for chains in below for chain in chains for id_ in chain}
     ids = below_ids | {id_ for chain in opened for id_ in chain}
+    ids |= (detaching & listed.keys() | _staying_detached(state, survey)).difference(abandoned)
     return ProposeLayout(
         based_on=active.epoch,
         last_epoch=state.last_epoch,
@@ -365,6 +338,31 @@ def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayo
         abandoned=abandoned,
         conflicted=(),
     )
+
+
+def _excluding(
+    below: tuple[tuple[Chain, ...], ...], units: frozenset[UnitId]
+) -> tuple[tuple[Chain, ...], ...]:
+    return tuple(
+        tuple(tuple(id_ for id_ in chain if id_ not in units) for chain in chains)
+        for chains in below
+    )
+
+
+def _staying_detached(state: ReplicaState, survey: UnitSurvey) -> set[UnitId]:
+    """Return the detached units that stay listed even if the plan puts them in no chain.
+
+    A returning unit without a place becomes a spare, unless a chain of it lacks live units.
+    """
+    return {
+        unit.id
+        for unit in detached_units(state.active)
+        if unit.id not in survey.expired
+        and (
+            unit.id not in survey.returning
+            or any(map(survey.dead.issuperset, held_chains(state, unit)))
+        )
+    }
 
 
 def changes(state: ReplicaState, proposal: ProposeLayout) -> bool:
@@ -473,6 +471,8 @@ def _chain_changes(
         for chain, lineage in zip(chains, lineages, strict=True)
     ]
     staying = {id_ for chain, gone in zip(chains, leaving, strict=True) for id_ in {*chain} - gone}
+    # Rule `substitute-copies-nothing`.
+    staying |= substitutes(state, opened)
     found: list[_ChainChange] = []
     for chain, lineage, gone in zip(chains, lineages, leaving, strict=True):
         joining = [id_ for id_ in lineage if id_ not in staying | drained] if chain else []
@@ -569,6 +569,10 @@ def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str |
 
 
 def _peers_refusal(state: ReplicaState, survey: UnitSurvey, outgoing: UnitId) -> str | None:
+    if outgoing in survey.leaving | {unit.id for unit in detached_units(state.active)}:
+        return (
+            f"unit {outgoing} is in maintenance: first run corfu maintenance end {outgoing} --force"
+        )
     peers = {id_ for _, chain in _chains_of(state.active, outgoing) for id_ in chain}
     for id_ in sorted(peers & survey.frozen):
         return f"unit {id_} saw a conflict: first find out which unit of its chain is correct"

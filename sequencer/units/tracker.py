@@ -108,12 +108,15 @@ class UnitTracker:
         has recovered.
         """
         self._replies: dict[UnitKey, ProbeReply] = {}
+        self._registrations: dict[UnitKey, tuple[float, float]] = {}
+        """The times of each unit's first and last registration since its last probe reply."""
         self._restarted_at: dict[UnitId, float] = {}
         self._remote_views: dict[ReplicaId, tuple[float, tuple[UnitView, ...]]] = {}
 
     def record_reply(self, probed: Probed, asked_at: float, now: float) -> None:
         """Record a unit's reply to a probe of this replica."""
         key = (probed.unit, probed.incarnation)
+        self._registrations.pop(key, None)
         last = self._replies.get(key)
         if last is None or last.asked_at <= asked_at:
             self._replies[key] = ProbeReply(probed, asked_at, now)
@@ -126,6 +129,16 @@ class UnitTracker:
                 self.change_count += 1
         if self._missed.pop(key, None) is not None:
             self.change_count += 1
+
+    def record_registration(self, unit: Unit, now: float) -> None:
+        """Record that a unit has registered, which shows that its process is running."""
+        if (key := (unit.id, unit.incarnation)) in self._known_since:
+            self._registrations[key] = self._registrations.get(key, (now, now))[0], now
+
+    def registering_s(self, unit: Unit) -> float:
+        """Return for how long a unit has been registering without answering a probe."""
+        first, last = self._registrations.get((unit.id, unit.incarnation), (0.0, 0.0))
+        return last - first
 
     def record_latency(self, unit: UnitId, seconds: float) -> None:
         """Record how long a unit took to reply."""
@@ -311,6 +324,9 @@ class UnitTracker:
         self._missed = {key: n for key, n in self._missed.items() if key in self._known_since}
         self._silent_since = {
             k: at for k, at in self._silent_since.items() if k in self._known_since
+        }
+        self._registrations = {
+            key: times for key, times in self._registrations.items() if key in self._known_since
         }
         self._unhealthy &= self._known_since.keys()
         ids = {id_ for id_, _ in keys}

@@ -68,7 +68,7 @@ BUGS = (
                 "run",
                 (
                     "while lacking := "
-                    "[u for u in context.state.active.units if u not in self._after]:",
+                    "[u for u in attached_units(context.state.active) if u not in self._after]:",
                     "while lacking := planted([]):",
                 ),
             ),

@@ -37,6 +37,7 @@ from corfu import codec, config, schema
 from corfu.messages import KINDS
 from corfu.runtime import key_manager
 from corfu.schema import field_names, is_struct
+from corfu.sequencer.handlers.maintenance import WINDOWS_NAME
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.state import directory
 from corfu.sequencer.state import model as state
@@ -254,6 +255,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{storage.DIRECTORY_NAME}`",
         f"`{storage.PAST_NAME}`",
         f"`{storage.BACKUP_NAME}`",
+        f"`{WINDOWS_NAME}`",
         f"`{corfu.embedded.names.STREAMS_NAME}`",
         f"`{corfu.embedded.group_file.GROUPS_NAME}`",
         f"`{key_manager.RULES_NAME}`",

@@ -49,6 +49,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "entry": "corfu.tools.cli.cluster.entry:entry",
         "holes": "corfu.tools.cli.cluster.holes:holes",
         "unit": "corfu.tools.cli.cluster.unit:unit",
+        "maintenance": "corfu.tools.cli.cluster.maintenance:maintenance",
         "chain": "corfu.tools.cli.cluster.chain:chain",
         "layout": "corfu.tools.cli.cluster.layout:layout",
         "sequencer": "corfu.tools.cli.cluster.sequencer:sequencer",

@@ -12,7 +12,7 @@ from math import isinf
 from typing import TYPE_CHECKING
 
 from corfu.escaping import escape_label
-from corfu.health import is_retired, is_up
+from corfu.health import is_detached, is_retired, is_up
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.clients.group_starts import PassedStart
 from corfu.tools.cli.clients.queue_client import QueueStatus
@@ -229,6 +229,11 @@ def _gauges(snapshot: ClusterSnapshot) -> list[Metric]:
             "corfu_unit_up",
             "Whether a unit responds. Units that are allowed to be off are omitted.",
             [(name, is_up(each)) for name, each in units if not is_retired(best, each)],
+        ),
+        (
+            "corfu_unit_maintenance",
+            "Whether a unit has left its chains for maintenance.",
+            [(name, is_detached(best, each)) for name, each in units],
         ),
         (
             "corfu_unit_free_bytes",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 
@@ -110,6 +111,7 @@ class TokenFetcher:
         """Sequence numbers of requests in flight. The leader forgets replies to older ones."""
         self._taken_over: dict[OutgoingEntry, asyncio.Future[GrantedToken | None]] = {}
         self._scheduled = False
+        self._replied_at = -math.inf
 
     async def take(self, entry: OutgoingEntry) -> GrantedToken | None:
         """Return a token for a complete entry, or None if its deadline passes first.
@@ -210,7 +212,8 @@ class TokenFetcher:
             grant = await self._ask([entry for entry, _ in waiters], pending)
             pending = None
             if grant is None:
-                await self._cluster.endpoint.sleep(backoff.next_s())
+                if self._cluster.layout.epoch == layout.epoch:
+                    await self._cluster.endpoint.sleep(backoff.next_s())
                 continue
             if isinstance(grant, MayHaveChanged):
                 if not waiters[0][1].done():
@@ -257,7 +260,11 @@ class TokenFetcher:
             budget = self._cluster.settings.replica_budget_s
             latest = max([e.deadline for e in entries], default=self._cluster.endpoint.now())
             deadline = latest + budget
-            reply = await self._cluster.ask_leader(message, deadline, "append")
+            # A leader that stops cleanly redirects clients for slightly longer than one budget.
+            now = self._cluster.endpoint.now()
+            ask = self._cluster.ask_unless_replaced if now - self._replied_at > budget else None
+            reply = await self._cluster.ask_leader(message, deadline, "append", ask=ask)
+            self._replied_at = self._cluster.endpoint.now()
         except UnavailableError as error:
             last_error = str(error)
         else:
@@ -276,7 +283,9 @@ class TokenFetcher:
                 last_error = (
                     f"the leader refused tokens: {reply.reason.name} {reply.detail}".rstrip()
                 )
-                if reply.reason is not Rejection.TOO_OLD:
+                if reply.epoch > self._cluster.layout.epoch:
+                    await self._cluster.refresh(self._cluster.leader)
+                if reply.reason is not Rejection.TOO_OLD and self._cluster.layout is pending.layout:
                     await self._cluster.refresh()
         finally:
             self.answered(pending.request)

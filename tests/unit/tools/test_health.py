@@ -106,8 +106,8 @@ def test_assess_of_a_spare_that_was_in_an_epoch_before_finds_nothing() -> None:
 
 
 def test_assess_of_short_chains_and_lost_offsets_says_so() -> None:
-    short = replace(LAYOUT, segments=(Segment(Offset(0), None, ((UnitId(1),),)),))
-    answer = replace(HEALTHY[0], layout=short, pending_epoch=Epoch(5))
+    short = replace(LAYOUT, segments=(Segment(Offset(0), None, ((UnitId(1),),)),), units=UNITS[:1])
+    answer = replace(HEALTHY[0], layout=short, pending_epoch=Epoch(5), units=HEALTHY[0].units[:1])
     problems = assess(ASKED, [answer, *HEALTHY[1:]]).problems
     assert problems[0] == "epoch 5 is being made"
     assert problems[1].startswith("chain 0 has 1 units instead of 2: start the units that left ")

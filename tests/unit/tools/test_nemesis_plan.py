@@ -10,6 +10,7 @@ from corfu.tools.lab.nemesis.plan import (
     DOWN_S,
     FROZEN_S,
     GATEWAY_KINDS,
+    MAINTENANCE_KINDS,
     STOP_S,
     Cycle,
     FaultKind,
@@ -76,6 +77,7 @@ def test_survivable_kinds_omits_what_a_small_cluster_cannot_survive() -> None:
         FaultKind.STOP_CLIENT,
         *GATEWAY_KINDS,
         *ARCHIVER_KINDS,
+        *MAINTENANCE_KINDS,
     }
     assert survivable_kinds(
         tuple(FaultKind),
@@ -86,4 +88,5 @@ def test_survivable_kinds_omits_what_a_small_cluster_cannot_survive() -> None:
         bank_clients=1,
         gateways=True,
         archive=True,
+        maintenance=True,
     ) == tuple(FaultKind)

@@ -252,7 +252,7 @@ def test_missing_redundancy_is_none_for_a_healthy_cluster() -> None:
 def test_missing_redundancy_describes_the_problem(status: StatusIs, expected: str) -> None:
     if "only" in expected:
         layout = replace(LAYOUT, segments=(Segment(Offset(0), None, CHAINS[:1]),))
-        status = replace(status, layout=layout)
+        status = replace(status, layout=replace(layout, units=layout.chain_units(Offset(0))))
     text = missing_redundancy(_snapshot(status).health, **SHAPE)
     assert text is not None
     assert expected in text

@@ -25,6 +25,7 @@ from corfu.health import (
     with_socket_buffers,
     with_vacancies,
 )
+from corfu.maintenance import detached_units
 from corfu.messages import KeysAre, KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
 from corfu.placement import UnitLocation
 from corfu.tools.cli.clients.admin_client import COMMIT_US, AdminClient, with_any_key
@@ -379,6 +380,8 @@ def _yes_no(known: bool | None) -> str:
 
 def _role_outside_chains(id_: UnitId, listed: set[UnitId], health: Health) -> str:
     """Return the role of a unit that is in no chain of the open segment."""
+    if any(unit.id == id_ for unit in detached_units(health.best.layout)):
+        return "maintenance"
     if id_ in listed:
         return "old entries"
     return "drained" if id_ in health.best.drained else "spare"

@@ -44,7 +44,7 @@ The "chain" column shows a unit's chain number in the open segment and its role 
 means that it also stores entries of two closed segments. States: up, down (no response for 2 s),
 spare, drained (a spare that is not used until --undo), rebuilding, restarted (waiting for a new
 epoch), in doubt (has records that must be checked against its chain), conflict (rejects writes),
-left (left the layout and has not returned).
+maintenance (see corfu maintenance ls), left (left the layout and has not returned).
 """,
 )
 @common_options

@@ -400,6 +400,8 @@ class LocalCluster:
             killed += await stop_all(
                 [p for p in self.processes if p.program.role in _GATEWAY_ROLES]
             )
+            # Without a leader, the units do not hand over to each other.
+            killed += await stop_all([p for p in self.processes if p.program.role == "sequencer"])
         finally:
             killed += await stop_all(self.processes)
         self.processes = []

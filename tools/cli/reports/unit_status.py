@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from corfu.departures import Departure, departures
-from corfu.health import Health, is_up, percent
+from corfu.health import Health, is_detached, is_up, percent
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.types import Offset, UnitId
@@ -69,6 +69,8 @@ def chain_places(status: StatusIs, id_: UnitId) -> tuple[ChainPlace, ...]:
 
 def state_of(status: StatusIs, each: UnitStatus) -> str:
     """Return a unit's state as short text. If several apply, the most severe is returned."""
+    if is_detached(status, each):
+        return "maintenance"
     if not is_up(each):
         return "down"
     if each.frozen:

@@ -97,6 +97,11 @@ class FaultInjector:
             case FaultKind.REPLACE:
                 assert victims.spare is not None
                 await replace_unit(self._cluster.cluster, victims.units[0], victims.spare)
+            case FaultKind.MAINTENANCE:
+                cluster, unit = self._cluster.cluster, str(victims.units[0])
+                await _command(cluster, "maintenance", "start", unit)
+                await self._kill_and_restart(targets, cycle.seconds)
+                await _command(cluster, "maintenance", "end", unit)
             case kind if kind.startswith("stop-"):
                 await self._stop(targets, cycle.seconds)
             case kind if kind.startswith("restart-"):
@@ -168,8 +173,8 @@ class FaultInjector:
         await self._restart([leader], down_s)
 
     async def _restart_gracefully(self, processes: list[Process], down_s: float) -> None:
-        for process in processes:
-            status = await process.terminate()
+        statuses = await asyncio.gather(*(process.terminate() for process in processes))
+        for process, status in zip(processes, statuses, strict=True):
             if status != 0:
                 raise CommandError(
                     f"{process.program.name} received SIGTERM and {exit_text(status)}: "
@@ -270,6 +275,9 @@ _TEXTS = {
     FaultKind.LONG_ABSENCE: "kill -9 {place} unit {units} {down}",
     FaultKind.RESTART_REPLICA: "SIGTERM replica {replica} {down}",
     FaultKind.RESTART_UNIT: "SIGTERM {place} unit {units} {down}",
+    FaultKind.RESTART_LEADER: "SIGTERM leader {replica} {down}",
+    FaultKind.RESTART_MACHINE: "SIGTERM leader {replica} and {place} unit {units} {down}",
+    FaultKind.MAINTENANCE: "kill -9 {place} unit {units} in maintenance {down}",
     FaultKind.REPLACE: "replace {place} unit {units} by unit {spare}",
     FaultKind.READER_STORM: f"{STORM_READERS} readers scan the log {{down}}",
     FaultKind.KILL_MEMBER: "kill -9 a member, a new one {after}",

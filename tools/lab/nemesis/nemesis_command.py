@@ -173,9 +173,15 @@ history are then kept.
     help="Also run two archivers, and let the units evict entries after 10 s.",
 )
 @click.option(
+    "--maintenance",
+    is_flag=True,
+    help="Also draw the faults maintenance, restart-leader and restart-machine.",
+)
+@click.option(
     "--all-features",
     is_flag=True,
-    help=f"Use --kafka --kinesis --pulsar --archive --keys --transactions {BANK_CLIENTS}.",
+    help="Use --kafka --kinesis --pulsar --archive --maintenance --keys "
+    f"--transactions {BANK_CLIENTS}.",
 )
 @set_option
 @click.option(
@@ -230,6 +236,7 @@ def nemesis(
     kinesis: bool,
     pulsar: bool,
     archive: bool,
+    maintenance: bool,
     all_features: bool,
     settings: tuple[str, ...],
     folder: Path | None,
@@ -271,7 +278,7 @@ def nemesis(
         leader_s=resume_leader_s,
         unit_s=resume_unit_s,
     )
-    options = replace(options, kinds=_kinds(shape, options))
+    options = replace(options, kinds=_kinds(shape, options, maintenance or all_features))
     if history is not None:
         # Fail now if the file is not writable, and not after a long run.
         history.open("w").close()
@@ -282,7 +289,7 @@ def nemesis(
     sys.exit(report.status)
 
 
-def _kinds(shape: Shape, options: RunOptions) -> tuple[FaultKind, ...]:
+def _kinds(shape: Shape, options: RunOptions, maintenance: bool) -> tuple[FaultKind, ...]:
     """Return the requested kinds of fault, or else all that are possible."""
     wanted = options.kinds or tuple(FaultKind)
     found = survivable_kinds(
@@ -294,6 +301,7 @@ def _kinds(shape: Shape, options: RunOptions) -> tuple[FaultKind, ...]:
         bank_clients=options.clients.bank_clients,
         gateways=bool(options.protocols),
         archive=options.archive,
+        maintenance=maintenance or bool(options.kinds),
     )
     if options.kinds and (excluded := sorted(set(wanted) - set(found))):
         raise CommandError(

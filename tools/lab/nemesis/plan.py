@@ -39,6 +39,13 @@ class FaultKind(enum.StrEnum):
     RESTART_UNIT = "restart-unit"
     """Stop a unit with SIGTERM, then restart it."""
 
+    RESTART_LEADER = "restart-leader"
+    RESTART_MACHINE = "restart-machine"
+    """Stop the leader and a unit with SIGTERM at once, as a reboot does, then restart them."""
+
+    MAINTENANCE = "maintenance"
+    """Kill and restart a unit between `corfu maintenance start` and `corfu maintenance end`."""
+
     REPLACE = "replace"
     """Replace a live unit with a spare, using `corfu unit replace`."""
 
@@ -71,6 +78,11 @@ GROUP_KINDS = frozenset(
 BANK_KINDS = frozenset({FaultKind.KILL_CLIENT, FaultKind.STOP_CLIENT})
 GATEWAY_KINDS = frozenset(kind for kind in FaultKind if kind.endswith("-gateway"))
 ARCHIVER_KINDS = frozenset(kind for kind in FaultKind if kind.endswith("-archiver"))
+MAINTENANCE_KINDS = frozenset(
+    {FaultKind.RESTART_LEADER, FaultKind.RESTART_MACHINE, FaultKind.MAINTENANCE}
+)
+"""Faults that must be asked for, so that the default plan of a seed stays the same."""
+
 LEADER_KINDS = frozenset({FaultKind.KILL_LEADER, FaultKind.STOP_LEADER})
 UNIT_KINDS = frozenset(
     {
@@ -94,6 +106,7 @@ _FOLLOWER = frozenset(
         FaultKind.STOP_REPLICA,
         FaultKind.STOP_LEADER,
         FaultKind.LEADER_AND_UNIT,
+        FaultKind.RESTART_MACHINE,
     }
 )
 
@@ -136,15 +149,19 @@ def survivable_kinds(
     bank_clients: int = 0,
     gateways: bool = False,
     archive: bool = False,
+    maintenance: bool = False,
 ) -> tuple[FaultKind, ...]:
     """Return those of `kinds` that a cluster of this shape is guaranteed to survive."""
-    excluded: set[FaultKind] = set()
+    excluded = set() if maintenance else set(MAINTENANCE_KINDS)
     if sequencers < 3:
         excluded |= _FOLLOWER
     if replicas < 3:
         excluded |= _MIDDLE
     if replicas < 2:
         excluded |= UNIT_KINDS | {FaultKind.WIPE_TWICE, FaultKind.LEADER_AND_UNIT}
+        excluded.add(FaultKind.RESTART_MACHINE)
+    if replicas < 2 or replicas + spares < 3:
+        excluded.add(FaultKind.MAINTENANCE)
     if spares < 1:
         excluded |= _SPARE
     if members < 1:

@@ -72,7 +72,7 @@ def victims(kind: FaultKind, now: ClusterSnapshot) -> tuple[Victims, ...]:
         return ()
     leader = health.leader.replica
     match kind:
-        case FaultKind.KILL_LEADER | FaultKind.STOP_LEADER:
+        case FaultKind.KILL_LEADER | FaultKind.STOP_LEADER | FaultKind.RESTART_LEADER:
             return (Victims(leader),) if _replica_can_fail(health) else ()
         case FaultKind.KILL_REPLICA | FaultKind.STOP_REPLICA | FaultKind.RESTART_REPLICA:
             if not _replica_can_fail(health):
@@ -90,7 +90,7 @@ def victims(kind: FaultKind, now: ClusterSnapshot) -> tuple[Victims, ...]:
             return tuple(Victims(spare=id_) for id_ in _spares(now))
         case FaultKind.KILL_TWO:
             return tuple(_unit_pairs(now))
-        case FaultKind.LEADER_AND_UNIT | FaultKind.WIPE_TWICE:
+        case FaultKind.LEADER_AND_UNIT | FaultKind.WIPE_TWICE | FaultKind.RESTART_MACHINE:
             if not _replica_can_fail(health):
                 return ()
             return tuple(Victims(leader, each.units, each.place) for each in _units(kind, now))
@@ -175,6 +175,9 @@ def _replica_can_fail(health: Health) -> bool:
 
 
 def _units(kind: FaultKind, now: ClusterSnapshot) -> Iterator[Victims]:
+    if kind is FaultKind.MAINTENANCE and (now.recently_hit or not now.fully_redundant):
+        # The leader could refuse it.
+        return
     wanted = _CHAIN_POSITIONS.get(kind)
     for chain in now.layout.open_segment.chains:
         for index, id_ in enumerate(chain):

@@ -27,6 +27,7 @@ from .options import (
     GROUP_KINDS,
     KEY_STEPS,
     KEYS,
+    MAINTENANCE_KINDS,
     OUTAGE_KINDS,
     RESTORE_KINDS,
     STORM_KINDS,
@@ -76,6 +77,9 @@ SHARED_SHARE = 0.5
 PLACEMENT_SHARE = 0.1
 """Fraction of the eligible seeds in which units share machines."""
 
+MAINTENANCE_SHARE = 0.15
+"""Fraction of the eligible seeds with clean stops and maintenance."""
+
 PARALLEL_SHARE = 0.7
 """Fraction of the seeds in which units forward before their own fsync."""
 
@@ -96,7 +100,28 @@ def draw(seed: int) -> Options:
     """Return the random options of a seed, including its cluster shape and settings."""
     keys = generator("keys", seed).choices(KEYS, KEYS_SHARES)[0]
     options = _with_mixed_forwarding(seed, _with_machines(seed, draw_without_keys(seed)))
+    if generator("planned", seed).random() < MAINTENANCE_SHARE:
+        options = with_maintenance(options, seed)
     return _with_large(seed, options if keys == "off" else with_keys(options, seed, keys))
+
+
+def with_maintenance(options: Options, seed: int) -> Options:
+    """Return the options with planned work as at least half of the faults, if they allow it."""
+    if options.kinds in (RESTORE_KINDS, OUTAGE_KINDS, STORM_KINDS):
+        return options
+    rng = generator("maintenance", seed)
+    # Bit rot suspends all other faults, so most of these runs do without it.
+    has_rot = rng.random() < ROT_SHARE
+    kinds = tuple(kind for kind in options.kinds if has_rot or kind != "rot")
+    return replace(
+        options,
+        kinds=kinds + MAINTENANCE_KINDS * (1 + len(kinds) // 2),
+        group_fault_share=min(options.group_fault_share, 0.3),
+        key_fault_share=min(options.key_fault_share, 0.3),
+        sequencer=structs.replace(options.sequencer, stop_grace_s=rng.choice((0.0, 2.0, 10.0))),
+        seconds=max(options.seconds, rng.uniform(2, 5)),
+        fault_gap_s=rng.choice((0.3, 0.6)),
+    )
 
 
 def _with_mixed_forwarding(seed: int, options: Options) -> Options:

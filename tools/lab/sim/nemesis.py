@@ -11,6 +11,7 @@ from .bit_rot import BitRot
 from .faults import FaultFunction
 from .load_faults import LoadFaults
 from .machine_faults import MachineFaults
+from .maintenance_faults import MaintenanceFaults
 from .network_faults import NetworkFaults
 from .options import RELIABLE_NETWORK
 from .randomness import generator
@@ -54,6 +55,7 @@ class Nemesis:
         self.bit_rot = BitRot(world)
         self._kinds: dict[str, FaultFunction] = {
             **MachineFaults(world).kinds(),
+            **MaintenanceFaults(world).kinds(),
             **NetworkFaults(world).kinds(),
             **LoadFaults(world).kinds(),
             "rot": self._rot,

@@ -57,6 +57,9 @@ then legitimately be lost.
 OUTAGE_KINDS = ("chain_away", "kill", "weather")
 """Fault kinds for runs with chain outages. Kills add new leaders that cannot start an epoch."""
 
+MAINTENANCE_KINDS = ("clean_stop", "maintenance")
+"""Planned work, which some runs have in addition to their other faults."""
+
 STORM_KINDS = ("reader_storm", "reader_storm", "kill", "pause")
 """Fault kinds for runs with storms of readers."""
 

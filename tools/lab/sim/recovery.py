@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from corfu.goals import GoalStatus
+from corfu.maintenance import detached_units
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.model import ReplicaState
 from corfu.storage_units.process import UnitProcess
@@ -64,6 +65,8 @@ def missing_redundancy(world: World) -> str | None:
         return "an intent is pending"
     if any(record.status is GoalStatus.ACTIVE for record in state.goals):
         return "a goal is not reached"
+    if planned := _in_maintenance(world, state):
+        return f"units {planned} are in maintenance"
     if drained := [unit.id for unit in layout.units if unit.id in state.drained]:
         return f"units {drained} are drained"
     if len(layout.open_segment.chains) < state.wanted_chains:
@@ -83,6 +86,16 @@ def missing_redundancy(world: World) -> str | None:
             ):
                 return f"chain {chain} of the segment at {segment.start}"
     return placement_problem(state, world.locations)
+
+
+def _in_maintenance(world: World, state: ReplicaState) -> list[UnitId]:
+    """Return the units that are detached, are handing over, or have an unexpired window."""
+    found = {unit.id for unit in detached_units(state.active)}
+    for host in world.leaders():
+        assert isinstance(host.process, ReplicaProcess)
+        windows = host.process.core.maintenance_handler.windows
+        found.update(windows.leaving, (u for u, at in windows.expiries.items() if at > host.clock))
+    return sorted(found)
 
 
 def _waiting_unit(world: World) -> str | None:

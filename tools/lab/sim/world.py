@@ -6,6 +6,7 @@ the seed. Nothing here reads the system's clock or entropy.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -504,6 +505,9 @@ class Host:
     may_crash: bool = False
     """Whether an injected fault may legitimately make the process exit."""
 
+    stopping: ProcessTasks | None = None
+    """The last process that was asked to stop cleanly."""
+
     starts: int = 0
     log: list[str] = field(default_factory=list)
     keys: tuple[ClusterKey, ...] = ()
@@ -581,6 +585,28 @@ class Host:
         self.process = self.group = self.worker = self.datagrams = None
         self.disk.kill()
 
+    async def stop(self) -> None:
+        """Stop a replica or a unit cleanly, as with SIGTERM, and wait until it has ended."""
+        process, group = self.process, self.group
+        if group is None or not isinstance(process, UnitProcess | ReplicaProcess):
+            return
+        if self.stopping is not group:
+            self.stopping = group
+            self.world.note(self.name, "stops cleanly")
+            group.run(
+                self.world.loop.call_soon, lambda: asyncio.ensure_future(self._drain(process))
+            )
+        while self.group is group:  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.005)
+
+    async def _drain(self, process: UnitProcess | ReplicaProcess) -> None:
+        try:
+            await process.drain()
+        except (Crashed, OSError) as error:
+            self._died(error)
+        else:
+            self.world.loop.call_soon(self.kill, context=self.world.network.context)
+
     def cut_power(self) -> None:
         """Cut the machine's power. Some or all unsynced writes are lost."""
         self.kill()
@@ -606,6 +632,8 @@ class Host:
 
     def heal(self) -> None:
         """End all faults of the machine and its process. Data lost from the disk stays lost."""
+        if self.stopping is self.group:
+            self.kill()
         self.resume()
         self.disk.before_operation = None
         self.disk.capacity_bytes = None

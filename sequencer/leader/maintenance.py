@@ -1,0 +1,215 @@
+"""The leader's decisions on which units leave their chains for maintenance, and which return.
+
+A hand-over takes two epochs. The first removes the unit from the open segment. Once its segments
+are closed, the second detaches it. The return also takes two: the unit replaces its substitute in
+the open segment, copies what it missed, and joins the older segments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from corfu.effects import Notify
+from corfu.goals import GoalKind
+from corfu.layout import Unit
+from corfu.maintenance import attached_units, detached_units
+from corfu.placement import Chain
+from corfu.sequencer.events import MaintenanceChanged
+from corfu.sequencer.state.machine import active_goals
+from corfu.sequencer.state.model import ProposeLayout, ReplicaState
+from corfu.sequencer.units.detached import held_chains, retained_ranges
+from corfu.sequencer.units.planner import UnitSurvey, plan, rebuilds
+from corfu.types import UnitId
+
+from .context import TermContext
+
+_UNSERVING_S = 10.0
+"""A unit that registers for this long without answering probes is waiting to be dropped."""
+
+
+class MaintenancePolicy:
+    """Adds the maintenance of units to each survey, for one leader term."""
+
+    def __init__(self, context: TermContext, has_lost_state: Callable[[Unit], bool]) -> None:
+        self._context = context
+        self._has_lost_state = has_lost_state
+        self._handler = context.core.maintenance_handler
+        self._began_at = context.now()
+        self.leaving: frozenset[UnitId] = frozenset()
+        """The units that are handing over, as of the latest survey."""
+        self.refusals: dict[UnitId, str] = {}
+        """Why units cannot hand over, as of the latest survey."""
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether this leader has had time to hear from the units and the other replicas."""
+        return self._context.now() - self._began_at >= self._context.settings.unit_silent_s
+
+    def apply(self, survey: UnitSurvey) -> UnitSurvey:
+        """Return the survey with the units that leave, return, or are no longer waited for."""
+        state = self._context.state
+        detached = detached_units(state.active)
+        expired = frozenset(unit.id for unit in detached if self._has_expired(unit, survey))
+        ready = [
+            unit for unit in detached if unit.id not in expired and self.responds(unit, survey)
+        ]
+        everyone = replace(
+            survey,
+            spares=tuple(unit for unit in survey.spares if not self._handler.is_stopping(unit)),
+            returning=frozenset(unit.id for unit in ready),
+            expired=expired,
+        )
+        survey = replace(
+            everyone,
+            spares=tuple(unit for unit in everyone.spares if not self.has_window(unit.id)),
+            returning=frozenset(
+                unit.id
+                for unit in ready
+                if (self.is_settled and not self.has_window(unit.id))
+                or _has_last_copy(state, survey, unit)
+            ),
+        )
+        # Rule `maintenance-yields`.
+        if survey != everyone and _chain_count(state, survey) < _chain_count(state, everyone):
+            survey = everyone
+        survey, self.refusals = with_leaving(state, survey, self._units_to_leave())
+        self.leaving = survey.leaving
+        if self.is_settled:
+            # An expired window matters only while its unit is detached.
+            expiries, ids = self._handler.windows.expiries, {unit.id for unit in detached}
+            self.publish({u: at for u, at in expiries.items() if u in ids or self.has_window(u)})
+        return survey
+
+    def publish(self, expiries: Mapping[UnitId, float]) -> None:
+        """Set the windows. They are stored and shared, together with the current hand-overs."""
+        windows, leaving = self._handler.windows, tuple(sorted(self.leaving))
+        if (expiries, leaving) != (windows.expiries, windows.leaving):
+            windows.change(expiries, leaving, self._context.state.active.epoch)
+            self._context.driver.run([Notify(MaintenanceChanged())])
+
+    def has_window(self, id_: UnitId) -> bool:
+        """Return True if an operator has put a unit into maintenance, which has not expired."""
+        expiry = self._handler.windows.expiries.get(id_)
+        return expiry is not None and self._context.now() < expiry
+
+    def responds(self, unit: Unit, survey: UnitSurvey) -> bool:
+        """Return True if a unit answers probes, and is not about to stop."""
+        is_alive = self._is_heard(unit) and unit.id not in survey.dead
+        return is_alive and not self._handler.is_stopping(unit)
+
+    def _is_heard(self, unit: Unit) -> bool:
+        context = self._context
+        reply = context.core.tracker.last_reply(unit)
+        return (
+            reply is not None and context.now() - reply.heard_at <= context.settings.unit_silent_s
+        )
+
+    def expiry(self, unit: Unit) -> float:
+        """Return the time until which a unit's place is kept if it stays silent."""
+        context, now = self._context, self._context.now()
+        heard_at = now - context.core.tracker.silent_s(unit, now)
+        return self._handler.windows.expiries.get(unit.id, heard_at + context.settings.stop_grace_s)
+
+    def _has_expired(self, unit: Unit, survey: UnitSurvey) -> bool:
+        context = self._context
+        if self._has_lost_state(unit):
+            return True
+        if unit.id not in survey.dead:
+            return False
+        if any(reformatted.id == unit.id for reformatted in context.state.registered):
+            return True
+        # Rule `os-mode-starts-anew`: such a unit answers no probe until it has been dropped.
+        is_waiting = context.core.tracker.registering_s(unit) >= _UNSERVING_S
+        is_late = self.is_settled and context.now() >= self.expiry(unit)
+        return (is_waiting or is_late) and not _has_last_copy(context.state, survey, unit)
+
+    def _units_to_leave(self) -> list[Unit]:
+        """Return the units that should hand over, beginning with those that have started to."""
+        layout = self._context.state.active
+        opened = {id_ for chain in layout.open_segment.chains for id_ in chain}
+        # Followers rarely probe, so a new leader does not know at first which spares are up.
+        knows_spares = self.is_settled or all(map(self._is_heard, self._context.state.registered))
+        found = [
+            unit
+            for unit in attached_units(layout)
+            if (self._handler.is_stopping(unit) and (knows_spares or unit.id not in opened))
+            or (self.has_window(unit.id) and self.is_settled)
+            # If a hand-over ended halfway, the substitute would copy everything.
+            or unit.id in self.leaving.union(self._handler.windows.leaving) - opened
+        ]
+        return sorted(found, key=lambda unit: (unit.id in opened, unit.id not in self.leaving))
+
+
+def with_leaving(
+    state: ReplicaState, survey: UnitSurvey, units: Iterable[Unit]
+) -> tuple[UnitSurvey, dict[UnitId, str]]:
+    """Return the survey with those units that may hand over, and why the others may not."""
+    refusals: dict[UnitId, str] = {}
+    for unit in units:
+        after = replace(survey, leaving=survey.leaving | {unit.id})
+        if (refusal := _leave_refusal(state, survey, after, unit)) is None:
+            survey = after
+        else:
+            refusals[unit.id] = refusal
+    return survey, refusals
+
+
+def _leave_refusal(
+    state: ReplicaState, before: UnitSurvey, after: UnitSurvey, unit: Unit
+) -> str | None:
+    name, chains = f"unit {unit.id}", held_chains(state, unit)
+    goals = active_goals(state, *GoalKind)
+    if goal := next((goal for goal in goals if unit.id in goal.units), None):
+        return f"{name} is part of the {goal}: wait until that is done"
+    if unit.id in after.dead and unit in state.active.chain_units(state.closed_until):
+        return f"{name} does not answer, so it cannot hand over: start it"
+    if unsure := sorted(
+        {id_ for chain in chains for id_ in chain} & (after.doubtful | after.frozen)
+    ):
+        return f"unit {unsure[0]} is in doubt or saw a conflict: see corfu status"
+    if not _all_served(chains, after.dead | after.leaving):
+        return f"no other running unit has all entries of {name}"
+    if _chain_count(state, after) < max(1, _chain_count(state, before)):
+        least = state.active.min_replicas
+        return f"without {name}, new entries would have fewer than {least} copies: add a spare"
+    return None
+
+
+def open_chains(state: ReplicaState, survey: UnitSurvey) -> tuple[Chain, ...]:
+    """Return the open chains of the layout that a survey leads to."""
+    return plan(state, survey, state.active.leader).open_chains
+
+
+def _chain_count(state: ReplicaState, survey: UnitSurvey) -> int:
+    return len(open_chains(state, survey))
+
+
+def _all_served(chains: Iterable[Chain], without: Collection[UnitId]) -> bool:
+    return all(any(id_ not in without for id_ in chain) for chain in chains)
+
+
+def _has_last_copy(state: ReplicaState, survey: UnitSurvey, unit: Unit) -> bool:
+    return not _all_served(held_chains(state, unit), survey.dead)
+
+
+def maintenance_step(
+    state: ReplicaState, survey: UnitSurvey, proposal: ProposeLayout
+) -> str | None:
+    """Describe the step of a maintenance that a changed layout takes; None if it takes none."""
+    layout = state.active
+    opened = {id_ for chain in layout.open_segment.chains for id_ in chain}
+    kept = {id_ for chains in proposal.chains_below for chain in chains for id_ in chain}
+    tasks = rebuilds(state)
+    copied = {task.unit for task in tasks} if all(t.reached >= t.end for t in tasks) else set()
+    joining = {id_ for chain in proposal.open_chains for id_ in chain} - opened
+    steps = {
+        "hand over for maintenance": survey.leaving & opened,
+        "are detached for maintenance": survey.leaving - kept,
+        "return from maintenance": survey.returning,
+        "did not return from maintenance": survey.expired,
+        "have caught up": {unit.id for unit in copied if retained_ranges(state, unit)},
+        "join during a maintenance": joining if detached_units(layout) else set(),
+    }
+    return next((f"units {sorted(ids)} {step}" for step, ids in steps.items() if ids), None)

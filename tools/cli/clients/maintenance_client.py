@@ -1,0 +1,206 @@
+"""Starting and ending the maintenance of units. It uses only ports, so the simulator runs it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+from corfu.client.cluster import Cluster
+from corfu.errors import CorfuError, UnavailableError
+from corfu.health import is_up, rebuild_problems
+from corfu.maintenance import COPIED_COUNTER, detached_units
+from corfu.messages import (
+    CountsAre,
+    GetCounts,
+    GetMaintenance,
+    GetStatus,
+    MaintenanceAction,
+    MaintenanceIs,
+    Message,
+    Rejected,
+    Rejection,
+    SetMaintenance,
+    StatusIs,
+)
+from corfu.ports import UnansweredError
+from corfu.types import Address, RequestId, UnitId
+
+_POLL_S = 0.1
+
+_SPARE_S = 15.0
+"""How long to wait for a released substitute to register as a spare, which takes 3 to 6 s."""
+
+
+class MaintenanceRefusedError(CorfuError):
+    """The leader refused a request about maintenance, and changed nothing."""
+
+
+class MaintenanceUnsupportedError(MaintenanceRefusedError):
+    """The leader runs a version without maintenance."""
+
+
+async def get_maintenance(cluster: Cluster, timeout_s: float) -> MaintenanceIs:
+    """Return the units in maintenance.
+
+    Raises:
+        MaintenanceUnsupportedError: The leader is too old.
+        UnavailableError: No leader replied in time.
+    """
+    return await _ask(cluster, GetMaintenance, cluster.endpoint.now() + timeout_s)
+
+
+async def start_maintenance(
+    cluster: Cluster,
+    units: Sequence[UnitId],
+    duration_s: float,
+    timeout_s: float,
+    *,
+    dry_run: bool = False,
+) -> MaintenanceIs:
+    """Put units into maintenance, or set its expiry again. Return once they may be stopped.
+
+    Raises:
+        MaintenanceRefusedError: The cluster cannot do without the units.
+        UnavailableError: The hand-over did not finish in time. It may still do so.
+    """
+    deadline = cluster.endpoint.now() + timeout_s
+
+    def start(request: RequestId) -> Message:
+        duration_ms = math.ceil(1000 * duration_s)
+        return SetMaintenance(request, MaintenanceAction.START, tuple(units), duration_ms, dry_run)
+
+    reply = await _ask(cluster, start, deadline, changes=not dry_run)
+    while not dry_run:
+        own = [each for each in reply.units if each.unit in units and each.requested]
+        # A new leader may not have received the windows.
+        is_known = len(own) == len({*units})
+        if is_known and all(each.may_stop for each in own):
+            break
+        await cluster.endpoint.sleep(_POLL_S)
+        if cluster.endpoint.now() + _POLL_S >= deadline:
+            why = next((each.refusal for each in own if each.refusal), "see corfu status")
+            raise UnavailableError(f"the hand-over has not finished: {why}", "unknown")
+        reply = await _ask(cluster, GetMaintenance if is_known else start, deadline, changes=True)
+    return reply
+
+
+async def end_maintenance(
+    cluster: Cluster,
+    units: Sequence[UnitId],
+    timeout_s: float,
+    *,
+    force: bool = False,
+    on_progress: Callable[[str], None] = lambda _: None,
+) -> MaintenanceIs:
+    """Wait until units respond, end their maintenance, and wait until no rebuild is left.
+
+    With `force`, units that do not respond are replaced instead of waited for.
+
+    Raises:
+        MaintenanceRefusedError: A unit is unknown, or the leader is too old.
+        UnavailableError: The time ran out. The message says what is missing.
+    """
+    endpoint = cluster.endpoint
+    deadline = endpoint.now() + timeout_s
+    action = MaintenanceAction.EXPIRE if force else MaintenanceAction.END
+
+    def end(request: RequestId, *, dry_run: bool = False) -> Message:
+        return SetMaintenance(request, action, tuple(units), 0, dry_run)
+
+    reply = await _ask(cluster, lambda request: end(request, dry_run=True), deadline)
+    seen_at: dict[UnitId, float] = {}
+    changed = False
+    while True:
+        own = [each for each in reply.units if each.unit in units]
+        status = await _leader_status(cluster)
+        if status is not None:
+            seen_at |= {each.unit: endpoint.now() for each in status.units if is_up(each)}
+        if silent := [each.unit for each in own if not (each.responds or force)]:
+            missing: str | None = f"unit {silent[0]} does not answer: start it"
+        elif own:
+            missing = f"unit {own[0].unit} is still out of its chains"
+        else:
+            recent = [id_ for id_, at in seen_at.items() if endpoint.now() - at < _SPARE_S]
+            missing = _unfinished(status, () if force else units, recent)
+        if missing is None:
+            return await get_maintenance(cluster, timeout_s)
+        on_progress(missing)
+        await endpoint.sleep(_POLL_S)
+        if endpoint.now() + _POLL_S >= deadline:
+            raise UnavailableError(missing, "unknown" if changed else "not_applied")
+        is_due = not silent and any(each.left_ms and (each.requested or force) for each in own)
+        changed |= is_due
+        reply = await _ask(cluster, end if is_due else GetMaintenance, deadline, changes=changed)
+
+
+def _unfinished(
+    status: StatusIs | None, needed: Sequence[UnitId], recently_up: Sequence[UnitId]
+) -> str | None:
+    """Describe what is left to do after a maintenance; None if nothing is."""
+    if status is None or not status.granting or status.pending_epoch is not None:
+        return "a new epoch is being made"
+    up = {each.unit for each in status.units if is_up(each)}
+    spares = up - {unit.id for unit in status.layout.units} - {*status.drained}
+    places = status.wanted_chains * status.wanted_replicas - len(detached_units(status.layout))
+    has_room = sum(map(len, status.layout.open_segment.chains)) < places
+    found = [
+        *(f"unit {id_} does not answer: start it" for id_ in needed if id_ not in up),
+        *(f"unit {id_} is about to join a chain" for id_ in needed if has_room and id_ in spares),
+        *rebuild_problems(status),
+        *(f"unit {id_} is becoming a spare again" for id_ in recently_up if id_ not in up),
+    ]
+    return next(iter(found), None)
+
+
+async def _leader_status(cluster: Cluster) -> StatusIs | None:
+    endpoint, budget_s = cluster.endpoint, cluster.settings.replica_budget_s
+    if cluster.leader is None:
+        return None
+    try:
+        reply = await endpoint.ask(cluster.leader, GetStatus(endpoint.new_request()), budget_s)
+    except UnansweredError:
+        return None
+    return reply if isinstance(reply, StatusIs) else None
+
+
+async def _ask(
+    cluster: Cluster,
+    message: Callable[[RequestId], Message],
+    deadline: float,
+    *,
+    changes: bool = False,
+) -> MaintenanceIs:
+    """Send a request to the leader. `changes` is whether a timeout leaves the outcome unknown."""
+    endpoint = cluster.endpoint
+
+    async def ask_replica(to: Address, request: Message, budget_s: float) -> Message:
+        try:
+            return await endpoint.ask(to, request, budget_s)
+        except UnansweredError:
+            await _check_version(cluster, to, budget_s)
+            raise
+
+    while True:
+        try:
+            request = message(endpoint.new_request())
+            reply = await cluster.ask_leader(request, deadline, "maintenance", ask=ask_replica)
+        except UnavailableError as error:
+            raise UnavailableError(str(error), "unknown" if changes else "not_applied") from error
+        if isinstance(reply, MaintenanceIs):
+            return reply
+        if isinstance(reply, Rejected) and reply.reason is not Rejection.BUSY:
+            raise MaintenanceRefusedError(f"refused: {reply.detail}")
+        await endpoint.sleep(_POLL_S)
+
+
+async def _check_version(cluster: Cluster, replica: Address, budget_s: float) -> None:
+    """Raise MaintenanceUnsupportedError if a replica that ignored a request is an old leader."""
+    endpoint = cluster.endpoint
+    status = await endpoint.ask(replica, GetStatus(endpoint.new_request()), budget_s)
+    if isinstance(status, StatusIs) and status.granting:
+        reply = await endpoint.ask(replica, GetCounts(endpoint.new_request()), budget_s)
+        if isinstance(reply, CountsAre) and all(c.name != COPIED_COUNTER for c in reply.counts):
+            raise MaintenanceUnsupportedError(
+                f"the leader, replica {status.replica}, runs a version without maintenance: "
+                "upgrade all replicas first"
+            )
