@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from corfu.layout import Layout, Segment, merged
+from corfu.maintenance import detached_units
 from corfu.messages import ChainLoss, OffsetRun
 from corfu.types import Epoch, Offset, Range
 
@@ -98,4 +99,9 @@ def lose_offsets(state: ReplicaState, loss: ChainLoss) -> tuple[ReplicaState, Ap
     epoch = Epoch(state.last_epoch + 1)
     active = replace(after.active, epoch=epoch, first_offset=state.reserved_until)
     history = past_layouts(state)
+    # Rule `detached-once-closed` takes the history as proof of what a detached unit holds.
+    if any(
+        unit.id in loss.resuming for each in (*history, active) for unit in detached_units(each)
+    ):
+        history = ()
     return replace(after, active=active, intent=None, last_epoch=epoch, history=history), ACCEPTED

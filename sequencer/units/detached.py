@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
+from corfu.generations import generation_of
 from corfu.layout import Layout, Segment, Unit
 from corfu.maintenance import detached_units
 from corfu.placement import Chain
@@ -23,13 +24,14 @@ def retained_ranges(state: ReplicaState, unit: Unit) -> list[Rebuilt]:
     """Return the ranges that a unit held each time that it was detached.
 
     Rule `detached-once-closed`: they were all below closed_until then, so the unit has their final
-    values, exactly as after a rebuild.
+    values, exactly as after a rebuild. Layouts from before a forced recovery prove nothing.
     """
     key = (unit.id, unit.incarnation)
     return [
         held
         for before, after in pairwise((*state.history, state.active))
-        if any((each.id, each.incarnation) == key for each in detached_units(after))
+        if generation_of(before.epoch) == generation_of(state.active.epoch)
+        and any((each.id, each.incarnation) == key for each in detached_units(after))
         for held in _served_ranges(before, unit)
         if held.end <= state.closed_until
     ]

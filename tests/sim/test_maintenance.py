@@ -5,12 +5,16 @@ import contextlib
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from corfu.errors import UnavailableError
+from corfu.generations import next_generation_epoch
 from corfu.goals import Goal, GoalKind
 from corfu.maintenance import detached_units
-from corfu.messages import Rebuild
+from corfu.messages import ChainLoss, Rebuild
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.chain_loss import lose_offsets
+from corfu.sequencer.units.detached import retained_ranges
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.cli.clients.maintenance_client import (
     MaintenanceRefusedError,
@@ -311,3 +315,15 @@ async def test_next_leader_completes_a_hand_over_that_crashes_interrupted(world)
 @pytest.mark.parametrize("seed", range(sized(1, 2, 40)))
 def test_simulate_with_planned_work_breaks_no_rule(seed):
     assert simulate(seed, with_maintenance(draw_without_streams(seed), seed)).problem is None
+
+
+@pytest.mark.rule("detached-once-closed")
+@scenario()
+async def test_disaster_recovery_voids_what_a_detached_unit_is_known_to_hold(world):
+    await world.units[0].stop()
+    state, layout = newest_state(world), world.layout
+    assert retained_ranges(state, layout.unit(1))
+    forced = structs.replace(layout, epoch=next_generation_epoch(layout.epoch))
+    assert not retained_ranges(structs.replace(state, active=forced), layout.unit(1))
+    loss = ChainLoss(epoch=layout.epoch, runs=(), resuming=(1, 2, 3, 4), serving=())
+    assert not retained_ranges(lose_offsets(state, loss)[0], layout.unit(1))
