@@ -26,6 +26,9 @@ much as the data does, and a larger message would be a transfer, acknowledged ev
 RECEIVE_BUFFER_BYTES_MIN = 2 << 20
 """The receive buffer size below which `corfu status` warns: half of what servers request."""
 
+COMMIT_WAIT_COUNTER = "commit_wait_us"
+"""Counter of a server: the age of the journal commit that its disk worker is executing, or 0."""
+
 RECEIVE_BUFFER_COUNTER = "receive_buffer_bytes"
 """The name of the server counter with the receive buffer size that the kernel granted."""
 

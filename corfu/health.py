@@ -9,7 +9,7 @@ from statistics import median
 
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
-from corfu.maintenance import detached_units
+from corfu.maintenance import RELEASED_COUNTER, detached_units
 from corfu.messages import VACANCY_COUNTER, RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.placement import UnitLocation
 from corfu.types import Address, Offset, Range, ReplicaId, SyncMode, UnitId
@@ -96,6 +96,7 @@ def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
             for replica in replicas
             if replica.answer is None
         ),
+        *_nonvoting_replicas(replicas, leader),
         *_unreachable_chains(best, granting=leader is not None),
         *(problem for unit in best.units for problem in _unit_problems(best, unit)),
         *([] if best.pending_epoch is None else [f"epoch {best.pending_epoch} is being made"]),
@@ -106,6 +107,33 @@ def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
     lost = lost_texts(best, best.trim_mark)
     remarks = _stale_addresses(asked, best)
     return Health(best, leader, replicas, (*problems, *lost), remarks, lost)
+
+
+def _nonvoting_replicas(
+    replicas: Sequence[ReplicaHealth], leader: StatusIs | None
+) -> Iterator[str]:
+    """Describe each replica that answers the caller, but would not count towards a majority."""
+    heard_ms = {} if leader is None else {each.replica: each.heard_ms for each in leader.replicas}
+    for replica in replicas:
+        name = f"replica {replica.id} at {replica.address}"
+        if replica.answer is None:
+            continue
+        if not replica.answer.votes:
+            yield f"{name} does not vote yet: its log says what it waits for"
+        elif (silent_ms := heard_ms.get(replica.id) or 0) > SILENT_MS:
+            yield (
+                f"{name} runs, but has not answered the leader for "
+                f"{duration_text(silent_ms / 1000)}: check its disk, and the network between them"
+            )
+
+
+def released_problems(leader_counters: Mapping[str, int]) -> list[str]:
+    """Describe the units that are about to be spares again. The next restart needs them."""
+    return [
+        f"unit {name.removeprefix(RELEASED_COUNTER)} is a spare again in some seconds"
+        for name in leader_counters
+        if name.startswith(RELEASED_COUNTER)
+    ]
 
 
 def _rebuild_text(rebuild: RebuildStatus) -> str:

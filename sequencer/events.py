@@ -112,6 +112,10 @@ class BackupChanged(Struct, frozen=True):
     """A newer backup was reported, and the report should be stored."""
 
 
+class DiskCheckDue(Struct, frozen=True):
+    """The process must run a test write, and pass its result to the core's `DiskCheck`."""
+
+
 class ReplicaRemoved(Struct, frozen=True):
     """This replica has been replaced by another, so its process must exit."""
 
@@ -143,6 +147,7 @@ ReplicaEvent = (
     | KeysRequested
     | OrderReceived
     | BackupChanged
+    | DiskCheckDue
     | ReplicaRemoved
     | Alarm
 )

@@ -22,10 +22,12 @@ from corfu.runtime.resolver import Resolver
 from corfu.types import Address, Epoch, Incarnation, ReplicaId, Slot
 
 from .address_updater import AddressUpdater
+from .disk_check import CHECK_OPERATIONS
 from .events import (
     Alarm,
     ArchiveRequested,
     BackupChanged,
+    DiskCheckDue,
     GoalRequested,
     GroupScanRequested,
     KeysRequested,
@@ -398,6 +400,8 @@ class ReplicaProcess:
                 self._key_handler.handle(request, sender)
             case OrderReceived(order, sender):
                 self._key_handler.log_order(order, sender)
+            case DiskCheckDue():
+                self._spawn(self._check_disk(), "disk check")
             case BackupChanged():
                 self._backup_changed.set()
             case ReplicaRemoved():
@@ -498,6 +502,10 @@ class ReplicaProcess:
             operations = windows.save_operations(self._loop.time() - wall())
             if error := await self._run_disk_operations(operations):
                 self._log(f"the maintenance windows could not be written: {error}")
+
+    async def _check_disk(self) -> None:
+        error = await self._run_disk_operations(CHECK_OPERATIONS)
+        self.core.disk_check.finish(error, self._loop.time())
 
     async def _run_disk_operations(self, operations: tuple[DiskOperation, ...]) -> OSError | None:
         """Run disk operations alongside the journal's; return the error, or None."""

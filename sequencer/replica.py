@@ -86,8 +86,10 @@ from corfu.types import (
     UnitId,
 )
 
+from .disk_check import DiskCheck
 from .events import (
     Alarm,
+    DiskCheckDue,
     GoalRequested,
     OrderReceived,
     PendingEffects,
@@ -186,6 +188,9 @@ class ReplicaCore:
         self.placement_bytes_needed: dict[UnitId, int] = {}
         """The free disk space that units need before the leader can move copies to them."""
         self.rebuild_copied_bytes = 0
+        self.slow_disk_counts: dict[str, int] = {}
+        """The leader's counters about degraded units."""
+        self.disk_check = DiskCheck()
         self._settings = settings
         self._out = PendingEffects()
         self._scheduler = Scheduler(WorkLimits())
@@ -344,6 +349,9 @@ class ReplicaCore:
             "write_p50_us": self._median_latency.usual_us(now),
             **self.backup_handler.counts(now),
             **{f"{VACANCY_COUNTER}{each.id}": 1 for each in self.state.vacancies},
+            **self.disk_check.counts(now),
+            **self.slow_disk_counts,
+            **self.maintenance_handler.counts(now),
             COPIED_COUNTER: self.rebuild_copied_bytes,
             REPAIR_COUNTER: int(self._settings.repair_placement),
             **{f"{PINNED_COUNTER}{id_}": 1 for id_ in sorted(pinned_units(self.state))},
@@ -803,6 +811,8 @@ class ReplicaCore:
                 leader = self._leader_address()
                 return layout_is(request, self.state, self.log_start, leader, newer_than=newer_than)
             case GetStatus():
+                if self.disk_check.begin(now):
+                    self._out.notify(DiskCheckDue())
                 return status_of(
                     message.request, self._paxos, self.tracker, self.tail, self.log_start, now
                 )

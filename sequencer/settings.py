@@ -86,6 +86,12 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     placement_delay_s: float = 30.0
     """How long the cluster must be healthy and unchanged before a copy is moved."""
 
+    slow_disk_s: float = 30.0
+    """How long a unit's fsyncs must stay far slower than its peers' before it is degraded."""
+
+    replace_slow_units: bool = True
+    """Whether the leader drains a degraded unit if there is a spare."""
+
     rebuild_bytes_s: float = 64e6
     """Maximum bytes per second that a rebuild copies."""
 
@@ -194,7 +200,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("placement_delay_s must be above 0")
         if not self.stop_grace_s >= 0:
             raise ValueError("stop_grace_s must be at least 0")
-        if not self.sample_s > 0:
-            raise ValueError("sample_s must be above 0")
+        if not (self.sample_s > 0 and self.slow_disk_s > 0):
+            raise ValueError("slow_disk_s and sample_s must be above 0")
         if self.clients_max < 1 or self.answers_max < 1:
             raise ValueError("clients_max and answers_max must be at least 1")

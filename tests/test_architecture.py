@@ -68,7 +68,7 @@ SHELLS = (
 
 LAYERS = {
     "corfu.sequencer": (
-        "settings events",
+        "settings events disk_check",
         "state",
         "paxos",
         "units",

@@ -167,6 +167,11 @@ class Committer:
         """True while the deferred read replies exceed `DEFERRED_READ_BYTES_MAX`."""
         return self._deferred_read_bytes > DEFERRED_READ_BYTES_MAX
 
+    @property
+    def wait_s(self) -> float:
+        """The age of the commit that the worker is executing; 0 if there is none."""
+        return max(0.0, self._loop.time() - self._started_at) if self._busy else 0.0
+
     def send_when_durable(self, send: Send | SendEncoded) -> None:
         """Release `send` once all appends so far are durable, or immediately if they are."""
         # Ask the journal instead of counting Persist effects: a missing effect must not release a

@@ -19,7 +19,7 @@ from msgspec import structs
 
 from corfu.addresses import is_loopback, is_name
 from corfu.codec import Encoded, encode
-from corfu.config import BURST_BYTES_MAX, RECEIVE_BUFFER_COUNTER
+from corfu.config import BURST_BYTES_MAX, COMMIT_WAIT_COUNTER, RECEIVE_BUFFER_COUNTER
 from corfu.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
@@ -836,6 +836,7 @@ class Driver:
         within = zip(bounds, accumulate(counts), strict=True)
         return {
             "commit_total_us": total_us,
+            COMMIT_WAIT_COUNTER: round(1e6 * self._committer.wait_s),
             **{f"commit_within_us_{bound}": count for bound, count in within},
         }
 

@@ -8,13 +8,13 @@ affect only when units move, never safety: the state machine validates every lay
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec import MsgspecError, Struct, json
 
 from corfu.journal.planner import replace_file
 from corfu.layout import Unit
-from corfu.maintenance import DURATION_S_MAX
+from corfu.maintenance import DURATION_S_MAX, RELEASED_COUNTER
 from corfu.messages import (
     AnnounceStop,
     GetMaintenance,
@@ -34,6 +34,9 @@ from corfu.types import Address, Epoch, Incarnation, UnitId
 from .context import Handler, HandlerContext
 
 WINDOWS_NAME = "maintenance"
+
+_RELEASED_S = 15.0
+"""How long a released unit is expected to register as a spare, which takes 3 to 6 s."""
 
 
 class _StoredWindows(Struct, frozen=True):
@@ -114,11 +117,25 @@ class MaintenanceHandler:
         self.windows = MaintenanceWindows()
         self._stops: dict[UnitId, tuple[Incarnation, Incarnation]] = {}
         """The incarnation and session with which each unit last announced a stop."""
+        self._released_at: dict[UnitId, float] = {}
         self.handlers: dict[type[Message], Handler] = {
             AnnounceStop: self._on_announce_stop,
             ShareMaintenance: self._on_share,
             SetMaintenance: self._on_request,
             GetMaintenance: self._on_request,
+        }
+
+    def record_released(self, units: Iterable[UnitId], now: float) -> None:
+        """Record that running units, such as substitutes, have left the layout."""
+        self._released_at |= dict.fromkeys(units, now)
+
+    def counts(self, now: float) -> dict[str, int]:
+        """Return the counters for `GetCounts`: the released units that are not spares yet."""
+        known = {u.id for u in known_units(self._core.state) if self._tracker.last_reply(u)}
+        return {
+            f"{RELEASED_COUNTER}{id_}": 1
+            for id_, at in self._released_at.items()
+            if id_ not in known and now - at < _RELEASED_S
         }
 
     def is_stopping(self, unit: Unit) -> bool:

@@ -76,7 +76,7 @@ class LocationTracker:
         context = self._context
         backoff = RetryBackoff(context)
         while True:
-            counters = await _counters(context, context.locate(unit).address)
+            counters = await server_counters(context, context.locate(unit).address)
             if self._sessions.get(unit.id) != session:
                 return
             if counters is not None:
@@ -157,7 +157,7 @@ class PlacementRepair:
         """Return True if every replica responds, and could complete a move as the next leader."""
         context = self._context
         others = [r for r in context.state.replicas if r.id != context.core.identity.replica]
-        replies = await asyncio.gather(*(_counters(context, each.address) for each in others))
+        replies = await asyncio.gather(*(server_counters(context, each.address) for each in others))
         return all(each is not None and each.get(REPAIR_COUNTER) for each in replies)
 
     async def _unit_counters(self, placement: Placement) -> dict[UnitId, Counters] | None:
@@ -165,7 +165,7 @@ class PlacementRepair:
         context = self._context
         known = known_units(context.state)
         units = [context.locate(unit) for unit in known if unit.id in placement.locations]
-        replies = await asyncio.gather(*(_counters(context, unit.address) for unit in units))
+        replies = await asyncio.gather(*(server_counters(context, unit.address) for unit in units))
         found = {unit.id: each for unit, each in zip(units, replies, strict=True) if each}
         return found if found.keys() == placement.locations.keys() else None
 
@@ -252,7 +252,7 @@ def _is_returning(state: ReplicaState, replacement: Replacement) -> bool:
     return False
 
 
-async def _counters(context: TermContext, server: Address) -> Counters | None:
+async def server_counters(context: TermContext, server: Address) -> Counters | None:
     """Return a server's counters; None if it does not respond."""
     request = GetCounts(context.driver.new_request())
     reply = await context.ask(server, request, context.settings.seal_s)

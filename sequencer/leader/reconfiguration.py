@@ -109,6 +109,9 @@ class Reconfigurator:
             if sealed is not None and await self._activate(intent.layout, sealed):
                 self._logged.clear()
                 self._detector.record_activation(survey)
+                listed = (unit.id for unit in intent.layout.units)
+                released = survey.answering.difference(listed, survey.dead, context.state.drained)
+                context.core.maintenance_handler.record_released(sorted(released), context.now())
                 context.core.record_epoch_reason(intent.layout.epoch, reason)
                 self._log_activation(intent.layout, survey)
                 return sealed

@@ -52,6 +52,7 @@ from .placement import PlacementRepair
 from .reconfiguration import Reconfigurator, install
 from .repair import DoubtResolver, Rebuilder
 from .retention import RetentionManager
+from .slow_disks import SlowDiskMonitor
 from .trim import OffsetCloser, TrimOperation, heads_of
 
 INSTALL_S = 0.3
@@ -296,6 +297,7 @@ class LeaderTerm:
         backoffs: dict[str, tuple[RetryBackoff, float]] = {}
         reason = "a new leader"
         self._maintenance.share_windows()
+        monitor = context.spawn(SlowDiskMonitor(context, reconfigurator.survey).run(), "slow disks")
         try:
             while True:
                 has_archive = context.core.directory.has_archive
@@ -325,6 +327,7 @@ class LeaderTerm:
             for task in self._trims.values():
                 task.cancel()
             self._goals.close()
+            monitor.cancel()
 
     def end(self) -> None:
         """Stop the tasks that must not outlive the term, even if `run` never started."""

@@ -14,7 +14,7 @@ from corfu.health import (
     with_socket_buffers,
 )
 from corfu.layout import Segment, Unit
-from corfu.messages import RebuildStatus
+from corfu.messages import RebuildStatus, ReplicaStatus
 from corfu.placement import location_counters
 from corfu.tools.cli.reports.placement_status import with_placement, zone_lines
 from corfu.types import NO_INCARNATION, Address, Epoch, Offset, UnitId
@@ -296,3 +296,11 @@ def test_unit_that_answers_probes_late_is_overloaded_and_not_silent():
     assert any(
         "is overloaded: it answers probes up to 3.0 s late" in each for each in found.problems
     )
+
+
+def test_assess_reports_replicas_that_answer_but_do_not_vote() -> None:
+    unheard = ReplicaStatus(2, bytes(16), ASKED[1], heard_ms=9000)
+    answers = replace(HEALTHY[0], replicas=(unheard,)), HEALTHY[1], replace(HEALTHY[2], votes=False)
+    second, third = assess(ASKED, answers).missing
+    assert "replica 2 at 127.0.0.1:9002 runs, but has not answered the leader" in second
+    assert "replica 3 at 127.0.0.1:9003 does not vote" in third

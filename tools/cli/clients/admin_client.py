@@ -13,8 +13,9 @@ from corfu.addresses import format_tried, parse_addresses
 from corfu.client.directory import VersionSurvey, replica_names
 from corfu.client.keys import key_status
 from corfu.client.stream_listing import StreamListing
+from corfu.disk_health import is_check_pending, with_replica_disks
 from corfu.errors import OldReplicaError, UsageError
-from corfu.health import Health, assess
+from corfu.health import Health, assess, released_problems
 from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
 from corfu.layout import Layout
 from corfu.messages import (
@@ -60,6 +61,8 @@ KEYS_TIMEOUT_S = 1.5
 
 LATENCY_PROBE_TIMEOUT_S = 1.0
 _LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
+
+_DISK_POLL_S_MIN = 0.005
 
 COMMIT_US = "commit_us"
 """Name of the server counter with the recent mean commit time, in microseconds."""
@@ -295,7 +298,23 @@ class AdminClient:
             each if each in members else self._listed_as.get(each, each) for each in asked
         )
         health = assess(asked, [*answers, *await self._statuses(more, budget_s)])
+        health = await self._with_replica_counters(health)
         return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
+
+    async def _with_replica_counters(self, health: Health) -> Health:
+        """Wait for the test writes that the status requests began, and add the problems found."""
+        counts: dict[Address, dict[str, int]] = {}
+        pending, pause_s = _live_replicas(health), _DISK_POLL_S_MIN
+        while True:
+            replies = await self.counts(pending)
+            counts |= replies
+            if not (pending := [to for to, each in replies.items() if is_check_pending(each)]):
+                break
+            await self._driver.sleep(pause_s)
+            pause_s = min(2 * pause_s, SERVER_TIMEOUT_S)
+        leader = counts.get(health.leader_address, {}) if health.leader_address else {}
+        health = replace(health, problems=(*health.problems, *released_problems(leader)))
+        return with_replica_disks(health, counts)
 
     async def keys(self, health: Health) -> KeysAre | None:
         """Return the cluster's key status; None if the queried replica is too old to report it."""

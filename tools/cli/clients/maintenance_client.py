@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from corfu.client.cluster import Cluster
 from corfu.errors import CorfuError, UnavailableError
-from corfu.health import is_up, rebuild_problems
+from corfu.health import is_up, rebuild_problems, released_problems
 from corfu.maintenance import COPIED_COUNTER, detached_units
 from corfu.messages import (
     CountsAre,
@@ -26,9 +26,6 @@ from corfu.ports import UnansweredError
 from corfu.types import Address, RequestId, UnitId
 
 _POLL_S = 0.1
-
-_SPARE_S = 15.0
-"""How long to wait for a released substitute to register as a spare, which takes 3 to 6 s."""
 
 
 class MaintenanceRefusedError(CorfuError):
@@ -108,20 +105,15 @@ async def end_maintenance(
         return SetMaintenance(request, action, tuple(units), 0, dry_run)
 
     reply = await _ask(cluster, lambda request: end(request, dry_run=True), deadline)
-    seen_at: dict[UnitId, float] = {}
     changed = False
     while True:
         own = [each for each in reply.units if each.unit in units]
-        status = await _leader_status(cluster)
-        if status is not None:
-            seen_at |= {each.unit: endpoint.now() for each in status.units if is_up(each)}
         if silent := [each.unit for each in own if not (each.responds or force)]:
             missing: str | None = f"unit {silent[0]} does not answer: start it"
         elif own:
             missing = f"unit {own[0].unit} is still out of its chains"
         else:
-            recent = [id_ for id_, at in seen_at.items() if endpoint.now() - at < _SPARE_S]
-            missing = _unfinished(status, () if force else units, recent)
+            missing = await _unfinished(cluster, () if force else units)
         if missing is None:
             return await get_maintenance(cluster, timeout_s)
         on_progress(missing)
@@ -133,10 +125,9 @@ async def end_maintenance(
         reply = await _ask(cluster, end if is_due else GetMaintenance, deadline, changes=changed)
 
 
-def _unfinished(
-    status: StatusIs | None, needed: Sequence[UnitId], recently_up: Sequence[UnitId]
-) -> str | None:
+async def _unfinished(cluster: Cluster, needed: Sequence[UnitId]) -> str | None:
     """Describe what is left to do after a maintenance; None if nothing is."""
+    status, counters = await _leader_status(cluster)
     if status is None or not status.granting or status.pending_epoch is not None:
         return "a new epoch is being made"
     up = {each.unit for each in status.units if is_up(each)}
@@ -147,20 +138,24 @@ def _unfinished(
         *(f"unit {id_} does not answer: start it" for id_ in needed if id_ not in up),
         *(f"unit {id_} is about to join a chain" for id_ in needed if has_room and id_ in spares),
         *rebuild_problems(status),
-        *(f"unit {id_} is becoming a spare again" for id_ in recently_up if id_ not in up),
+        *released_problems(counters),
     ]
     return next(iter(found), None)
 
 
-async def _leader_status(cluster: Cluster) -> StatusIs | None:
-    endpoint, budget_s = cluster.endpoint, cluster.settings.replica_budget_s
-    if cluster.leader is None:
-        return None
+async def _leader_status(cluster: Cluster) -> tuple[StatusIs | None, Mapping[str, int]]:
+    """Return the leader's status and counters; the status is None unless both have arrived."""
+    endpoint, leader, budget_s = cluster.endpoint, cluster.leader, cluster.settings.replica_budget_s
+    if leader is None:
+        return None, {}
     try:
-        reply = await endpoint.ask(cluster.leader, GetStatus(endpoint.new_request()), budget_s)
+        status = await endpoint.ask(leader, GetStatus(endpoint.new_request()), budget_s)
+        reply = await endpoint.ask(leader, GetCounts(endpoint.new_request()), budget_s)
     except UnansweredError:
-        return None
-    return reply if isinstance(reply, StatusIs) else None
+        return None, {}
+    if not (isinstance(status, StatusIs) and isinstance(reply, CountsAre)):
+        return None, {}
+    return status, {count.name: count.value for count in reply.counts}
 
 
 async def _ask(

@@ -41,8 +41,9 @@ Examples:
   corfu alive 127.0.0.1:9710 --whole          before you stop the next server
 
 The probe is a handshake, which a server answers from its event loop regardless of the state of the
-cluster. With --whole, the cluster must also have all its servers and all copies of its data. Until
-it does, do not stop another server. Exit status: 0 alive, 1 the cluster is degraded, 3 no response.
+cluster. With --whole, the cluster must also have all its servers and all copies of its data, and
+every replica must be able to vote. Until then, do not stop another server.
+Exit status: 0 alive, 1 the cluster is degraded, 3 no response.
 """
 )
 @click.argument("server", metavar="HOST:PORT")

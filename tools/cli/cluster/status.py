@@ -14,6 +14,7 @@ import click
 from corfu.addresses import parse_addresses
 from corfu.client.gateway_level import gateway_level
 from corfu.departures import Departure, departure_text
+from corfu.disk_health import with_degraded_units
 from corfu.goals import GoalStatus
 from corfu.health import (
     Health,
@@ -155,6 +156,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
         client.with_outdated_replicas(health),
     )
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
+    health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import corfu
 from corfu.addresses import parse_addresses
 from corfu.client.log_client import LogClient
+from corfu.disk_health import with_degraded_units
 from corfu.errors import CorfuError
 from corfu.health import (
     Health,
@@ -312,6 +313,7 @@ async def _take_snapshot(
     left = await _departed_units(client, health, before, budget_s)
     health = with_refused(health, refused)
     counts = {each.address: each.counts or {} for each in found}
+    health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = await client.with_trim_holds(with_vacancies(health, counts), counts)
