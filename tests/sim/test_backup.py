@@ -14,7 +14,7 @@ from corfu.sequencer.process import format_replica
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.groups import RangeTable
 from corfu.tools.backup.catalog import read_catalog, verify
-from corfu.tools.backup.files import BackupFileError, read_image
+from corfu.tools.backup.files import BackupFileError, is_listed_kind, read_image
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.tools.lab.sim.kafka_transactions import stable_offset
 from corfu.types import Position, Range
@@ -402,8 +402,10 @@ def test_next_backup_replaces_missing_files_and_survives_a_damaged_index():
         await source.run_archive(log)
         await fill(log, rounds=3)
         await source.back_up()
-        for name in [name for name in objects if not name.endswith(".index")]:
+        for name in [name for name in objects if is_listed_kind(name)]:
             del objects[name]
+        await source.back_up(rechecks=True)
+        assert await problems(source.store) == []
         await source.back_up()
         index = max(name for name in objects if name.endswith(".index"))
         objects[index] = objects[index][:-1]

@@ -78,7 +78,7 @@ async def read_catalog(store: ArchiveStore, *, only_newest: bool = False) -> Cat
     """Read the indexes; with `only_newest`, just those since the newest restore point."""
     sizes = await store.sizes(PREFIX)
     while True:
-        catalog = await _read_indexes(store, sizes, only_newest=only_newest)
+        catalog = await read_indexes(store, sizes, only_newest=only_newest)
         if not catalog.problems:
             return catalog
         # A running backup may have replaced an index since the listing.
@@ -87,21 +87,31 @@ async def read_catalog(store: ArchiveStore, *, only_newest: bool = False) -> Cat
             return catalog
 
 
-async def _read_indexes(
+async def read_indexes(
     store: ArchiveStore, sizes: Mapping[str, int], *, only_newest: bool
 ) -> Catalog:
+    """Read the indexes in a listing; see `read_catalog`."""
     indexes: list[Index] = []
     problems = []
     for series in reversed(index_names(sizes)):
+        intact: list[Index] = []
         for name in reversed(series):
-            try:
-                indexes.insert(0, await read_index(store, name, sizes[name.name]))
+            if intact and name.version < intact[0].version:
                 break
+            try:
+                intact.append(await read_index(store, name, sizes[name.name]))
             except BackupFileError as error:
                 problems.append(error)
+        if intact:
+            # A failed write may take effect after the next attempt has used the same version.
+            indexes.insert(0, max(intact, key=_progress_of))
         if only_newest and indexes and indexes[0].points:
             break
     return Catalog(sizes, indexes, problems)
+
+
+def _progress_of(index: Index) -> list[tuple[int, int, int]]:
+    return [(point.end, point.cluster_ms or 0, point.time_ms) for point in index.points]
 
 
 async def verify(

@@ -11,13 +11,18 @@ from corfu.types import ClusterId
 from .catalog import index_names, read_catalog
 from .clock import ages_ms
 from .files import PREFIX, BackupFileError, EntryFile, encode_entries, is_listed_kind, read_entries
+from .listing import MARKER_PREFIX
 
 
-async def delete_old_versions(store: ArchiveStore, sizes: Mapping[str, int]) -> None:
-    """Delete replaced indexes. The previous version stays, in case the newest is damaged."""
-    for series in index_names(sizes):
-        for name in series[:-2]:
-            await store.delete(name.name)
+def replaced_files(sizes: Mapping[str, int]) -> list[str]:
+    """Return the replaced markers and indexes. One earlier version stays, in case of damage."""
+    markers = sorted(name for name in sizes if name.startswith(MARKER_PREFIX))
+    return markers[:-1] + [
+        name.name
+        for series in index_names(sizes)
+        for name in series
+        if name.version < series[-1].version - 1
+    ]
 
 
 async def delete_expired(store: ArchiveStore, keep_s: int | None) -> None:

@@ -30,8 +30,8 @@ from corfu.sequencer.state.marks import log_start_of
 from corfu.types import Address, ClusterId, Offset, Range, State
 
 from .archive_reader import lost_offsets
-from .catalog import Progress, index_names, read_catalog
-from .cleanup import delete_expired, delete_old_versions, merge_small
+from .catalog import Catalog, Progress, index_names, read_catalog
+from .cleanup import delete_expired, merge_small, replaced_files
 from .clock import clock_warning, point_time_ms
 from .coverage import Coverage
 from .directory import drop_keys, gateway_era, merge_later
@@ -47,9 +47,11 @@ from .files import (
     encode_entries,
     encode_image,
     encode_index,
+    is_listed_kind,
     read_checked,
 )
 from .gaps import stream_gaps
+from .listing import list_indexes, marker_name, read_marked_series
 from .rows import parts_of_row
 from .snapshot import Snapshot, fetch_cluster_ms, fetch_requires_keys, fetch_snapshot
 
@@ -73,6 +75,7 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
         series_s: A new series begins after this time.
         file_bytes: The size of a full entry file.
         small_files_max: Beyond this many small entry files, a new series merges them.
+        rechecks: Whether the first point lists the whole store, as the first of each series does.
     """
 
     keep_s: int | None = None
@@ -81,6 +84,7 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
     series_s: float = 3600.0
     file_bytes: int = 32 << 20
     small_files_max: int = 1000
+    rechecks: bool = False
 
 
 class _ChosenManifest(NamedTuple):
@@ -100,6 +104,7 @@ class BackupWriter:
 
     Attributes:
         bytes_written: The size of all files that it has stored.
+        cleanup_error: Why the store has refused a deletion in the current series, if it has.
     """
 
     def __init__(
@@ -120,7 +125,12 @@ class BackupWriter:
         self._sizes: dict[str, int] = {}
         self._index = Index(self._cluster, 0)
         self._last: RestorePoint | None = None
-        self._cleaned_series = 0
+        self.cleanup_error: StoreError | None = None
+        self._must_list = settings.rechecks
+        self._is_listed = False
+        """Whether `_sizes` comes from a listing of the whole store for this point."""
+        self._is_current = False
+        """Whether the last point succeeded, so that `_index` and `_sizes` need no reading."""
 
     async def follow(self, on_point: Callable[[RestorePoint], None]) -> NoReturn:
         """Add restore points until cancelled, through outages of the cluster and of the store."""
@@ -149,16 +159,54 @@ class BackupWriter:
         point = await self._make_point()
         if self._last is not None and (text := clock_warning(self._last, point)):
             self._warn(text)
+        if point.cluster_ms is None and self._settings.keep_s is not None:
+            self._warn("the leader has not reported its clock, so no restore point has aged")
         await self._report(point)
-        await delete_old_versions(self._store, self._sizes)
-        if self._cleaned_series != self._index.series:
-            await delete_expired(self._store, self._settings.keep_s)
-            self._cleaned_series = self._index.series
+        await self._clean_up()
+        self._is_current, self._must_list = True, False
         return point
+
+    async def _clean_up(self) -> None:
+        """Delete what is no longer needed. After a refusal, only the next series tries again."""
+        if self.cleanup_error is not None and not self._is_listed:
+            return
+        try:
+            for name in replaced_files(self._sizes):
+                await self._store.delete(name)
+                del self._sizes[name]
+            if self._is_listed:
+                await delete_expired(self._store, self._settings.keep_s)
+            self.cleanup_error = None
+        except StoreError as error:
+            what = "replaced indexes" if self._settings.keep_s is None else "expired points"
+            self._warn(f"the restore point is complete, but {what} stay in the store: {error}")
+            self.cleanup_error = error
+
+    async def _read_newest(self) -> Catalog:
+        """Return the newest series. The whole store is listed only if it cannot be continued."""
+        is_current, self._is_current, catalog = self._is_current, False, None
+        if is_current:
+            # Unlisted files may have been deleted.
+            kept = {name: size for name, size in self._sizes.items() if not is_listed_kind(name)}
+            listed = {file.name: file.size for file in self._index.files() if self._has(file)}
+            catalog = Catalog(kept | listed, [self._index], [])
+        elif not self._must_list:
+            catalog = await read_marked_series(self._store, self._cluster)
+        self._is_listed = False
+        if catalog is None or not self._can_continue(catalog):
+            catalog, self._is_listed = await read_catalog(self._store, only_newest=True), True
+        return catalog
+
+    def _can_continue(self, catalog: Catalog) -> bool:
+        """Return True if the newest series is young, and later runs can rely on its index."""
+        if catalog.problems or not all(map(catalog.has, catalog.indexes[-1].files())):
+            return False
+        points = catalog.indexes[-1].points
+        return not points or abs(self._wall() - points[0].time_ms / 1000) < self._settings.series_s
 
     async def _open_series(self) -> None:
         """Continue the newest series, or begin the next. A failed write may have changed it."""
-        settings, catalog = self._settings, await read_catalog(self._store, only_newest=True)
+        settings, catalog = self._settings, await self._read_newest()
         for problem in catalog.problems:
             self._warn(f"{problem}: run corfu backup verify")
         self._sizes, self._last = dict(catalog.sizes), next(reversed(catalog.points()), None)
@@ -172,8 +220,7 @@ class BackupWriter:
                 f"{self._log.cluster}: give each cluster a URL of its own, also after a restore"
             )
         index = catalog.indexes[-1] if catalog.indexes else Index(self._cluster, 0)
-        age_s = self._wall() - index.points[0].time_ms / 1000 if index.points else 0.0
-        if abs(age_s) < settings.series_s and not catalog.problems:
+        if not self._is_listed or self._can_continue(catalog):
             self._index = index
             return
         trim_mark = 0 if self._last is None else self._last.trim_mark
@@ -252,13 +299,20 @@ class BackupWriter:
 
     async def _commit(self, index: Index) -> None:
         index = replace(index, version=index.version + 1)
+        if (marker := marker_name(index.series)) not in self._sizes:
+            await self._store.put(marker, b"")
+            self._sizes[marker] = 0
         await self._put(*encode_index(index))
         self._index = index
 
     async def _check_store_is_unchanged(self) -> None:
         """Raise StoreError if a second backup runs, which may delete files that are not listed."""
-        sizes = await self._store.sizes(PREFIX)
-        if index_names(sizes) != index_names(self._sizes) or self._sizes.keys() - sizes.keys():
+        own = self._index.series
+        series = range(own if self._index.points else own - 1, own + 2)
+        # It deletes only after it has written an index.
+        found = index_names(await list_indexes(self._store, self._cluster, series))
+        known = (names for names in index_names(self._sizes) if names[0].series in series)
+        if [names[-1] for names in found] != [names[-1] for names in known]:
             raise StoreError("another program has changed the backup: run only one for each URL")
 
     async def _report(self, point: RestorePoint) -> None:
@@ -350,6 +404,10 @@ class BackupWriter:
     async def _copy_archive(self, chosen: _ChosenManifest) -> None:
         """Copy a manifest and its files, unless the store has them."""
         files = {file.stored: file for file in chosen.manifest.files}
+        for file in () if self._is_listed else map(copy_of, files):
+            if not self._has(file):
+                # An interrupted backup may have copied it.
+                self._sizes |= await self._store.sizes(file.name)
         missing = [file for file in files if not self._has(copy_of(file))]
         done, total = 0, size_text(sum(file.size for file in missing))
         # The newest files are the first that the worker replaces.
@@ -369,8 +427,7 @@ class BackupWriter:
         try:
             data = await read_checked(self._store, own)
         except BackupFileError as error:
-            self._warn(f"{error}: it is deleted, and the current manifest is copied")
-            await self._store.delete(own.name)
+            self._warn(f"{error}: the current manifest is copied")
             del self._sizes[own.name]
             return None
         manifest = Manifest.decode(own, data)

@@ -70,7 +70,7 @@ Examples:
 URL is a folder or s3://BUCKET/PREFIX, and belongs to one cluster. S3 is configured with the usual
 AWS_* variables. Run one backup for a URL at a time. An interrupted backup leaves the earlier
 restore points valid, and the next run continues with what was copied. Key files and compression
-dictionaries are not backed up.
+dictionaries are not backed up. Only --keep needs the right to delete.
 
 A backup holds back no trim. If a trim or a retention has deleted records before they were
 copied, the command adds the new point, names those offsets, and exits with 1. With --follow
@@ -86,15 +86,23 @@ it goes on, and also waits through outages of the cluster and the store.
     metavar="TIME",
     help="Delete what only restores to earlier times need, such as 7d.  [default: keep all]",
 )
+@click.option(
+    "--recheck",
+    is_flag=True,
+    help="Look for missing files now, and copy them again.  [default: hourly in S3, else at once]",
+)
 @common_options
-def create(url: str, follow: bool, keep_s: int | None, opts: CommonOptions) -> None:
+def create(url: str, follow: bool, keep_s: int | None, recheck: bool, opts: CommonOptions) -> None:
     """Copy everything that is new since the last backup, and add a restore point."""
     require_role(Role.ADMIN, "a backup")
-    settings = BackupSettings(keep_s=keep_s, timeout_s=opts.timeout)
+    rechecks = recheck or folder_of(url) is not None
+    settings = BackupSettings(keep_s=keep_s, timeout_s=opts.timeout, rechecks=rechecks)
     with writable_store(url) as store, progress_line() as progress:
         progress("connecting")
-        point = opts.run(lambda log: _back_up(log, store, settings, progress, opts, follow=follow))
-    if point.missed_from is not None or not all(gap.is_deleted for gap in point.gaps):
+        is_done = opts.run(
+            lambda log: _back_up(log, store, settings, progress, opts, follow=follow)
+        )
+    if not is_done:
         raise SilentExit(Status.NO)
 
 
@@ -126,13 +134,15 @@ async def _back_up(
     opts: CommonOptions,
     *,
     follow: bool,
-) -> RestorePoint:
+) -> bool:
+    """Add restore points. Return False if one has a gap, or expired ones were not deleted."""
     writer = BackupWriter(log, store, settings, wall=time.time, progress=progress, warn=_warn)
     if follow:
         await writer.follow(partial(_print_point, writer, opts, progress))
     point = await writer.add_point()
     _print_point(writer, opts, progress, point)
-    return point
+    has_gap = point.missed_from is not None or not all(gap.is_deleted for gap in point.gaps)
+    return not has_gap and (settings.keep_s is None or writer.cleanup_error is None)
 
 
 def _warn(text: str) -> None:
@@ -277,7 +287,7 @@ Examples:
   corfu backup verify /mnt/backup/shop -o json
 
 It needs no cluster, and exits with 1 if a file is missing or damaged. Delete a damaged file, and
-run corfu backup: that copies again what the new restore point needs.
+run corfu backup --recheck: that copies again what the new restore point needs.
 """,
 )
 @click.argument("url")
