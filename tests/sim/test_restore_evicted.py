@@ -58,6 +58,24 @@ def test_time_before_a_deletion_restores_all_streams_and_names_the_gap(is_on_fir
     assert warning.endswith(f"any records of b at offsets {start} to {restored.plan.end - 1}")
 
 
+def test_deleted_stream_that_is_used_again_between_two_points_is_listed():
+    async def write(source):
+        log = await source.archive_on(hot_s=3600)
+        await log.stream("a").append(b"old")
+        await log.stream("a").delete(timeout=100)
+        await source.back_up()
+        await log.stream("a").append(b"new")
+        time = await source.moment()
+        await source.back_up()
+        return time
+
+    async def check(restored):
+        assert "a" in await (await restored.log()).streams()
+
+    source = Source()
+    Restored(source, time=source.play(write)).play(check)
+
+
 def test_every_offset_in_and_after_the_archive_is_restored():
     async def write(source):
         log = await source.archive_on(hot_s=3600)

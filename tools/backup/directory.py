@@ -30,7 +30,7 @@ from corfu.sequencer.state.guarded import group_of_done_table
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, store_guarded
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, UNCOUNTED_UNTIL, mark_of
 from corfu.sequencer.state.model import RESTORED_SLOT
-from corfu.sequencer.state.policies import state_of, states_after, store_state
+from corfu.sequencer.state.policies import is_hidden, reveal, state_of, states_after, store_state
 from corfu.sequencer.state.retention import limit_samples
 from corfu.sequencer.state.tenants import keep_rights_revision
 from corfu.trim_holds import POINTER_CELL
@@ -81,7 +81,7 @@ def turn_archive_on(directory: Directory, later: Directory, trim_mark: Offset) -
 def merge_later(directory: Directory, later: Directory, end: Offset) -> None:
     """Add what the entries below `end` need from a later directory of the same gateway era.
 
-    That is the names of new streams, the gateways' offset floor, and the groups' fences.
+    That is the names of new or reused streams, the gateways' offset floor, and the groups' fences.
     """
     for name in (b"opened", b"version", b"id", EXEMPT_STREAMS, GUARDED_OPEN):
         if (row := later.get(Kind.OWN, name)) is not None:
@@ -89,6 +89,8 @@ def merge_later(directory: Directory, later: Directory, end: Offset) -> None:
     for name, row in later.entries(Kind.STREAM).items():
         if directory.get(Kind.STREAM, name) != row:
             _add_stream(directory, later, name)
+        elif not is_hidden(later, name.decode()):
+            reveal(directory, [name.decode()])
     _add_guarded(directory, later)
     for name in later.entries(Kind.SHAPE):
         shape = shape_of(later, name.decode())

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from corfu.archiver.manifest import Manifest
 from corfu.formats.labels import NO_STREAM
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.guarded_rows import all_guarded
 from corfu.sequencer.state.policies import state_of
@@ -24,16 +26,20 @@ def stream_names(directory: Directory) -> dict[StreamId, str]:
     return {NO_STREAM: ""} | plain | {each.id: each.name for each in all_guarded(directory)}
 
 
-def stream_gaps(directory: Directory, offsets: Range) -> list[StreamGap]:
-    """Return the part of `offsets` that lies below the start of each stream."""
+def stream_gaps(
+    directory: Directory, offsets: Range, manifest: Manifest | None = None
+) -> list[StreamGap]:
+    """Return the part of `offsets` below each stream's start, or below a cutoff in `manifest`."""
     if offsets.start >= offsets.end:
         return []
-    states = ((name, state_of(directory, id_)) for id_, name in stream_names(directory).items())
-    return [
-        StreamGap(name, offsets.start, min(state.start, offsets.end), state.is_hidden)
-        for name, state in states
-        if state.start > offsets.start
-    ]
+    cutoffs = {} if manifest is None else manifest.partition_cutoffs
+    highest = dict(sorted((stream_of(key[0]), each.offset) for key, each in cutoffs.items()))
+    gaps = []
+    for id_, name in stream_names(directory).items():
+        state = state_of(directory, id_)
+        if (start := max(state.start, highest.get(id_, state.start))) > offsets.start:
+            gaps.append(StreamGap(name, offsets.start, min(start, offsets.end), state.is_hidden))
+    return gaps
 
 
 def range_text(start: Offset, end: Offset) -> str:

@@ -205,7 +205,8 @@ class Selector:
         directory, (start, end) = await read_image(self._store, source.image), offsets
         names, since = stream_names(directory), f"before the backup of {source.time_text}"
         own = stream_names(await read_image(self._store, plan.point.image))
-        deleted = stream_gaps(directory, Range(max(start, source.log_start), end))
+        manifest = (await ArchiveReader.open(self._store, source)).manifest
+        deleted = stream_gaps(directory, Range(max(start, source.log_start), end), manifest)
         deleted += [StreamGap(own[id_], start, end) for id_ in own if id_ not in names]
         thinned = [StreamGap(names[id_], start, end) for id_ in sorted(compacted) if id_ in names]
         gaps, warnings = [*deleted, *thinned], []

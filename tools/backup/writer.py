@@ -266,7 +266,8 @@ class BackupWriter:
         earliest = max(archived, trim_mark) if era == NO_GATEWAYS else end
         missed_from = last.end if last is not None and last.end < log_start else None
         copied = trim_mark if last is None else self._coverage().whole_reach(last.end, end)
-        gaps = stream_gaps(directory, Range(max(copied, log_start), trim_mark))
+        evicted = Range(max(copied, log_start), trim_mark)
+        gaps = stream_gaps(directory, evicted, None if chosen is None else chosen.manifest)
         point = RestorePoint(
             time_ms,
             end,
