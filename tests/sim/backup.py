@@ -2,17 +2,13 @@
 
 import asyncio
 
-from corfu.archiver.store import FolderStore
-from corfu.sequencer.paxos.storage import read_snapshot
-from corfu.sequencer.state.model import Bootstrap
 from corfu.tools.backup.catalog import read_catalog
 from corfu.tools.backup.plan import Planner
 from corfu.tools.backup.restore import Restorer
 from corfu.tools.backup.selection import Selector
 from corfu.tools.backup.writer import BackupSettings, BackupWriter
-from corfu.tools.lab.sim.disk import SimDisk
-from corfu.tools.lab.sim.disk_worker import SimDiskWorker
 from corfu.tools.lab.sim.object_store import SimObjectStore
+from corfu.tools.lab.sim.restores import restore_into
 from tests.sim.archive import ArchiveScenario
 
 
@@ -73,25 +69,5 @@ class Restored(ArchiveScenario):
     async def _restore(self, now, offset, time):
         await asyncio.sleep(now)
         self.plan, _, self.warnings = await select(self.store, offset=offset, time=time)
-        restorer, required = Restorer(self.store, self.plan, ignore), self.formats_required
-        layout = read_snapshot(self.replicas[0].disk)[1].active
-        bootstrap = Bootstrap(
-            self.cluster, layout.replicas, layout.units, layout.open_segment.chains, layout.sync,
-            layout.min_replicas,
-        )  # fmt: skip
-        self.bootstrap, units = bootstrap, self.units[: len(layout.units)]
-        for host in (*self.replicas, *units):
-            host.disk = SimDisk()
-        disks = {number: host.disk for number, host in enumerate(units, 1)}
-        await restorer.format_units(disks, bootstrap, self._unit_settings(), required=required)
-        disks = {number: host.disk for number, host in enumerate(self.replicas, 1)}
-        archive = "", len(self.archivers)
-        await restorer.format_replicas(
-            disks, bootstrap, self._sequencer_settings(), archive, required=required
-        )
-        # One folder is enough, because the other archivers copy from it.
-        await restorer.copy_archive(list(map(self._folder, self.archivers[:1])), self.cluster)
-
-    def _folder(self, host):
-        worker = SimDiskWorker(host.disk, self.loop, self.rng, self.options.latency, self.fail)
-        return FolderStore(host.disk, worker)
+        restorer = Restorer(self.store, self.plan, ignore)
+        self.bootstrap = await restore_into(self, self.archivers, restorer)

@@ -47,6 +47,9 @@ MIRRORS_SHARES = (0.55, 0.35, 0.1)
 FEATURES = ("kafka", "pulsar", "archive", "transactions", "queue")
 """What `corfu simulate` can add to a cluster. Each is also the name of a flag."""
 
+BACKUP_SHARE = 0.5
+"""Fraction of the mixed seeds that are also backed up and restored."""
+
 LOW_COST_SHARE = 0.85
 """Probability of each of the reductions in `with_low_cost`."""
 
@@ -79,6 +82,25 @@ def draw_with_features(seed: int, features: Collection[str]) -> Options:
     if "pulsar" in features:
         options = _with_pulsar(options, seed)
     return _with_shared_load(options, len(table_users) + ("kafka" in features))
+
+
+def draws_backup(seed: int) -> bool:
+    """Return True if a seed has a backup with `--mixed`."""
+    return generator("has-backup", seed).random() < BACKUP_SHARE
+
+
+def with_backup(options: Options, seed: int) -> Options:
+    """Return the options with a backup, whose access key stays valid."""
+    rng = generator("backup-options", seed)
+    return replace(
+        options,
+        backup_gap_s=rng.choice((0.3, 1.0, 3.0)),
+        wrong_clock_share=rng.choice((0.0, 0.3)),
+        seconds=max(options.seconds, 2.0),
+        keys="on" if options.keys == "on" else "off",
+        key_steps=(),
+        key_kinds=(),
+    )
 
 
 def with_low_cost(options: Options, seed: int) -> Options:

@@ -342,6 +342,12 @@ class Options:
     archive_fault_share: float = 0.6
     """Fraction of the faults drawn from `archive_kinds`, if there are archivers."""
 
+    backup_gap_s: float = 0.0
+    """Mean time between two restore points; 0 for no backup."""
+
+    wrong_clock_share: float = 0.0
+    """Fraction of the backup's runs whose clock is wrong by a day or a year."""
+
     keys: str = "off"
     """Initial key setup, one of `KEYS`.
 

@@ -20,6 +20,8 @@ from corfu.tools.lab.workload.workload import Workload
 from corfu.types import Offset
 
 from .archive import SimulatedArchive
+from .backup_checks import BackupChecker
+from .backups import SimulatedBackups
 from .disasters import Disasters
 from .draw import draw
 from .gateway_fleet import fleet_faults
@@ -114,7 +116,9 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
     problem: str | None = None
     try:
         with transaction_constants(options):
-            world.loop.run(_run(world, nemesis, groups, keys, gateways, pulsar, archive, history))
+            run = _run(world, nemesis, groups, keys, gateways, pulsar, archive, history)
+            if (checker := world.loop.run(run)) is not None:
+                checker.check_restores()
     except (RuleBroken, FinalLogError, SimulationError) as error:
         problem = f"{type(error).__name__}: {error}"
     except Exception as error:  # noqa: BLE001 - any escaping exception fails the seed
@@ -168,7 +172,7 @@ async def _run(
     pulsar: PulsarWorkload | None,
     archive: SimulatedArchive | None,
     history: list[Operation],
-) -> None:
+) -> BackupChecker | None:
     options, recorder = world.options, groups.recorder
     await _prepare(world, gateways, archive)
     groups.begin()
@@ -178,6 +182,8 @@ async def _run(
         await pulsar.begin()
     transactional = await _begin_transactions(world)
     workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
+    backups = SimulatedBackups(world)
+    await backups.begin()
     nemesis.begin()
     operator = Operator(world) if options.goals else None
     if operator is not None:
@@ -217,6 +223,24 @@ async def _run(
     large.check(final)
     if gateways is not None:
         gateways.check(final if archive is None else archive.for_topics(final))
+    return await _finish_backups(world, backups, archive, history)
+
+
+async def _finish_backups(
+    world: World,
+    backups: SimulatedBackups,
+    archive: SimulatedArchive | None,
+    history: list[Operation],
+) -> BackupChecker | None:
+    """Check the restore points. Return the checker of the restores, if the run has a backup."""
+    if not world.options.backup_gap_s:
+        return None
+    checker = BackupChecker(world, backups, None if archive is None else archive.model)
+    try:
+        await asyncio.wait_for(checker.finish(history), world.options.settle_s)
+    except TimeoutError:
+        raise RuleBroken("liveness: the last backup has not finished") from None
+    return checker
 
 
 async def _prepare(

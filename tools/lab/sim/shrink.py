@@ -148,6 +148,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "pulsar_gateways": (0, 1, 2),
         "archivers": (0, 1, 2),
         "archive_groups": (False,),
+        "backup_gap_s": (0.0,),
         "archive_late": (False,),
         "streams": (False,),
         "minority_stops": (False,),

@@ -26,7 +26,7 @@ from corfu.tools.cli.gateways.gateway import require_extra
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 
-from .features import draw_features, draw_with_features, with_low_cost
+from .features import draw_features, draw_with_features, draws_backup, with_backup, with_low_cost
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
 from .seed import SeedReport
@@ -105,6 +105,8 @@ class SeedChoices:
     def drawn(self, seed: int) -> Options:
         """Return a seed's options before the mode and the overrides are applied."""
         options = draw_with_features(seed, self.features_of(seed))
+        if "backup" in self.features or (self.mixed and draws_backup(seed)):
+            options = with_backup(options, seed)
         return with_low_cost(options, seed) if self.mixed else options
 
     def options(self, seed: int) -> Options:
@@ -136,6 +138,7 @@ Examples:
   corfu simulate --kafka                              with Kafka gateways and their clients
   corfu simulate --pulsar                             with Pulsar gateways and their clients
   corfu simulate --archive                            with archivers, retention and compaction
+  corfu simulate --archive --backup                   also back up, and check restores
   corfu simulate --kafka --queue                      with both; any features can be combined
   corfu simulate --mixed                              each seed draws its own features
   corfu simulate --hours 2                            run seeds for two hours
@@ -184,7 +187,8 @@ settings that still fail.
 @click.option("--archive", is_flag=True, help="Add archivers, stream policies and their faults.")
 @click.option("--transactions", is_flag=True, help="Add tables, processing and mirrors.")
 @click.option("--queue", is_flag=True, help="Add a work queue, with workers that fail.")
-@click.option("--mixed", is_flag=True, help="Let each seed add a random subset of those five.")
+@click.option("--backup", is_flag=True, help="Add backups, and restore them after the run.")
+@click.option("--mixed", is_flag=True, help="Let each seed add a random subset of those six.")
 @click.option(
     "--disasters", is_flag=True, help="Lose most replicas or a chain's power, and recover."
 )

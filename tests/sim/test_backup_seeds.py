@@ -1,0 +1,58 @@
+"""Randomized runs with backups, and planted bugs that their checks must find."""
+
+import pytest
+
+from corfu.tools.backup import cleanup, selection, writer
+from corfu.tools.backup.archive_builder import ArchiveBuilder
+from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.simulate_command import SeedChoices
+from tests.sim.harness import passing_run
+from tests.size import sized
+
+pytestmark = [pytest.mark.more, pytest.mark.sized]
+
+CALM = (
+    *("replicas=1", "chains=1", "units_per_chain=1", "spares=0", "machines=0", "zones=0"),
+    *("goals=[]", "only_faults=[]", "archivers=1", "clients=0", "members=0", "seconds=4"),
+    *("hot_s=0", "backup_gap_s=1.5", "wrong_clock_share=0.5", "object_store=false"),
+    'archive_steps=["request_run", "trim_stream"]',
+)
+
+
+def options_of(seed, *features, sets=()):
+    return SeedChoices("safety", sets, frozenset((*features, "backup"))).options(seed)
+
+
+@pytest.mark.parametrize("seed", range(sized(1, 2, 100)))
+@pytest.mark.parametrize("features", [(), ("archive",)], ids=["units", "archive"])
+def test_seed_with_a_backup_breaks_no_rule(seed, features):
+    assert passing_run(seed, options_of(seed, *features)).faults["restores"]
+
+
+async def add_nothing(*_):
+    pass
+
+
+async def previous_point(self, number, end, target):
+    return await self.to_offset(self._points[max(0, number - 1)].end)
+
+
+def ages_by_wall_clock(points):
+    return [points[-1].time_ms - point.time_ms for point in points]
+
+
+BUGS = {
+    "restore-prefix": (ArchiveBuilder, "_add_entries", add_nothing),
+    "restore-time": (selection.Selector, "_before_point", previous_point),
+    "backup-gap": (writer, "stream_gaps", lambda *_: []),
+    "backup-point": (cleanup, "ages_ms", ages_by_wall_clock),
+}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("rule", BUGS)
+def test_planted_bug_is_found(monkeypatch, rule):
+    monkeypatch.setattr(*BUGS[rule])
+    runs = (simulate(seed, options_of(seed, "archive", sets=CALM)) for seed in range(20))
+    assert rule in next((run.problem for run in runs if run.problem), "")

@@ -1,0 +1,38 @@
+"""Formats the machines of a simulated cluster from a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from corfu.archiver.store import FolderStore
+from corfu.sequencer.paxos.storage import read_snapshot
+from corfu.sequencer.state.model import Bootstrap
+from corfu.tools.backup.restore import Restorer
+from corfu.types import ReplicaId, UnitId
+
+from .disk import SimDisk
+from .disk_worker import SimDiskWorker
+from .world import Host, World
+
+
+async def restore_into(world: World, archivers: Sequence[Host], restorer: Restorer) -> Bootstrap:
+    """Replace the disks of a cluster that has not started, and return its bootstrap."""
+    layout, required = read_snapshot(world.replicas[0].disk)[1].active, world.formats_required
+    bootstrap = Bootstrap(
+        world.cluster, layout.replicas, layout.units, layout.open_segment.chains, layout.sync,
+        layout.min_replicas,
+    )  # fmt: skip
+    members = world.units[: len(layout.units)]
+    for host in (*world.replicas, *members):
+        host.disk = SimDisk()
+    units = {UnitId(number): host.disk for number, host in enumerate(members, 1)}
+    await restorer.format_units(units, bootstrap, world._unit_settings(), required=required)
+    replicas = {ReplicaId(number): host.disk for number, host in enumerate(world.replicas, 1)}
+    await restorer.format_replicas(
+        replicas, bootstrap, world._sequencer_settings(), ("", len(archivers)), required=required
+    )
+    # One folder is enough, because the other archivers copy from it.
+    for host in archivers[:1]:
+        worker = SimDiskWorker(host.disk, world.loop, world.rng, world.options.latency, world.fail)
+        await restorer.copy_archive([FolderStore(host.disk, worker)], world.cluster)
+    return bootstrap
