@@ -52,7 +52,7 @@ class _Known:
 
 
 async def _read_all(log: LogClient) -> dict[Position, str]:
-    scan = log.scan(EARLIEST, raw=True, on_lost="skip")
+    scan = log.scan(EARLIEST, on_lost="skip")
     return {record.position: key_of(record.data) async for record in scan}
 
 
