@@ -269,12 +269,16 @@ class S3Store:
         folder = prefix.rpartition("/")[0] or None
 
         async def list_pages() -> dict[str, int]:
-            return {
-                file["path"]: file["size"]
-                async for page in self._client.list(folder, chunk_size=1000)
-                for file in page
-                if file["path"].startswith(prefix) and file["path"]
-            }
+            sizes: dict[str, int] = {}
+            after = prefix[:-1].rstrip("/.") or None
+            async for page in self._client.list(folder, offset=after, chunk_size=1000):
+                found = {file["path"]: file["size"] for file in page if file["path"]}
+                sizes |= {name: size for name, size in found.items() if name.startswith(prefix)}
+                # Directory buckets list in no order, and must be read to the end.
+                names = list(found)
+                if names and names[-1][: len(prefix)] > prefix and names == sorted(names):
+                    break
+            return sizes
 
         return await self._call("list", list_pages)
 

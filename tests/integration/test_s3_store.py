@@ -131,6 +131,9 @@ async def test_listing_of_several_pages_is_complete_or_fails(bucket, proxy, seaw
     assert await store.sizes() == dict.fromkeys(names, 1)
     assert len(set(proxy.requests)) == 3
     assert len(await store.sizes("file-20")) == 100
+    for prefix in ("file-001", "file-205"):
+        proxy.requests.clear()
+        assert (len(await store.sizes(prefix)), len(proxy.requests)) == (10, 1)
     proxy.fail_next(None, *[SLOW_DOWN] * 100)
     assert "SlowDown" in await failure_of(store.sizes())
 
