@@ -23,7 +23,8 @@ _ROW = struct.Struct(">IQQ")
 _SEARCH_S = 3.0
 
 
-def _decode(cell: Cell | None) -> dict[StreamId, Range]:
+def decode_empty_ranges(cell: Cell | None) -> dict[StreamId, Range]:
+    """Return the ranges that a cell holds."""
     if cell is None or len(cell.value) % _ROW.size:
         return {}
     return {stream: Range(start, end) for stream, start, end in _ROW.iter_unpack(cell.value)}
@@ -31,7 +32,7 @@ def _decode(cell: Cell | None) -> dict[StreamId, Range]:
 
 async def empty_ranges(directory: DirectoryClient, deadline: float) -> dict[StreamId, Range]:
     """Return offsets at which a stream never had a record, for the last 204 trimmed streams."""
-    return _decode((await directory.cells(deadline)).get(EMPTY_RANGES_CELL))
+    return decode_empty_ranges((await directory.cells(deadline)).get(EMPTY_RANGES_CELL))
 
 
 async def record_empty_range(
@@ -51,7 +52,7 @@ async def _store(
 ) -> None:
     cell = (await directory.cells(deadline)).get(EMPTY_RANGES_CELL)
     while True:
-        ranges = _decode(cell)
+        ranges = decode_empty_ranges(cell)
         if (old := ranges.pop(stream, None)) is not None and old.end >= end:
             return
         ranges[stream] = Range(min(start, old.start) if old and old.end >= start else start, end)

@@ -154,6 +154,22 @@ def test_restore_keeps_keys_required_and_the_rights_of_tenants(tmp_path):
         assert (status, "cluster required keys" in text) == (2, True)
 
 
+def test_deployment_to_an_offset_within_the_archive_builds_one_archive(tmp_path):
+    (plan := tmp_path / "new.toml").write_text(
+        f"chains = 1\ncopies = 1\nkeys = false\nreplica_port = {free_base_port(1)}\n"
+        '[machines]\n"127.0.0.1" = {replica = true, units = 1, archiver = true}\n'
+    )
+    status, text = outcome("deploy", "init", plan, "--restore", STORED, "--to", "2,047")
+    assert (status, "may have required keys" in text) == (0, True)
+    bootstrap = tmp_path / "new" / "127.0.0.1" / "bootstrap.json"
+    for name in ("sequencer-1", "archiver-1"):
+        assert outcome("deploy", "format", bootstrap, name, tmp_path / name)[0] == 0
+    digest = json.loads(text := bootstrap.read_text())["restore"]["archive_digest"]
+    bootstrap.write_text(text.replace(digest, "0" * 16))
+    status, text = outcome("deploy", "format", bootstrap, "sequencer-1", tmp_path / "other")
+    assert (status, "builds another archive" in text) == (2, True)
+
+
 async def test_follow_excludes_a_second_backup_and_stops_cleanly(tmp_path):
     async with local_cluster(tmp_path / "log", **SMALL_SHAPE) as cluster:
         follow = command("backup", str(tmp_path / "b"), "--follow", "-o", "json")

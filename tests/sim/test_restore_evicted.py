@@ -170,7 +170,7 @@ def test_kafka_records_keep_their_offsets_when_a_deletion_is_undone():
             await produce(source, (b"k", b"later", 1))
             if deletes:
                 await log.stream("b").delete(timeout=100)
-        await source.back_up()
+        assert (await source.back_up()).gaps == ()
         return found
 
     async def check(restored):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from corfu import schema
+from corfu.client.empty_ranges import EMPTY_RANGES_CELL
 from corfu.messages import ArchiveRun, StoredFile, StreamState
 from corfu.sequencer.state.archive import (
     ArchiveProgress,
@@ -145,6 +146,8 @@ def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
     directory.put_number(Kind.OWN, b"opened", RESTORED_SLOT)
     restart_groups(directory, Position(end, 0), highest_fence(directory) + _FENCE_STEP)
     limit_samples(directory, end)
+    # Those ranges may reach above the end, where offsets are used again.
+    directory.remove(Kind.CELL, EMPTY_RANGES_CELL.encode())
     for stream in list(all_guarded(directory)):
         store_guarded(directory, replace(stream, start=min(stream.start, end)))
     for state in states_after(directory, 0, len(directory.entries(Kind.POLICY))):

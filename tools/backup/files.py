@@ -63,7 +63,7 @@ class EntryFile(Struct, frozen=True):
 class StreamGap(Struct, frozen=True):
     """The offsets `[start, end)`, at which any records of a stream are missing.
 
-    `is_deleted` indicates that a user has deleted the whole stream, which may have had none there.
+    `is_deleted` indicates that a user has deleted the whole stream.
     """
 
     stream: str

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corfu.archiver.manifest import Manifest
+from corfu.client.empty_ranges import EMPTY_RANGES_CELL, decode_empty_ranges
 from corfu.formats.labels import NO_STREAM
 from corfu.gateway.kafka.state.topics import stream_of
 from corfu.sequencer.state.directory import Directory, Kind
+from corfu.sequencer.state.gateways import cell_of
 from corfu.sequencer.state.guarded_rows import all_guarded
 from corfu.sequencer.state.policies import state_of
 from corfu.types import Offset, Range, StreamId
@@ -26,19 +28,20 @@ def stream_names(directory: Directory) -> dict[StreamId, str]:
     return {NO_STREAM: ""} | plain | {each.id: each.name for each in all_guarded(directory)}
 
 
-def stream_gaps(
-    directory: Directory, offsets: Range, manifest: Manifest | None = None
-) -> list[StreamGap]:
+def stream_gaps(directory: Directory, offsets: Range, manifest: Manifest | None) -> list[StreamGap]:
     """Return the part of `offsets` below each stream's start, or below a cutoff in `manifest`."""
     if offsets.start >= offsets.end:
         return []
     cutoffs = {} if manifest is None else manifest.partition_cutoffs
     highest = dict(sorted((stream_of(key[0]), each.offset) for key, each in cutoffs.items()))
-    gaps = []
+    gaps, empty = [], decode_empty_ranges(cell_of(directory, EMPTY_RANGES_CELL))
     for id_, name in stream_names(directory).items():
         state = state_of(directory, id_)
-        if (start := max(state.start, highest.get(id_, state.start))) > offsets.start:
-            gaps.append(StreamGap(name, offsets.start, min(start, offsets.end), state.is_hidden))
+        end = min(offsets.end, max(state.start, highest.get(id_, state.start)))
+        if id_ in empty and end <= empty[id_].end:
+            end = min(end, empty[id_].start)
+        if end > offsets.start:
+            gaps.append(StreamGap(name, offsets.start, end, state.is_hidden))
     return gaps
 
 

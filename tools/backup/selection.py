@@ -9,6 +9,7 @@ from corfu.archiver.store import ArchiveStore
 from corfu.display import exact_time_text
 from corfu.errors import UsageError
 from corfu.sequencer.state.guarded_rows import all_tables
+from corfu.sequencer.state.policies import state_of
 from corfu.types import Offset, Range, StreamId
 
 from .archive_reader import ArchiveReader
@@ -154,8 +155,8 @@ class Selector:
     async def _deleted_at(self, plan: RestorePlan) -> str:
         """Name the streams that the plan's point has deleted up to the plan's end."""
         directory = await read_image(self._store, plan.point.image)
-        gaps = stream_gaps(directory, Range(Offset(max(0, plan.end - 1)), plan.end))
-        return names_text([gap.stream for gap in gaps if gap.stream])
+        names, end = stream_names(directory).items(), max(1, plan.end)
+        return names_text([n for id_, n in names if n and state_of(directory, id_).start >= end])
 
     async def _first_usable(self, plans: Sequence[RestorePlan], target: str) -> Selection:
         problems = []

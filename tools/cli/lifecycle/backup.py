@@ -172,7 +172,7 @@ def _gap_lines(point: RestorePoint) -> Iterator[str]:
     if expired := gaps_text([gap for gap in point.gaps if not gap.is_deleted]):
         yield f"THE BACKUP HAS A GAP: the cluster deleted the records of {expired} {ending}"
     if deleted := gaps_text([gap for gap in point.gaps if gap.is_deleted]):
-        yield f"the backup has a gap if these deleted streams had records there: {deleted}"
+        yield f"the backup has a gap in deleted streams, and lacks any records of {deleted}"
 
 
 def _gaps_json(point: RestorePoint) -> list[dict[str, object]]:

@@ -226,7 +226,8 @@ class BackupChecker:
 
     @property
     def _has_losses(self) -> bool:
-        return not self._world.faults.keys().isdisjoint(_LOSS_FAULTS)
+        world = self._world
+        return bool(world.options.disasters) or not world.faults.keys().isdisjoint(_LOSS_FAULTS)
 
     def _check_time(self, found: Selection, time: float) -> None:
         plan = found.plan

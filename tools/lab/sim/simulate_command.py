@@ -105,7 +105,8 @@ class SeedChoices:
     def drawn(self, seed: int) -> Options:
         """Return a seed's options before the mode and the overrides are applied."""
         options = draw_with_features(seed, self.features_of(seed))
-        if "backup" in self.features or (self.mixed and draws_backup(seed)):
+        is_drawn = self.mixed and draws_backup(seed) and not options.disasters
+        if is_drawn or "backup" in self.features:
             options = with_backup(options, seed)
         return with_low_cost(options, seed) if self.mixed else options
 
