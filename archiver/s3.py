@@ -270,7 +270,8 @@ class S3Store:
 
         async def list_pages() -> dict[str, int]:
             sizes: dict[str, int] = {}
-            after = prefix[:-1].rstrip("/.") or None
+            # SeaweedFS lists nothing if the offset is not within the folder.
+            after = prefix[:-1] if prefix.rpartition("/")[2][:-1].strip(".") else None
             async for page in self._client.list(folder, offset=after, chunk_size=1000):
                 found = {file["path"]: file["size"] for file in page if file["path"]}
                 sizes |= {name: size for name, size in found.items() if name.startswith(prefix)}

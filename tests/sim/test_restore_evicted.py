@@ -64,7 +64,8 @@ def test_deleted_stream_that_is_used_again_between_two_points_is_listed():
         await log.stream("a").append(b"old")
         await log.stream("a").delete(timeout=100)
         await source.back_up()
-        await log.stream("a").append(b"new")
+        await (await source.log()).stream("a").append(b"new")
+        assert "a" in await log.streams()
         time = await source.moment()
         await source.back_up()
         return time
