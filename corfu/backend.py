@@ -62,6 +62,8 @@ class ScanRules(NamedTuple):
     tombstones: TombstoneCheck = TombstoneCheck.NONE
     harmless_drop: int = 0
     """`TombstoneCheck.ALL` ignores what the manifests up to this number have dropped."""
+    waits_for_files: bool = True
+    """Whether it waits until its timeout for an archive file of which no archiver has a copy."""
 
     def continued(self) -> ScanRules:
         """Return the rules for a new scan that continues after this one has delivered entries."""

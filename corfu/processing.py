@@ -11,12 +11,12 @@ import struct
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
-from corfu.errors import CorfuError, NotAwaitedError, OldReplicaError, TooLargeError
+from corfu.errors import CorfuError, NotAwaitedError, TooLargeError
 from corfu.formats.labels import NewRecord
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.log_internals import LogInternals
 from corfu.manual_transaction import ManualTransaction
-from corfu.retries import RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
+from corfu.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.tables import Table
@@ -164,7 +164,7 @@ class Processor:
                 raise _BatchReturnedError
 
         try:
-            return await retry(attempt, pause, ends_on=(OldReplicaError,))
+            return await retry(attempt, pause, ends_on=LASTING_ERRORS)
         except _BatchReturnedError:
             return None
 

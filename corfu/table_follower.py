@@ -13,7 +13,13 @@ from copy import copy
 from functools import partial
 
 from corfu.backend import TombstoneCheck
-from corfu.errors import LostError, MissedTombstoneError, TrimmedError, UnavailableError
+from corfu.errors import (
+    ArchiveFileError,
+    LostError,
+    MissedTombstoneError,
+    TrimmedError,
+    UnavailableError,
+)
 from corfu.messages import GuardedInfo
 from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
@@ -30,6 +36,9 @@ from corfu.table_reader import (
     snapshot_end,
 )
 from corfu.types import Offset
+
+_FILE_RETRY_S = 0.5
+"""The pause before a table is loaded again that needs a missing archive file."""
 
 
 class ReadSet:
@@ -99,8 +108,10 @@ class TableFollower:
 
         Raises:
             TrimmedError, LostError: A table may lack rows, and its source does not accept that.
+            ArchiveFileError: Until the deadline, no archiver had a file of one of the tables.
         """
         log = self._log
+        missing_file: ArchiveFileError | None = None
         self._wanted = max(self._wanted, until)
         while not (self.offset >= until and self.has(tables)):
             log.enter()
@@ -114,9 +125,18 @@ class TableFollower:
             step = self._step
             assert step is not None
             if not await wait_until_done(step, max(0.0, deadline - log.now())):
-                raise UnavailableError("the tables were still loading or catching up: try again")
-            if is_own:
-                step.result()
+                raise missing_file or UnavailableError(
+                    "the tables were still loading or catching up: try again"
+                )
+            try:
+                if is_own:
+                    step.result()
+            except ArchiveFileError as error:
+                # The call waits for the file, and not the step, which all tables share.
+                if log.now() + _FILE_RETRY_S >= deadline:
+                    raise
+                missing_file = error
+                await asyncio.sleep(_FILE_RETRY_S)
 
     def _start(self, work: Coroutine[object, object, None]) -> None:
         self._step = background_task(asyncio.get_running_loop(), work)
@@ -138,7 +158,9 @@ class TableFollower:
 
     async def _read_rows(self, stream: GuardedInfo, on_lost: OnLost) -> None:
         tombstones = TombstoneCheck.SINCE_FIRST_PAGE
-        reader = TableReader(self._scanner, (stream,), stream.start, tombstones, on_lost)
+        reader = TableReader(
+            self._scanner, (stream,), stream.start, tombstones, on_lost, waits_for_files=False
+        )
         rows: Rows = {}
         try:
             await reader.read(self.offset, partial(apply_records, rows))
@@ -151,7 +173,9 @@ class TableFollower:
         if not self._is_snapshot:
             self._wanted = max(self._wanted, await snapshot_end(self._log))
         until, tables = self._wanted, [self._log.backend.guarded[name] for name in self.rows]
-        reader = TableReader(self._scanner, tables, self.offset, TombstoneCheck.ALL)
+        reader = TableReader(
+            self._scanner, tables, self.offset, TombstoneCheck.ALL, waits_for_files=False
+        )
         if tables and self.offset < until:
             try:
                 async with aclosing(reader.batches(until)) as batches:
@@ -159,7 +183,8 @@ class TableFollower:
                         self._is_snapshot &= reader.is_snapshot
                         self._apply(records)
                         self.offset = reader.offset
-            except GAP_ERRORS:
+            except (*GAP_ERRORS, ArchiveFileError):
+                # Tables are loaded one at a time, so only those that are affected fail again.
                 self._unload()
         self.offset = max(self.offset, until)
         self._is_snapshot = reader.is_snapshot or not self.rows

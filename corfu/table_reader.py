@@ -52,6 +52,8 @@ class TableReader:
         start: Offset,
         tombstones: TombstoneCheck,
         on_lost: OnLost = "raise",
+        *,
+        waits_for_files: bool = True,
     ) -> None:
         """Create a cursor at `start`. This sends no request.
 
@@ -62,13 +64,16 @@ class TableReader:
             tombstones: SINCE_FIRST_PAGE if the caller has no rows yet, ALL if it has, and NONE if
                 rows are never deleted.
             on_lost: With "skip", trimmed and lost offsets are no errors.
+            waits_for_files: See `ScanRules`.
         """
         self.offset = start
         self.is_snapshot = True
         self._scanner = scanner
         self._log = scanner.log
         self._names = {table.id: table.name for table in tables}
-        self._rules = ScanRules(accepts_starts=True, tombstones=tombstones)
+        self._rules = ScanRules(
+            accepts_starts=True, tombstones=tombstones, waits_for_files=waits_for_files
+        )
         self._on_lost: OnLost = on_lost
 
     async def batches(self, end: Offset | None) -> AsyncGenerator[list[StreamRecord], None]:

@@ -303,16 +303,20 @@ class ArchiveClient:
             raise UnavailableError(f"{doing}: an archiver answered {type(result).__name__}")
         return result
 
-    async def query(self, make: MakeQuery, deadline: float, doing: str) -> ArchiveResult:
+    async def query(
+        self, make: MakeQuery, deadline: float, doing: str, *, waits_for_files: bool = True
+    ) -> ArchiveResult:
         """Return the first result of any archiver that is not an `ArchiveProblem`.
 
         Raises:
-            ArchiveFileError: Until the deadline, no archiver had an intact copy of a file.
+            ArchiveFileError: Until the deadline, no archiver had an intact copy of a file. Unless
+                `waits_for_files`, it is raised as soon as each live archiver has reported that.
             UnavailableError: There was no result for another reason.
         """
         backoff, budget_s = self._cluster.backoff(), self._first_budget_s
         problem = ArchiveProblem(NO_ARCHIVER)
         while True:
+            lacking = set()
             for address in self._in_order_of_preference():
                 if (left_s := deadline - self._endpoint.now()) <= 0:
                     break
@@ -320,6 +324,8 @@ class ArchiveClient:
                 if not isinstance(result, ArchiveProblem):
                     self._preferred = address
                     return result
+                if result.file:
+                    lacking.add(address)
                 # A damaged file is the more useful of two reasons.
                 problem = result if result.file or not problem.file else problem
             if self.archivers or problem.text != NO_ARCHIVER:
@@ -331,6 +337,8 @@ class ArchiveClient:
                 raise UnavailableError(f"{doing}: no answer in time: {problem.text}")
             if not (await self.report(max(deadline, self._endpoint.now() + 1.0))).archivers:
                 await self._endpoint.sleep(backoff.next_s())
+            elif not waits_for_files and all(each.address in lacking for each in self.archivers):
+                raise ArchiveFileError(problem.file, f"{doing}: {problem.text}")
 
     def _in_order_of_preference(self) -> list[Address]:
         """Return the archivers in random order, except that the last one to answer is first."""

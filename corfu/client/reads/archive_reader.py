@@ -269,6 +269,7 @@ class _Scan:
                 ),
                 deadline,
                 f"read offset {start} from the archive",
+                waits_for_files=self._rules.waits_for_files,
             )
         )
 
