@@ -27,9 +27,10 @@ from corfu.messages import (
 )
 from corfu.types import Address
 
-from .catalog import Catalog
+from .catalog import Caches, Catalog
 from .copies import CHUNK_BYTES, Copies, files_of
 from .cutter import Cutter
+from .file_readers import BackgroundReader, QueryReader
 from .follower import StateFollower, request_deadline
 from .inventory import Inventory
 from .kafka_offsets import CheckpointReader
@@ -40,7 +41,8 @@ from .problems import Problems
 from .publisher import OutdatedError, Publisher
 from .reads import read_page, seek
 from .settings import ArchiverSettings
-from .store import BadFileError, StoreError
+from .store import BadFileError, FileError, StoreError
+from .stream_index import Indexer
 from .view import ArchiveView
 
 _PLANNING_S = 20e-6
@@ -71,8 +73,12 @@ class Archive:
         self.copies = copies
         self._problems = problems
         self._settings = settings
-        self.catalog = Catalog(copies.store, settings.cache_bytes, copies.on_damage)
-        self.publisher = Publisher(log, follower, copies, own)
+        self.caches = Caches(settings)
+        self.catalog = Catalog(QueryReader(copies.store), self.caches, copies.on_damage)
+        self._background_reader = BackgroundReader(copies.store)
+        background = Catalog(self._background_reader, self.caches, copies.on_damage)
+        self.indexer = Indexer(background, settings.summary_bytes)
+        self.publisher = Publisher(log, follower, copies, own, settings.inline_summary_bytes)
         self.is_worker = False
         self._usage_checkpoints = CheckpointReader(log, codec, problems.warn)
         self._totals: tuple[object, tuple[int, int]] = None, (0, 0)
@@ -145,22 +151,32 @@ class Archive:
             view = ArchiveView(
                 view.status, view.manifest, {**view.states, own.stream: own}, view.revision
             )
-        inventory = await Inventory.of(self.catalog, self._codec, view)
+        inventory = await Inventory.of(self.indexer, self._codec, view, {})
         cutoffs = await inventory.cutoffs(ages, view.status.archived, self._usage_checkpoints)
         if trial is not None and trial.stream in cutoffs.streams:
             cutoffs.streams[trial.stream] = max(cutoffs.streams[trial.stream], trial.start)
-        return await inventory.usage(cutoffs)
+        usage = await inventory.usage(cutoffs)
+        # A dry run must not understate what would be deleted.
+        is_dry_run = trial is not None or query.trial_retention is not None
+        if is_dry_run and (failure := inventory.failure_of(trial.stream if trial else None)):
+            raise failure
+        return usage
 
     # The tasks of every archiver.
 
     async def keep_files(self, has_changed: Callable[[ArchiveView], bool]) -> None:
         """Follow the manifest, delete garbage and copy what is missing, until cancelled."""
+        number = 0
 
         async def step() -> float:
+            nonlocal number
             view = self._follower.latest
             if view is None or has_changed(view):
                 view = await self._follower.current()
-                self.catalog.keep_only(view.manifest.files)
+            if number != view.manifest.number:
+                number, files = view.manifest.number, view.manifest.files
+                self.caches.keep_only(files)
+                self._background_reader.keep_only({file.name for file in files})
             await self._keep_files(view, lambda: not has_changed(view))
             return self._settings.heartbeat_s
 
@@ -173,10 +189,21 @@ class Archive:
                 self._listed_at = now
             await self.copies.delete_garbage(view)
         await self.copies.repair(view, is_current)
-        # Read the footers in advance, so that the first query need not wait for them.
-        for file in view.manifest.files:
-            if is_current():
-                await self.catalog.summary(file)
+
+    async def read_outlines(self) -> None:
+        """Read the outlines that the manifest lacks before queries need them, until cancelled."""
+        catalog = self.indexer.catalog
+
+        async def step() -> float:
+            # The worker reads them for its index.
+            if (view := self._follower.latest) is not None and not self.is_worker:
+                files = [f for f in view.manifest.files if catalog.known_outline(f) is None]
+                found = catalog.summaries(files)
+                if failures := [each async for _, each in found if isinstance(each, FileError)]:
+                    raise failures[0]
+            return self._settings.heartbeat_s
+
+        await self._repeat("outlines", step)
 
     async def scrub(self) -> None:
         """Verify all files periodically, until cancelled."""
@@ -207,7 +234,7 @@ class Archive:
         log, settings, warn = self._log, self._settings, self._problems.warn
         checkpoints = CheckpointReader(log, self._codec, warn)
         maintenance = Maintenance(
-            log, self._codec, self._follower, self.catalog, self.publisher, checkpoints, settings,
+            log, self._codec, self._follower, self.indexer, self.publisher, checkpoints, settings,
             warn=warn, is_disk_full=is_disk_full,
         )  # fmt: skip
         seen: object = None

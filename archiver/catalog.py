@@ -6,10 +6,10 @@ import asyncio
 import heapq
 import itertools
 from bisect import bisect_left
-from collections import OrderedDict, defaultdict
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Generic, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -21,12 +21,14 @@ from .data_file import (
     DataBlock,
     PartitionBytes,
     RowRun,
-    StreamRange,
     decode_footer,
+    decode_summary,
 )
 from .manifest import DataFile, PartitionKey
+from .outline import Outline
 from .pacer import Pacer
-from .store import ArchiveStore, BadFileError
+from .settings import ArchiverSettings
+from .store import BadFileError, FileError
 from .transfer_size import TransferSize
 
 K = TypeVar("K")
@@ -44,12 +46,18 @@ Wants = Callable[[Contents], bool]
 """Returns True if a file or block may have a wanted row."""
 
 
-class StreamIndex(Struct, frozen=True):
-    """What each of some files holds, by name, and the files of each stream, in the same order."""
+Needs = Callable[[DataFile, Outline], bool]
+"""Returns True if a file may have a wanted row. Other files are not opened."""
 
-    files: tuple[DataFile, ...]
-    summaries: Mapping[str, Contents]
-    ranges: Mapping[StreamId, Sequence[tuple[DataFile, StreamRange]]]
+FOOTERS_IN_FLIGHT_MAX = 32
+
+
+class FileReader(Protocol):
+    """Reads ranges of files."""
+
+    async def get(self, name: str, position: int, length: int) -> bytes:
+        """See `ArchiveStore`."""
+        ...
 
 
 class _WantedBlock(Struct, gc=False):
@@ -85,61 +93,96 @@ class _LruCache(Generic[K, V]):
             self._bytes -= self._items.popitem(last=False)[1][1]
 
 
-class Catalog:
-    """The readable form of a store's data files. Every read may raise StoreError.
+class Caches:
+    """What an archiver keeps in memory of its files. Its catalogs share this.
 
     Attributes:
+        outlines: The outlines that the manifest lacks, by file name, as far as they were read.
         bytes_read: The number of bytes that were read from the store.
     """
 
-    def __init__(
-        self, store: ArchiveStore, cache_bytes: int, on_damage: Callable[[BadFileError], None]
-    ) -> None:
-        self._store = store
-        self._on_damage = on_damage
-        self._transfer = TransferSize(min(READ_BYTES, cache_bytes // 8))
-        self._summaries: dict[str, Contents] = {}
-        self._footers = _LruCache[str, list[DataBlock]](cache_bytes // 2)
-        self._blocks = _LruCache[tuple[str, int], bytes | BlockRows](cache_bytes)
-        self._index = StreamIndex((), {}, {})
-        self._indexing = asyncio.Lock()
+    def __init__(self, settings: ArchiverSettings) -> None:
+        self.settings = settings
+        self.summaries = _LruCache[str, Contents](settings.summary_bytes // 2)
+        self.footers = _LruCache[str, list[DataBlock]](settings.cache_bytes // 2)
+        self.blocks = _LruCache[tuple[str, int], bytes | BlockRows](settings.cache_bytes)
+        self.outlines: dict[str, Outline] = {}
         self.bytes_read = 0
         self.measured = _LruCache[tuple[str, StreamId], dict[PartitionKey, PartitionBytes]](
-            cache_bytes
+            settings.cache_bytes
         )
         """The sizes of a topic's partitions in each file whose footer lacks them."""
 
     def keep_only(self, files: Iterable[DataFile]) -> None:
-        """Forget the summaries of all other files."""
-        known = self._summaries
-        self._summaries = {file.name: known[file.name] for file in files if file.name in known}
+        """Forget the outlines of all other files, and those that the manifest has."""
+        known, names = self.outlines, (file.name for file in files if file.outline is None)
+        self.outlines = {name: known[name] for name in names if name in known}
+
+
+class Catalog:
+    """The readable form of a store's data files. Every read may raise StoreError."""
+
+    def __init__(
+        self, store: FileReader, caches: Caches, on_damage: Callable[[BadFileError], None]
+    ) -> None:
+        self._store = store
+        self._on_damage = on_damage
+        self._transfer = TransferSize(min(READ_BYTES, caches.settings.cache_bytes // 8))
+        self._caches = caches
+        self._footers, self._blocks = caches.footers, caches.blocks
+        self.measured = caches.measured
+
+    def known_outline(self, file: DataFile) -> Outline | None:
+        """Return a file's outline, if that needs no request to the store."""
+        return file.outline or self._caches.outlines.get(file.name)
+
+    def may_affect(self, file: DataFile, stream: StreamId) -> bool:
+        """Return False if it is known that a stream's readers do not need a file."""
+        return (outline := self.known_outline(file)) is None or outline.affects([stream])
+
+    async def outline(self, file: DataFile) -> Outline:
+        """Return a file's outline. It comes from the footer if the manifest has none."""
+        if self.known_outline(file) is None:
+            await self.summary(file)
+        return file.outline or self._caches.outlines[file.name]
+
+    def _known_summary(self, file: DataFile) -> Contents | None:
+        if (outline := self.known_outline(file)) is None:
+            return None
+        if outline.summary:
+            return decode_summary(outline.summary)
+        return self._caches.summaries.get(file.name)
 
     async def summary(self, file: DataFile) -> Contents:
-        """Return what a file holds. This stays in memory."""
-        if (found := self._summaries.get(file.name)) is None:
-            found, pacer = Contents(), Pacer()
+        """Return what a file holds."""
+        if (found := self._known_summary(file)) is None:
+            found, pacer, caches = Contents(), Pacer(), self._caches
             for block in await self.blocks(file):
                 found.add(block.contents)
                 if pacer.is_due(0, len(block.contents.streams)):
                     await asyncio.sleep(0)
-            self._summaries[file.name] = found
+            caches.summaries.put(file.name, found, found.memory_bytes)
+            if self.known_outline(file) is None:
+                caches.outlines[file.name] = found.outline(caches.settings.inline_summary_bytes)
         return found
 
-    async def index(self, files: tuple[DataFile, ...]) -> StreamIndex:
-        """Return the index of these files. The last one is kept, because each pass needs it."""
-        async with self._indexing:
-            if self._index.files != files:
-                self._index, pacer = StreamIndex((), {}, {}), Pacer()
-                summaries = {}
-                ranges = defaultdict[StreamId, list[tuple[DataFile, StreamRange]]](list)
-                for file in files:
-                    summary = summaries[file.name] = await self.summary(file)
-                    for stream, found in summary.streams.items():
-                        ranges[stream].append((file, found))
-                    if pacer.is_due(0, len(summary.streams)):
-                        await asyncio.sleep(0)
-                self._index = StreamIndex(files, summaries, dict(ranges))
-            return self._index
+    async def summaries(
+        self, files: Sequence[DataFile]
+    ) -> AsyncGenerator[tuple[DataFile, Contents | FileError], None]:
+        """Yield each file with its summary or its failure. Footers are read concurrently."""
+
+        async def read(file: DataFile) -> Contents | FileError:
+            try:
+                return await self.summary(file)
+            except FileError as error:
+                return error
+
+        for batch in _batches(files):
+            known = [self._known_summary(file) for file in batch]
+            reads = [read(file) for file, each in zip(batch, known, strict=True) if each is None]
+            results = iter(await asyncio.gather(*reads) if reads else ())
+            for file, each in zip(batch, known, strict=True):
+                yield file, each or next(results)
 
     async def blocks(self, file: DataFile) -> list[DataBlock]:
         """Return a file's blocks, in the order of their positions."""
@@ -182,7 +225,7 @@ class Catalog:
         return data[: first.length]
 
     async def _get(self, file: DataFile, position: int, length: int) -> bytes:
-        self.bytes_read += length
+        self._caches.bytes_read += length
         began = (loop := asyncio.get_running_loop()).time()
         data = await self._store.get(file.name, position, length)
         self._transfer.record(length, loop.time() - began)
@@ -203,6 +246,7 @@ class Catalog:
         start: Offset = _BEGINNING,
         end: Offset = OFFSET_MAX,
         *,
+        needs: Needs | None = None,
         ahead_bytes: int = READ_BYTES,
     ) -> AsyncGenerator[RowRun, None]:
         """Yield the rows in `[start, end)` of the wanted blocks, in log order.
@@ -220,7 +264,8 @@ class Catalog:
         while heap:
             item, size, items = heapq.heappop(heap)[2], 0, 1
             if isinstance(item, DataFile):
-                wanted = await self._wanted_blocks(item, wants, start, end)
+                is_needed = needs is None or needs(item, await self.outline(item))
+                wanted = await self._wanted_blocks(item, wants, start, end) if is_needed else []
                 for number, block in enumerate(wanted):
                     found = _WantedBlock(item, wanted, number, (item.name, block.position))
                     heapq.heappush(heap, (block.contents.first, next(numbers), found))
@@ -252,3 +297,13 @@ class Catalog:
             for block in await self.blocks(file)
             if (each := block.contents).first < end and start <= each.last and wants(each)
         ]
+
+
+def _batches(files: Sequence[DataFile]) -> Iterator[Sequence[DataFile]]:
+    """Divide files into batches whose footers are few and small enough to be read together."""
+    first = size = 0
+    for end, file in enumerate(files, 1):
+        size += file.stored.size - file.footer_at
+        if end in (first + FOOTERS_IN_FLIGHT_MAX, len(files)) or size >= READ_BYTES // 2:
+            yield files[first:end]
+            first, size = end, 0

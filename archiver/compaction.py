@@ -13,8 +13,8 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from contextlib import aclosing
+from functools import partial
 from hashlib import blake2b
-from itertools import pairwise
 
 from msgspec.structs import replace
 
@@ -34,6 +34,7 @@ from .data_file import Contents
 from .entries import OpenEntry, RecordGroup, UnreadableError, describe
 from .inventory import Inventory, older_than
 from .manifest import CompactionProgress, DataFile, PartitionKey
+from .pacer import Pacer
 
 Scope = StreamId | PartitionKey
 """The records among which keys are compared: a stream's, or a partition's."""
@@ -104,6 +105,7 @@ class Compaction:
     """One pass over some streams: `find_latest`, and then `compact` for each row of `files`.
 
     Attributes:
+        files: The files that have records to cover, in the order in which to rewrite them.
         now_ms: The cluster time. The caller advances it between files.
         dropped: The offset after each stream's highest dropped tombstone. The caller clears it.
         unreadable: Why an entry of the streams could not be compacted; "" if all could.
@@ -119,7 +121,6 @@ class Compaction:
     ) -> None:
         self._catalog = catalog
         self._codec = codec
-        self._inventory = inventory
         self._view = view = inventory.view
         self._limits = dict(limits)
         self._done = {s: view.manifest.compactions.get(s, CompactionProgress()) for s in limits}
@@ -131,6 +132,7 @@ class Compaction:
         self._unreadable_at = dict.fromkeys(limits, OFFSET_MAX)
         self._due_ms: dict[StreamId, int] = {}
         self.dropped: dict[StreamId, Offset] = {}
+        self.files: list[DataFile] = []
         self.now_ms = now_ms
         self.unreadable = ""
 
@@ -140,12 +142,6 @@ class Compaction:
         return PolicyVersions(
             None, tuple((s, self._view.state_of(s).version) for s in self._limits)
         )
-
-    @property
-    def files(self) -> list[DataFile]:
-        """The files that have records to cover, in the order in which to rewrite them."""
-        summaries = self._inventory.summaries
-        return [file for file in self._view.manifest.files if self._covers(summaries[file.name])]
 
     def progress(self, *, is_complete: bool) -> dict[StreamId, CompactionProgress]:
         """Return the streams' progress after some of the files, or after all."""
@@ -176,8 +172,9 @@ class Compaction:
             has_own = self._covers(contents) and (is_new or contents.has_tombstones)
             return has_own or UNKNOWN_STREAM in contents.streams
 
-        end = max(self._limits.values())
-        async with aclosing(self._catalog.runs(self._view.manifest.files, wants, end=end)) as runs:
+        end, needs = max(self._limits.values()), partial(self._view.needs, self._limits)
+        runs = self._catalog.runs(self._view.manifest.files, wants, end=end, needs=needs)
+        async with aclosing(runs):
             async for run in runs:
                 for row in run.rows():
                     # Without a new record, the next pass would end at the same offset.
@@ -188,7 +185,7 @@ class Compaction:
                 if self._key_count >= keys_max and row.offset >= max(self._limits.values()):
                     break
                 await asyncio.sleep(0)
-        if not self._is_in_log_order():
+        if not await self._find_files():
             await self._find_earlier()
 
     def _end_at(self, offset: Offset) -> None:
@@ -232,11 +229,20 @@ class Compaction:
         for stream in streams:
             self._unreadable_at[stream] = min(self._unreadable_at[stream], row.offset)
 
-    def _is_in_log_order(self) -> bool:
-        """Return True if going through the files in turn visits each stream in log order."""
-        ranges = self._inventory.ranges
-        pairs = (pair for stream in self._limits for pair in pairwise(ranges[stream]))
-        return all(earlier.last < later.first for (_, earlier), (_, later) in pairs)
+    async def _find_files(self) -> bool:
+        """Set `files`. Return True if going through them visits each stream in log order."""
+        view, catalog, limits, pacer = self._view, self._catalog, self._limits, Pacer()
+        end, lasts, is_in_order = max(limits.values()), dict[StreamId, Offset](), True
+        for file in view.manifest.files:
+            if pacer.is_due(0, len(limits)):
+                await asyncio.sleep(0)
+            is_needed = file.start < end and view.needs(limits, file, await catalog.outline(file))
+            if is_needed and self._covers(summary := await catalog.summary(file)):
+                self.files.append(file)
+                for stream in summary.streams.keys() & limits.keys():
+                    is_in_order &= lasts.get(stream, -1) < summary.streams[stream].first
+                    lasts[stream] = summary.streams[stream].last
+        return is_in_order
 
     async def _find_earlier(self) -> None:
         """Find the records before each tombstone in advance, by a trial of the second phase."""

@@ -20,9 +20,11 @@ from msgspec import DecodeError, Struct, field, msgpack
 from xxhash import xxh3_64_intdigest
 
 from corfu.formats.archived_entry import ROW_HEAD, Row, decode_rows
+from corfu.messages import UNKNOWN_STREAM
 from corfu.types import OFFSET_MAX, ClusterId, Offset, StreamId
 
 from .manifest import DATA, DataFile, PartitionKey, stored_file
+from .outline import Outline, encode_streams
 from .pacer import Pacer
 from .store import BadFileError
 
@@ -33,6 +35,9 @@ _SHARED_STREAMS_MIN = 3
 
 _SHARED_BLOCK_DIVISOR = 8
 """Shared blocks are smaller, so that a reader of one stream reads less of the others."""
+
+_RANGE_COST_BYTES = 300
+"""The memory of a stream's or a partition's range, including its entry in the index."""
 
 StreamSizes = tuple[tuple[StreamId, int], ...]
 """The streams of an entry in ascending order, each with its share of the row's bytes."""
@@ -74,7 +79,11 @@ class PartitionRange(Struct, array_like=True, gc=False):
 
 
 class Contents(Struct, array_like=True, gc=False):
-    """What a block or a whole file holds. `newest_us` is the latest append time."""
+    """What a block or a whole file holds. `newest_us` is the latest append time.
+
+    `lost_streams` has the streams to which the rows of `UNKNOWN_STREAM` may belong. If it is empty
+    or includes `UNKNOWN_STREAM`, they may belong to any.
+    """
 
     first: Offset = OFFSET_MAX
     last: Offset = Offset(0)
@@ -84,12 +93,36 @@ class Contents(Struct, array_like=True, gc=False):
     partitions: dict[PartitionKey, PartitionRange] = field(default_factory=dict)
     partition_bytes: dict[PartitionKey, PartitionBytes] | None = None
     """None if the file's writer has not measured them."""
+    lost_streams: tuple[StreamId, ...] = ()
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory that this object takes."""
+        return _RANGE_COST_BYTES * (2 + len(self.streams) + 2 * len(self.partitions))
+
+    def outline(self, summary_bytes_max: int) -> Outline:
+        """Return the outline of a file with these contents."""
+        has_unknown, summary = UNKNOWN_STREAM in self.streams, msgpack.encode(self)
+        return Outline(
+            encode_streams([*self.streams, *self.lost_streams]),
+            has_unknown,
+            has_unknown and (not self.lost_streams or UNKNOWN_STREAM in self.lost_streams),
+            self.newest_us,
+            max([each.newest_ms for each in self.partitions.values()], default=-1),
+            summary if len(summary) <= summary_bytes_max else b"",
+        )
+
+    def add_lost(self, streams: Sequence[StreamId]) -> None:
+        """Account for a row of `UNKNOWN_STREAM` that may belong to these streams, or to any."""
+        self.lost_streams = tuple(sorted({*self.lost_streams, *(streams or [UNKNOWN_STREAM])}))
 
     def add(self, other: Contents) -> None:
         """Account for everything that a block holds."""
         self.first, self.last = min(self.first, other.first), max(self.last, other.last)
         self.newest_us = max(self.newest_us, other.newest_us)
         self.has_tombstones |= other.has_tombstones
+        if UNKNOWN_STREAM in other.streams:
+            self.add_lost(other.lost_streams)
         for stream, found in other.streams.items():
             self.add_stream(stream, found.first, found.last, found.size)
         for key, offsets in other.partitions.items():
@@ -137,6 +170,8 @@ class DataBlock(Struct, array_like=True, gc=False):
 
 
 _FOOTER = msgpack.Decoder(list[DataBlock])
+
+decode_summary = msgpack.Decoder(Contents).decode
 
 
 def decode_footer(file: DataFile, data: bytes) -> list[DataBlock]:
@@ -212,13 +247,15 @@ class NewFile(NamedTuple):
     footer_at: int
     is_for_compaction: bool
     tally: Tally
+    summary: Contents
 
-    def named(self, cluster: ClusterId, number: int) -> DataFile:
+    def named(self, cluster: ClusterId, number: int, summary_bytes_max: int = 0) -> DataFile:
         """Return the file's entry for the manifest with this number."""
         stored = stored_file(cluster, number, DATA, self.data)
         digest = xxh3_64_intdigest(memoryview(self.data)[self.footer_at :])
+        outline = self.summary.outline(summary_bytes_max)
         return DataFile(
-            stored, self.start, self.end, self.footer_at, digest, self.is_for_compaction
+            stored, self.start, self.end, self.footer_at, digest, self.is_for_compaction, outline
         )
 
     async def check(self, file: DataFile) -> None:
@@ -266,6 +303,7 @@ class FileWriter:
         self._is_for_compaction = is_for_compaction
         self._blocks: dict[tuple[tuple[int, ...], PartitionKey], list[_OpenBlock]] = {}
         self._rows = self._offsets = self._size = 0
+        self._lost_from = OFFSET_MAX
 
     def add(self, row: Row, sizes: StreamSizes, timestamp_us: int) -> None:
         """Add a row, given its streams and its append time."""
@@ -286,6 +324,10 @@ class FileWriter:
         contents.has_tombstones |= bool(details.tombstones)
         for stream, size in sizes:
             contents.add_stream(stream, offset, offset, size)
+        if sizes[-1][0] == UNKNOWN_STREAM:
+            contents.add_lost(details.lost_streams or ())
+        if details.lost_from is not None:
+            self._lost_from = min(self._lost_from, details.lost_from)
         for span in spans:
             key = span.generation, span.partition
             contents.add_partition(key, span.offset, span.end, span.newest_ms)
@@ -299,7 +341,7 @@ class FileWriter:
         """Return the file, or nothing if no row was added. The writer must not be used again."""
         # Unlike a join, this buffer grows block by block, and returns its bytes without a copy.
         buffer, listed, pacer = io.BytesIO(), [], Pacer()
-        position = buffer.write(_HEAD)
+        position, summary = buffer.write(_HEAD), Contents()
         for key in sorted(self._blocks):
             for block in self._blocks.pop(key):
                 data = b"".join(block.parts)
@@ -307,13 +349,15 @@ class FileWriter:
                     DataBlock(position, len(data), xxh3_64_intdigest(data), block.contents)
                 )
                 position += buffer.write(data)
+                summary.add(block.contents)
                 if pacer.is_due(len(data), len(block.parts)):
                     await asyncio.sleep(0)
                 block.parts.clear()
         if not listed:
             return []
-        start = min(block.contents.first for block in listed)
-        end = Offset(max(block.contents.last for block in listed) + 1)
+        # The file covers a lost range even after a trim has removed the row of its first offset.
+        start, end = min(summary.first, self._lost_from), Offset(summary.last + 1)
         buffer.write(msgpack.encode(listed))
         tally = Tally(self._rows, self._offsets, self._size)
-        return [NewFile(buffer.getvalue(), start, end, position, self._is_for_compaction, tally)]
+        data = buffer.getvalue()
+        return [NewFile(data, start, end, position, self._is_for_compaction, tally, summary)]

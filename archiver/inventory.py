@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from operator import itemgetter
 from typing import NamedTuple
@@ -19,13 +19,15 @@ from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
-from .catalog import Catalog, StreamIndex
-from .data_file import Contents, RowRun, StreamRange
+from .catalog import Catalog
+from .data_file import Contents, DataBlock, RowRun, StreamRange
 from .entries import describe
 from .kafka_offsets import CheckpointReader
 from .manifest import DataFile, PartitionKey
 from .pacer import Pacer
 from .partition_retention import PartitionRetention, limits_partitions
+from .store import FileError
+from .stream_index import DeadBytes, FileGroup, Indexer, StreamIndex
 from .view import ArchiveView
 
 
@@ -49,50 +51,117 @@ def _without_copies(contents: Contents, stream: StreamId) -> StreamRange:
     return StreamRange(found.first, found.last, max(1, found.size - copied))
 
 
+_RangeOf = Callable[[Contents, StreamId], StreamRange]
+
+
+def _after_known_record(start: Offset, ranges: Iterable[StreamRange], cutoff: Offset) -> Offset:
+    """Raise `start` past each first or last record of these ranges that is below `cutoff`."""
+    known = (each.last if each.last < cutoff else each.first for each in ranges)
+    return max([start, *(Offset(offset + 1) for offset in known if offset < cutoff)])
+
+
 class Inventory:
-    """Which files have which streams, in one view. Every call may raise StoreError.
+    """Which files have which streams, in one view.
+
+    What cannot be read is not counted, so retention keeps more of the streams of such a file.
 
     Attributes:
-        summaries: What each file holds.
-        ranges: The files that have records of each stream, in the manifest's order.
+        groups: The files whose summaries are known, in log order.
+        ranges: The groups that have records of each stream, in log order.
+        failures: The files that were needed so far and could not be read.
     """
 
     def __init__(
-        self, catalog: Catalog, codec: EntryCodec, view: ArchiveView, index: StreamIndex
+        self,
+        catalog: Catalog,
+        codec: EntryCodec,
+        view: ArchiveView,
+        index: StreamIndex,
+        failures: dict[DataFile, FileError],
     ) -> None:
         self.view = view
         self._catalog = catalog
         self._codec = codec
         self._pacer = Pacer()
-        self._partitions = PartitionRetention(catalog, codec, view)
-        self.summaries, self.ranges = index.summaries, index.ranges
+        self.groups, self.ranges = index.groups, index.ranges
+        self._unindexed = index.unreadable
+        self.failures = failures
+        failures.update(index.unreadable)
+        self._partitions = PartitionRetention(catalog, codec, view, failures)
 
     @classmethod
-    async def of(cls, catalog: Catalog, codec: EntryCodec, view: ArchiveView) -> Inventory:
-        """Return the inventory of a view."""
-        return cls(catalog, codec, view, await catalog.index(view.manifest.files))
+    async def of(
+        cls,
+        indexer: Indexer,
+        codec: EntryCodec,
+        view: ArchiveView,
+        failures: dict[DataFile, FileError],
+    ) -> Inventory:
+        """Return the inventory of a view, which adds to `failures`."""
+        return cls(indexer.catalog, codec, view, await indexer.index(view.manifest.files), failures)
 
     async def _pace(self, ranges: int) -> None:
         """Let other tasks run now and then, since there may be a range for each stream and file."""
         if self._pacer.is_due(0, ranges):
             await asyncio.sleep(0)
 
-    async def _block_ranges(self, file: DataFile, stream: StreamId) -> list[StreamRange]:
-        blocks = await self._catalog.blocks(file)
+    async def _split(self, group: FileGroup) -> AsyncIterator[FileGroup]:
+        """Yield a group for each readable file of a group, newest first."""
+        if len(group.files) == 1:
+            yield group
+            return
+        files = sorted(group.files, key=lambda file: -file.start)
+        async for file, found in self._catalog.summaries(files):
+            if isinstance(found, FileError):
+                self.failures[file] = found
+            else:
+                yield FileGroup((file,), found)
+        await self._pace(len(files))
+
+    async def _file_ranges(
+        self, group: FileGroup, stream: StreamId
+    ) -> list[tuple[DataFile, StreamRange]]:
+        return [
+            (each.files[0], each.contents.streams[stream])
+            async for each in self._split(group)
+            if stream in each.contents.streams
+        ]
+
+    async def _blocks(self, file: DataFile) -> Sequence[DataBlock]:
+        """Return a file's blocks; none if it cannot be read."""
+        try:
+            blocks = await self._catalog.blocks(file)
+        except FileError as error:
+            self.failures[file] = error
+            return ()
         await self._pace(len(blocks))
-        found = (block.contents.streams.get(stream) for block in blocks)
+        return blocks
+
+    async def _block_ranges(self, file: DataFile, stream: StreamId) -> list[StreamRange]:
+        found = (block.contents.streams.get(stream) for block in await self._blocks(file))
         return [each for each in found if each is not None]
 
+    def failure_of(self, stream: StreamId | None) -> FileError | None:
+        """Return the failure of a file that may have a stream's records, or of any file."""
+        own = (f for f in self.failures if stream is None or self._catalog.may_affect(f, stream))
+        return next(map(self.failures.get, own), None)
+
     async def _bytes_of(
-        self, stream: StreamId, ranges: Iterable[tuple[DataFile, StreamRange]], start: int, end: int
+        self,
+        stream: StreamId,
+        ranges: Iterable[tuple[FileGroup, StreamRange]],
+        start: int,
+        end: int,
     ) -> int:
         size = 0
-        for file, found in ranges:
-            if start <= found.first and found.last < end:
-                size += found.size
-            elif start <= found.last and found.first < end:
-                blocks = await self._block_ranges(file, stream)
-                size += sum(each.share(start, end) for each in blocks)
+        for group, whole in ranges:
+            if start <= whole.first and whole.last < end:
+                size += whole.size
+            elif start <= whole.last and whole.first < end:
+                for file, found in await self._file_ranges(group, stream):
+                    is_cut = found.first < start <= found.last or found.first < end <= found.last
+                    blocks = await self._block_ranges(file, stream) if is_cut else []
+                    size += sum(each.share(start, end) for each in blocks or [found])
         return size
 
     async def kept_bytes(self, stream: StreamId, start: int = 0, end: int = OFFSET_MAX) -> int:
@@ -112,36 +181,67 @@ class Inventory:
         self, stream: StreamId, cutoffs: Mapping[PartitionKey, int], start: int
     ) -> int:
         """Return the size of a topic's records from `start` up to these cutoffs."""
-        files = [file for file, _ in self.ranges.get(stream, ())]
-        return sum([await self._partitions.bytes_below(f, stream, cutoffs, start) for f in files])
+        groups = [group for group, _ in self.ranges.get(stream, ())]
+        return sum([await self._partitions.bytes_below(g, stream, cutoffs, start) for g in groups])
 
-    async def dead_bytes(self, file: DataFile) -> int:
-        """Return the size of a file's deleted records."""
-        streams, size = self.summaries[file.name].streams, 0
+    async def dead_bytes(self) -> list[DeadBytes]:
+        """Return the sizes of each file that has deleted records."""
+        view, found = self.view, list[DeadBytes]()
+        for group in self.groups:
+            streams = group.contents.streams
+            await self._pace(len(streams))
+            if not view.has_deleted(group.contents):
+                continue
+            # Starts only rise, so their sum changes whenever one of them does.
+            starts = sum(
+                min(max(view.start_of(s), r.first), r.last + 1) for s, r in streams.items()
+            )
+            cutoffs = (own.values() for s, own in view.partition_cutoffs.items() if s in streams)
+            key = starts, sum(min(at, group.contents.last + 1) for own in cutoffs for at in own)
+            if (cached := group.dead) is None or cached[0] != key:
+                cached = key, [await self._dead_bytes(each) async for each in self._split(group)]
+                group.dead = cached if self.failures.keys().isdisjoint(group.files) else None
+            found += [each for each in cached[1] if each.dead]
+        return found
+
+    async def _dead_bytes(self, single: FileGroup) -> DeadBytes:
+        streams, dead = single.contents.streams, 0
         await self._pace(len(streams))
-        if file.start < self.view.deleted_until:
-            for stream, found in streams.items():
-                if found.first < (start := self.view.start_of(stream)):
-                    size += await self._bytes_of(stream, [(file, found)], 0, start)
-                if cutoffs := self.view.partition_cutoffs.get(stream):
-                    size += await self._partitions.bytes_below(file, stream, cutoffs, start)
-        return size
+        for stream, found in streams.items():
+            if found.first < (start := self.view.start_of(stream)):
+                dead += await self._bytes_of(stream, [(single, found)], 0, start)
+            if cutoffs := self.view.partition_cutoffs.get(stream):
+                dead += await self._partitions.bytes_below(single, stream, cutoffs, start)
+        total = sum(found.size for found in streams.values())
+        return DeadBytes(single.files[0], dead, total, self.view.has_kept(single.contents))
+
+    def _estimates(self) -> dict[StreamId, int]:
+        """Divide the size of each file without a summary evenly among its streams."""
+        sizes = defaultdict[StreamId, int](int)
+        for file, error in self._unindexed.items():
+            if (outline := self._catalog.known_outline(file)) is None:
+                raise error
+            for stream in (streams := list(outline.stream_ids())):
+                if file.end > self.view.start_of(stream):
+                    sizes[stream] += file.footer_at // len(streams)
+        return sizes
 
     async def usage(self, cutoffs: Cutoffs) -> ArchiveUsage:
         """Return the size of each stream, and what these cutoffs would delete."""
-        files, streams = self.view.manifest.files, []
-        keys = {key for summary in self.summaries.values() for key in summary.partitions}
+        files, streams, estimates = self.view.manifest.files, [], self._estimates()
+        keys = {key for group in self.groups for key in group.contents.partitions}
         generations = {stream_of(generation): generation for generation, _ in sorted(keys)}
-        for stream in sorted(self.ranges):
+        for stream in sorted({*self.ranges, *estimates}):
             start = max(self.view.start_of(stream), cutoffs.streams.get(stream, Offset(0)))
             kept, due = await self.kept_bytes(stream), await self.kept_bytes(stream, 0, start)
             if new := cutoffs.partitions.get(stream):
                 old = {key: self.view.cutoff_of(key) for key in new}
                 due += await self._bytes_below(stream, new, start)
                 due -= await self._bytes_below(stream, old, start)
+            kept += estimates.get(stream, 0)
             streams.append(StreamUsage(stream, kept, due, start, generations.get(stream, 0)))
-        dead = sum([await self.dead_bytes(file) for file in files])
-        sizes = await self._partitions.kept_sizes(files)
+        dead = sum(each.dead for each in await self.dead_bytes())
+        sizes = await self._partitions.kept_sizes(self.groups)
         partitions = tuple((*key, size) for key, size in sizes.items() if size)
         stored, end = sum(file.stored.size for file in files), self.view.status.archived
         return ArchiveUsage(len(files), stored, dead, tuple(streams), end, partitions)
@@ -168,11 +268,14 @@ class Inventory:
                     [state.stream], policy.size_bytes, _without_copies
                 )
                 if limits_partitions(state):
-                    files = [file for file, _ in self.ranges[state.stream]]
+                    groups = [group for group, _ in self.ranges[state.stream]]
                     bound = limit if state.owner is PolicyOwner.TOPIC else min(limit, shared)
                     by_size, partitions[state.stream] = await self._partitions.cutoffs(
-                        state, files, checkpoint, by_total=by_size, limit=bound
+                        state, groups, checkpoint, by_total=by_size, limit=bound
                     )
+                    if self.failure_of(state.stream):
+                        # The unreadable file may have the only records of a quiet partition.
+                        by_size = Offset(0)
                 cutoff = max(by_time, by_size)
             if state.owner is PolicyOwner.UNADOPTED:
                 cutoff = min(cutoff, shared)
@@ -191,35 +294,51 @@ class Inventory:
         self,
         streams: Collection[StreamId],
         wanted: int,
-        range_of: Callable[[Contents, StreamId], StreamRange] = lambda each, s: each.streams[s],
+        range_of: _RangeOf = lambda each, stream: each.streams[stream],
     ) -> Offset:
         """Return an offset from which these streams have at least `wanted` bytes; else 0."""
         if not wanted:
             return Offset(0)
-        by_file: dict[DataFile, list[StreamId]] = defaultdict(list)
+        by_group: dict[FileGroup, list[StreamId]] = defaultdict(list)
         for stream in streams:
-            for file, found in self.ranges[stream]:
+            for group, found in self.ranges[stream]:
                 if found.last >= self.view.start_of(stream):
-                    by_file[file].append(stream)
+                    by_group[group].append(stream)
             await self._pace(len(self.ranges[stream]))
         # Everything that is counted begins at the result or later, even if files overlap.
         lowest = OFFSET_MAX
-        for file in sorted(by_file, key=lambda file: -file.start):
-            await self._pace(len(by_file[file]))
-            ranges = [(s, range_of(self.summaries[file.name], s)) for s in by_file[file]]
-            if self._intact_bytes(ranges) < wanted and all(self._intact_bytes([r]) for r in ranges):
-                wanted, lowest = wanted - self._intact_bytes(ranges), file.start
-                continue
-            blocks, ranges = [block.contents for block in await self._catalog.blocks(file)], []
-            for stream in by_file[file]:
-                ranges += [(stream, range_of(b, stream)) for b in blocks if stream in b.streams]
-                await self._pace(len(blocks))
-            for stream, found in sorted(ranges, key=lambda each: -each[1].first):
-                wanted -= self._intact_bytes([(stream, found)])
-                lowest = min(lowest, found.first)
-                if wanted <= 0:
-                    return lowest
+        for group in sorted(by_group, key=lambda group: -group.start):
+            size, first = await self._newest_in(group, by_group[group], wanted, range_of)
+            wanted, lowest = wanted - size, min(lowest, first)
+            if wanted <= 0:
+                return lowest
         return Offset(0)
+
+    async def _newest_in(
+        self, group: FileGroup, streams: list[StreamId], wanted: int, range_of: _RangeOf
+    ) -> tuple[int, Offset]:
+        """Count a group's newest records up to `wanted` bytes. Return their size and start."""
+        await self._pace(len(streams))
+        ranges = [(s, range_of(group.contents, s)) for s in streams if s in group.contents.streams]
+        ranges = [(s, r) for s, r in ranges if r.last >= self.view.start_of(s)]
+        if self._intact_bytes(ranges) < wanted and all(self._intact_bytes([r]) for r in ranges):
+            return self._intact_bytes(ranges), group.start if ranges else OFFSET_MAX
+        size, lowest = 0, OFFSET_MAX
+        if len(group.files) > 1:
+            async for single in self._split(group):
+                if size < wanted:
+                    more, first = await self._newest_in(single, streams, wanted - size, range_of)
+                    size, lowest = size + more, min(lowest, first)
+            return size, lowest
+        blocks = [block.contents for block in await self._blocks(group.files[0])]
+        blocks, ranges = blocks or [group.contents], []
+        for stream in streams:
+            ranges += [(stream, range_of(b, stream)) for b in blocks if stream in b.streams]
+            await self._pace(len(blocks))
+        for stream, found in sorted(ranges, key=lambda each: -each[1].first):
+            if size < wanted:
+                size, lowest = size + self._intact_bytes([(stream, found)]), found.first
+        return size, lowest
 
     def _intact_bytes(self, ranges: Iterable[tuple[StreamId, StreamRange]]) -> int:
         return sum(found.size for each, found in ranges if found.first >= self.view.start_of(each))
@@ -229,23 +348,30 @@ class Inventory:
 
         A reader from there on has missed nothing (rule `start-after-last-removed`).
         """
-        start, undecided = self.view.start_of(stream), []
-        await self._pace(len(self.ranges.get(stream, ())))
-        for file, whole in self.ranges.get(stream, ()):
-            if whole.first >= cutoff or whole.last < start:
-                continue
-            for found in [whole] if whole.last < cutoff else await self._block_ranges(file, stream):
-                if found.first < cutoff:
-                    start = max(
-                        start, Offset((found.last if found.last < cutoff else found.first) + 1)
-                    )
-            undecided += [file] if whole.last >= cutoff else []
-        if start >= cutoff or not undecided:
+        start, ranges = self.view.start_of(stream), self.ranges.get(stream, ())
+        await self._pace(len(ranges))
+        start = _after_known_record(start, (whole for _, whole in ranges), cutoff)
+        for group, whole in ranges:
+            if whole.first < cutoff <= whole.last and start < cutoff:
+                for file, found in await self._file_ranges(group, stream):
+                    start = _after_known_record(start, [found], cutoff)
+                    if found.first < cutoff <= found.last:
+                        start = await self._start_within(file, stream, start, cutoff)
+        return start
+
+    async def _start_within(
+        self, file: DataFile, stream: StreamId, start: Offset, cutoff: Offset
+    ) -> Offset:
+        start = _after_known_record(start, await self._block_ranges(file, stream), cutoff)
+        if start >= cutoff:
             return start
-        runs = self._catalog.runs(undecided, lambda each: stream in each.streams, start, cutoff)
-        async with aclosing(runs):
-            async for run in runs:
-                start = max([start, *(Offset(offset + 1) for offset in self._offsets(run, stream))])
+        runs = self._catalog.runs([file], lambda each: stream in each.streams, start, cutoff)
+        try:
+            async with aclosing(runs):
+                async for run in runs:
+                    start = max([start, *(Offset(at + 1) for at in self._offsets(run, stream))])
+        except FileError as error:
+            self.failures[file] = error
         return start
 
     def _offsets(self, run: RowRun, stream: StreamId) -> Iterable[Offset]:

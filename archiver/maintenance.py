@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import aclosing, suppress
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -21,16 +22,17 @@ from corfu.messages import (
 )
 from corfu.types import Offset, StreamId
 
-from .catalog import Catalog
 from .compaction import Compaction, due_streams
 from .data_file import Contents
 from .follower import StateFollower, request_deadline
 from .inventory import Inventory, older_than
 from .kafka_offsets import CheckpointReader
-from .manifest import PartitionCutoff, PartitionKey
+from .manifest import CompactionProgress, DataFile, PartitionCutoff, PartitionKey
 from .publisher import ManifestEdit, OutdatedError, Publisher
 from .rewriter import Rewriter, mergeable
 from .settings import ArchiverSettings
+from .store import FileError
+from .stream_index import Indexer
 from .view import ArchiveView
 
 _DEAD_SHARE, _DEAD_SHARE_IF_FULL = 0.5, 0.1
@@ -45,14 +47,17 @@ def pending_run(status: ArchiveStatus) -> ArchiveRun | None:
 
 
 class Maintenance:
-    """Applies the policies. Every call may raise OutdatedError, StoreError and UnavailableError."""
+    """Applies the policies. Every call may raise OutdatedError, StoreError and UnavailableError.
+
+    A pass skips the work that needs an unreadable file, and raises that file's error at its end.
+    """
 
     def __init__(
         self,
         log: LogClient,
         codec: EntryCodec,
         follower: StateFollower,
-        catalog: Catalog,
+        indexer: Indexer,
         publisher: Publisher,
         checkpoints: CheckpointReader,
         settings: ArchiverSettings,
@@ -63,21 +68,28 @@ class Maintenance:
         self._log = log
         self._codec = codec
         self._follower = follower
-        self._catalog = catalog
+        self._indexer = indexer
+        self._catalog = indexer.catalog
         self._publisher = publisher
         self._checkpoints = checkpoints
         self._settings = settings
         self._warn = warn
         self._is_disk_full = is_disk_full
-        self._rewriter = Rewriter(catalog, codec, settings)
+        self._rewriter = Rewriter(indexer.catalog, codec, settings)
+        self._failures: dict[DataFile, FileError] = {}
+        """The files that this pass has needed and could not read."""
+        self._forced = 0, set[StreamId]()
+        """The number of a run, and the streams that were compacted for it."""
         self._empty_count = 0
         """The fewest deleted topics without records that there were since the last report."""
 
     async def run_once(self) -> int:
         """Do all work that is due. Return the size of the inventory, which planning visits."""
         view = await self._follower.current()
+        self._failures = {}
         if view.status.abandoned:
             view = await self._publisher.publish(await self._rewriter.abandon(view))
+        await self._store_outlines(view)
         run, is_paused = pending_run(view.status), view.status.config.is_paused
         ages = await self._log.archive.ages(request_deadline(self._log))
         if not is_paused:
@@ -85,16 +97,35 @@ class Maintenance:
         await self._assign_revisions()
         await self._remove_deleted(run, ages)
         if not is_paused:
-            await self._compact(is_forced=run is not None)
-        await self._merge()
+            await self._compact(run)
         inventory = await self._inventory()
+        # A merge applies no policy, so its failure does not hold back a run.
+        is_finished = run is not None and inventory.failure_of(run.stream) is None
+        await self._merge()
         await self._update_names(inventory)
-        if run is not None:
+        if run is not None and is_finished:
             await self._publisher.publish(ManifestEdit(finished_run=run.number))
+        if (failure := inventory.failure_of(None)) is not None:
+            raise failure
         return sum(map(len, inventory.ranges.values()))
 
     async def _inventory(self) -> Inventory:
-        return await Inventory.of(self._catalog, self._codec, await self._follower.current())
+        view = await self._follower.current()
+        return await Inventory.of(self._indexer, self._codec, view, self._failures)
+
+    def _on_failure(self, view: ArchiveView, error: FileError) -> DataFile:
+        """Record the failure of a data file, and return the file. Raise that of any other file."""
+        if (file := next((f for f in view.manifest.files if f.name == error.name), None)) is None:
+            raise error
+        self._failures[file] = error
+        return file
+
+    async def _store_outlines(self, view: ArchiveView) -> None:
+        """Add the outlines that a worker of an earlier version has left out of the manifest."""
+        files, known = view.manifest.files, self._catalog.known_outline
+        await self._indexer.index(files)
+        if outlines := {f.name: each for f in files if f.outline is None and (each := known(f))}:
+            await self._publisher.publish(ManifestEdit(outlines=outlines))
 
     # Retention only raises starts. Rewrites then remove what is below them.
 
@@ -104,9 +135,12 @@ class Maintenance:
             ages, view.status.trim_mark, self._checkpoints
         )
         for topic in await self._topics_with_deleted_records(inventory):
-            cutoffs[topic.stream] = max(
-                cutoffs[topic.stream], await self._first_kept(inventory, topic)
-            )
+            try:
+                first_kept = await self._first_kept(inventory, topic)
+            except FileError as error:
+                self._on_failure(view, error)
+            else:
+                cutoffs[topic.stream] = max(cutoffs[topic.stream], first_kept)
         starts = [
             (stream, start)
             for stream, cutoff in cutoffs.items()
@@ -182,7 +216,8 @@ class Maintenance:
             return topic.stream in contents.streams and any(is_kept(k, r.end) for k, r in own)
 
         start, end = view.start_of(topic.stream), view.status.trim_mark
-        async with aclosing(self._catalog.runs(view.manifest.files, wants, start, end)) as runs:
+        files, needs = view.manifest.files, partial(view.needs, [topic.stream])
+        async with aclosing(self._catalog.runs(files, wants, start, end, needs=needs)) as runs:
             async for run in runs:
                 for row in run.rows():
                     spans = (
@@ -194,57 +229,100 @@ class Maintenance:
 
     async def _remove_deleted(self, run: ArchiveRun | None, ages: AgesAre) -> None:
         inventory = await self._inventory()
-        if (edit := self._rewriter.drop_dead(inventory)) is not None:
+        if (edit := await self._rewriter.drop_dead(inventory)) is not None:
             await self._publisher.publish(edit)
             inventory = await self._inventory()
         view = inventory.view
         share = _DEAD_SHARE_IF_FULL if self._is_disk_full() else _DEAD_SHARE
-        dead = {file: await inventory.dead_bytes(file) for file in view.manifest.files}
         # The files that need the least room come first, in case the disk is full.
-        for file in sorted(filter(dead.get, dead), key=lambda file: file.stored.size - dead[file]):
-            summary = inventory.summaries[file.name]
-            total = sum(found.size for found in summary.streams.values())
-            is_purged = (
-                run is not None and run.purges and _has_deleted(inventory, summary, run.stream)
-            )
-            is_due = is_purged or _is_overdue(view, summary, ages) or dead[file] >= share * total
-            if is_due and (edit := await self._rewriter.rewrite(view, [file])) is not None:
-                await self._publisher.publish(edit)
+        for file, dead, total, _ in sorted(
+            await inventory.dead_bytes(), key=lambda each: each.file.stored.size - each.dead
+        ):
+            try:
+                is_due = dead >= share * total or await self._must_erase(view, file, run, ages)
+                if is_due and (edit := await self._rewriter.rewrite(view, [file])) is not None:
+                    await self._publisher.publish(edit)
+            except FileError as error:
+                self._on_failure(view, error)
 
-    async def _compact(self, *, is_forced: bool) -> None:
+    async def _must_erase(
+        self, view: ArchiveView, file: DataFile, run: ArchiveRun | None, ages: AgesAre
+    ) -> bool:
+        """Return True if a purge or a maximum lag requires a file's deleted records to go now."""
+        outline = await self._catalog.outline(file)
+        if run is not None and run.purges:
+            if (stream := run.stream) is None:
+                return True
+            if outline.has(stream):
+                found = (await self._catalog.summary(file)).streams.get(stream)
+                if found is not None and found.first < view.complete_from(stream):
+                    return True
+        if not any(view.start_of(s) > file.start and outline.has(s) for s in view.with_lag_max):
+            return False
+        return _is_overdue(view, await self._catalog.summary(file), ages)
+
+    async def _compact(self, run: ArchiveRun | None) -> None:
         """Compact up to the present trim mark, so that new records do not delay the other work."""
         log, covered, ends = self._log, set[StreamId](), dict[StreamId, Offset]()
+        if run is not None and run.number != self._forced[0]:
+            self._forced = run.number, set()
+        # A run that waits for a file must not compact the other streams again in each pass.
+        forced = self._forced[1]
         while True:
             inventory, ages = await self._inventory(), await log.archive.ages(request_deadline(log))
-            limits = await due_streams(inventory, ages, covered, is_forced=is_forced)
+            limits = {}
+            if run is not None:
+                limits = await due_streams(inventory, ages, covered | forced, is_forced=True)
+            limits = limits or await due_streams(inventory, ages, covered, is_forced=False)
             if not limits:
                 return
             ends = limits | ends
-            compaction = Compaction(self._catalog, self._codec, inventory, limits, ages.now_ms)
-            await compaction.find_latest(self._settings.keys_max)
-            for file in compaction.files:
-                compaction.now_ms = (await log.archive.ages(request_deadline(log))).now_ms
-                compaction.dropped = {}
-                edit = await self._rewriter.rewrite(inventory.view, [file], compaction.compact)
-                if edit is not None:
-                    progress = compaction.progress(is_complete=False)
-                    edit = replace(edit, dropped_tombstones=compaction.dropped)
-                    await self._publisher.publish(
-                        replace(edit, compactions=progress, based_on=compaction.based_on)
-                    )
-            progress = compaction.progress(is_complete=True)
-            await self._publisher.publish(ManifestEdit(compactions=progress))
-            if compaction.unreadable:
-                self._warn(compaction.unreadable)
+            try:
+                progress = await self._compact_once(inventory, limits, ages.now_ms)
+            except FileError as error:
+                file = self._on_failure(inventory.view, error)
+                covered |= {s for s in limits if self._catalog.may_affect(file, s)} or set(limits)
+                continue
             # A pass that ran out of room for keys is continued.
-            covered |= {s for s, each in progress.items() if each.until >= min(limits[s], ends[s])}
+            done = {s for s, each in progress.items() if each.until >= min(limits[s], ends[s])}
+            covered |= done
+            forced |= done
+
+    async def _compact_once(
+        self, inventory: Inventory, limits: Mapping[StreamId, Offset], now_ms: int
+    ) -> dict[StreamId, CompactionProgress]:
+        log = self._log
+        compaction = Compaction(self._catalog, self._codec, inventory, limits, now_ms)
+        await compaction.find_latest(self._settings.keys_max)
+        for file in compaction.files:
+            compaction.now_ms = (await log.archive.ages(request_deadline(log))).now_ms
+            compaction.dropped = {}
+            edit = await self._rewriter.rewrite(inventory.view, [file], compaction.compact)
+            if edit is not None:
+                progress = compaction.progress(is_complete=False)
+                edit = replace(edit, dropped_tombstones=compaction.dropped)
+                await self._publisher.publish(
+                    replace(edit, compactions=progress, based_on=compaction.based_on)
+                )
+        progress = compaction.progress(is_complete=True)
+        await self._publisher.publish(ManifestEdit(compactions=progress))
+        if compaction.unreadable:
+            self._warn(compaction.unreadable)
+        return progress
 
     async def _merge(self) -> None:
         settings, view = self._settings, await self._follower.current()
-        while files := mergeable(view.manifest.files, settings.file_bytes, settings.merge_files):
-            edit = await self._rewriter.rewrite(view, files)
-            assert edit is not None
-            view = await self._publisher.publish(edit)
+        unreadable = {file.name for file in self._failures}
+        while files := mergeable(
+            view.manifest.files, settings.file_bytes, settings.merge_files, unreadable
+        ):
+            try:
+                edit = await self._rewriter.rewrite(view, files)
+            except FileError as error:
+                unreadable.add(self._on_failure(view, error).name)
+            else:
+                assert edit is not None
+                view = await self._publisher.publish(edit)
 
     async def _update_names(self, inventory: Inventory) -> None:
         """Show deleted streams that have new records, and forget removed ones that have none."""
@@ -254,7 +332,7 @@ class Maintenance:
             if state.is_hidden and last is not None and last >= state.start:
                 written.append((stream, last))
             is_gone = last is None and 0 < state.start <= view.status.archived
-            if is_gone and state.owner is PolicyOwner.TOPIC:
+            if is_gone and state.owner is PolicyOwner.TOPIC and not inventory.failure_of(stream):
                 empty.append(stream)
         # Gateways remove a deleted topic's name only after many more, so these are sent in bulk.
         self._empty_count = min(self._empty_count, len(empty))
@@ -266,13 +344,6 @@ class Maintenance:
         if written:
             part_written = tuple(written[:STATES_PER_MESSAGE_MAX])
             await self._publisher.update_streams(StreamUpdates(written=part_written))
-
-
-def _has_deleted(inventory: Inventory, summary: Contents, stream: StreamId | None) -> bool:
-    found = None if stream is None else summary.streams.get(stream)
-    return stream is None or (
-        found is not None and found.first < inventory.view.complete_from(stream)
-    )
 
 
 def _is_overdue(view: ArchiveView, summary: Contents, ages: AgesAre) -> bool:

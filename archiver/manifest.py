@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import struct
+from collections.abc import Iterable
 
 from msgspec import DecodeError, Struct, field, msgpack
 from xxhash import xxh3_64_intdigest
@@ -15,6 +16,7 @@ from corfu.errors import UsageError
 from corfu.messages import EVERY_START, StoredFile
 from corfu.types import ClusterId, Offset, StreamId
 
+from .outline import Outline
 from .store import BadFileError
 
 PartitionKey = tuple[int, int]
@@ -31,7 +33,7 @@ class DataFile(Struct, frozen=True, gc=False):
     """A file with entries at offsets in `[start, end)`. Its footer begins at byte `footer_at`.
 
     The ranges of files may overlap. Entries of compacted streams go to separate files, so that
-    compaction rewrites little else.
+    compaction rewrites little else. A worker of an earlier version stores no `outline`.
     """
 
     stored: StoredFile
@@ -40,6 +42,7 @@ class DataFile(Struct, frozen=True, gc=False):
     footer_at: int
     footer_digest: int
     is_for_compaction: bool = False
+    outline: Outline | None = None
 
     @property
     def name(self) -> str:
@@ -102,6 +105,13 @@ class Manifest(Struct, frozen=True):
         """Return the bytes of the manifest's file."""
         return _HEAD.pack(_MAGIC, _VERSION) + msgpack.encode(self)
 
+    def stored(self, cluster: ClusterId) -> tuple[StoredFile, bytes]:
+        """Return the manifest's file and its content. The name also encodes a `Fingerprint`."""
+        digest = xxh3_64_intdigest(data := self.encode())
+        listed = files_digest(self.files) | bool(self.partition_cutoffs)
+        name = _name(cluster, self.number, digest ^ listed, MANIFEST)
+        return StoredFile(name, len(data), digest), data
+
     @staticmethod
     def decode(file: StoredFile, data: bytes) -> Manifest:
         """Decode a manifest's file.
@@ -134,7 +144,40 @@ def stored_file(cluster: ClusterId, number: int, kind: str, data: bytes) -> Stor
     The name includes the digest, so a repeated attempt leaves no second file behind.
     """
     digest = xxh3_64_intdigest(data)
-    return StoredFile(f"{cluster.hex()}-{number:012}-{digest:016x}.{kind}", len(data), digest)
+    return StoredFile(_name(cluster, number, digest, kind), len(data), digest)
+
+
+def _name(cluster: ClusterId, number: int, digest: int, kind: str) -> str:
+    return f"{cluster.hex()}-{number:012}-{digest:016x}.{kind}"
+
+
+def digest_in(name: str) -> int:
+    """Return the last number in the valid name of a file. For a data file, that is its digest."""
+    return int(name.rpartition(".")[0][-16:], 16)
+
+
+def files_digest(files: Iterable[DataFile]) -> int:
+    """Return an even digest of a set of data files and their footers, whatever their names are."""
+    result = 2
+    for each in {file.stored.digest ^ file.footer_digest for file in files}:
+        result ^= each
+    return result & ~1
+
+
+class Fingerprint(Struct, frozen=True):
+    """The `files_digest` of a manifest, and whether it has cutoffs of partitions."""
+
+    files: int
+    has_cutoffs: bool
+
+    @staticmethod
+    def of(manifest: StoredFile) -> Fingerprint | None:
+        """Return a manifest's fingerprint; None if an earlier version has named the file.
+
+        The sequencer stores the name and the digest, so this survives the loss of the file.
+        """
+        bits = digest_in(manifest.name) ^ manifest.digest
+        return Fingerprint(bits & ~1, bool(bits & 1)) if bits else None
 
 
 def number_in(name: str, cluster: ClusterId) -> int | None:

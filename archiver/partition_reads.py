@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+import math
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 
 from corfu.formats.archive_results import FoundOffset, PartitionPage
 from corfu.formats.archived_entry import KafkaSpan, Row
 from corfu.formats.batches import at_offset
 from corfu.formats.compression import EntryCodec
+from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import ReadPartition, SeekPartition
 from corfu.types import OFFSET_MAX, Offset
 
 from .catalog import READ_BYTES, Catalog
 from .data_file import Contents, PartitionRange
 from .entries import OpenEntry
-from .manifest import PartitionKey
+from .manifest import DataFile, PartitionKey
+from .outline import Outline
 from .reads import page_timer
+from .store import BadFileError
 from .view import ArchiveView
 
 _BATCHES_MAX = 4096
@@ -35,26 +39,58 @@ class PartitionReader:
         self._view = view
         self._key = key
         self._ahead_bytes = READ_BYTES
+        self._stream = stream = stream_of(key[0])
         self._stream_start = view.cutoff_of(key)
+        self._files = [file for file in view.manifest.files if catalog.may_affect(file, stream)]
 
     async def start(self) -> int:
         """Return the Kafka offset after the partition's last deleted record; 0 if there is none."""
-        view, start = self._view, self._view.manifest.partition_starts.get(self._key, 0)
-        # Only the last deleted block with the partition needs to be read.
-        for file in view.manifest.files:
-            if file.start >= self._stream_start:
-                break
-            if self._key in (await self._catalog.summary(file)).partitions:
+        start = self._view.manifest.partition_starts.get(self._key, 0)
+        # Kafka offsets rise with log offsets, so only the last deleted block needs to be read.
+        after = Offset(0)
+        for file in reversed(self._files):
+            is_candidate = file.start < self._stream_start and file.end > after
+            if is_candidate and await self._range_in(file) is not None:
                 for block in await self._catalog.blocks(file):
                     found = block.contents.partitions.get(self._key)
                     if found is not None and block.contents.last < self._stream_start:
-                        start = max(start, found.end)
+                        start, after = max(start, found.end), max(after, block.contents.first)
         known = start
-        spans = self._spans(lambda each: each.end > known, Offset(0), self._stream_start)
+        spans = self._spans(self._files, lambda each: each.end > known, after, self._stream_start)
         async with aclosing(spans):
             async for _, span in spans:
                 start = max(start, span.end)
         return start
+
+    async def _range_in(self, file: DataFile) -> PartitionRange | None:
+        if not (await self._catalog.outline(file)).has(self._stream):
+            return None
+        return (await self._catalog.summary(file)).partitions.get(self._key)
+
+    async def _files_from(self, offset: int) -> list[DataFile]:
+        """Return the files that may have Kafka offsets from `offset` on, by a binary search."""
+        files = [file for file in self._files if file.end > self._stream_start]
+        low, high, after = 0, len(files), Offset(0)
+        while low < high:
+            at = middle = (low + high) // 2
+            while at < high and (found := await self._probe(files[at])) is None:
+                at += 1
+            if found is not None and found.offset <= offset:
+                low, after = at + 1, files[at].start
+            else:
+                high = middle
+        return [file for file in files if file.end > after]
+
+    async def _probe(self, file: DataFile) -> PartitionRange | None:
+        try:
+            return await self._range_in(file)
+        except BadFileError:
+            # The search uses the next file. If the read needs this one, it fails there.
+            return None
+
+    def _newest_ms(self, file: DataFile) -> float:
+        outline = self._catalog.known_outline(file)
+        return math.inf if outline is None else outline.newest_ms
 
     async def read(self, query: ReadPartition, bytes_max: int) -> PartitionPage:
         """Return whole batches, from the one that has the query's start on."""
@@ -64,7 +100,8 @@ class PartitionReader:
         is_late = page_timer()
         if not bytes_max or query.start < start:
             return PartitionPage(start, 0, memoryview(b""))
-        async with aclosing(self._kept_spans(lambda each: each.end > query.start)) as spans:
+        files = await self._files_from(query.start)
+        async with aclosing(self._kept_spans(files, lambda each: each.end > query.start)) as spans:
             async for row, span in spans:
                 if span.end > query.end or size >= bytes_max or len(parts) >= 2 * _BATCHES_MAX:
                     break
@@ -91,7 +128,8 @@ class PartitionReader:
             else:
                 # An earlier record may have the same timestamp, or a higher one.
                 found = FoundOffset(None, found.time - 1)
-        async with aclosing(self._kept_spans(may_improve)) as spans:
+        files = [file for file in self._files if self._newest_ms(file) > found.time]
+        async with aclosing(self._kept_spans(files, may_improve)) as spans:
             async for row, span in spans:
                 for offset, time_ms in self._times(row, span, query.start):
                     if time_ms > found.time:
@@ -103,10 +141,11 @@ class PartitionReader:
     async def _newest_of_best_block(self, start: int) -> FoundOffset:
         """Return a record with a high timestamp, so that a search can skip nearly all blocks."""
         bound = -1
-        for file in self._view.manifest.files:
-            if (found := (await self._catalog.summary(file)).partitions.get(self._key)) is not None:
+        for file in sorted(self._files, key=self._newest_ms, reverse=True):
+            if self._newest_ms(file) > bound and (found := await self._range_in(file)) is not None:
                 bound = max(bound, found.newest_ms)
-        spans = self._kept_spans(lambda each: each.end > start and each.newest_ms >= bound)
+        files = [file for file in self._files if self._newest_ms(file) >= bound]
+        spans = self._kept_spans(files, lambda each: each.end > start and each.newest_ms >= bound)
         async with aclosing(spans):
             async for row, span in spans:
                 if times := self._times(row, span, start):
@@ -119,18 +158,24 @@ class PartitionReader:
         pairs = zip(group.deltas, group.kafka_records(), strict=True)
         return [(span.offset + d, record[3]) for d, record in pairs if span.offset + d >= start]
 
-    def _kept_spans(self, is_wanted: Wanted) -> AsyncGenerator[tuple[Row, KafkaSpan], None]:
-        return self._spans(is_wanted, self._stream_start, OFFSET_MAX)
+    def _kept_spans(
+        self, files: Sequence[DataFile], is_wanted: Wanted
+    ) -> AsyncGenerator[tuple[Row, KafkaSpan], None]:
+        return self._spans(files, is_wanted, self._stream_start, OFFSET_MAX)
 
     async def _spans(
-        self, is_wanted: Wanted, start: Offset, end: Offset
+        self, files: Sequence[DataFile], is_wanted: Wanted, start: Offset, end: Offset
     ) -> AsyncGenerator[tuple[Row, KafkaSpan], None]:
         def wants(contents: Contents) -> bool:
             found = contents.partitions.get(self._key)
             return found is not None and is_wanted(found)
 
-        files = self._view.manifest.files
-        runs = self._catalog.runs(files, wants, start, end, ahead_bytes=self._ahead_bytes)
+        def needs(_: DataFile, outline: Outline) -> bool:
+            return outline.has(self._stream)
+
+        runs = self._catalog.runs(
+            files, wants, start, end, needs=needs, ahead_bytes=self._ahead_bytes
+        )
         async with aclosing(runs):
             async for run in runs:
                 for row in run.rows():

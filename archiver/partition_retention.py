@@ -25,12 +25,14 @@ from .entries import describe
 from .manifest import DataFile, PartitionKey
 from .pacer import Pacer
 from .partition_sizes import partition_sizes
+from .store import FileError
+from .stream_index import FileGroup
 from .view import ArchiveView
 
 _MEASURED_BYTES = 300
 """The memory of one partition's measured size."""
 
-_FileSizes = Sequence[tuple[DataFile, PartitionBytes]]
+_GroupSizes = Sequence[tuple[FileGroup, PartitionBytes]]
 
 
 def limits_partitions(state: StreamState) -> bool:
@@ -60,18 +62,25 @@ class TopicCutoffs(NamedTuple):
 
 
 class PartitionRetention:
-    """Measures the partitions of topics in one view. Every call may raise StoreError."""
+    """Measures the partitions of topics in one view. Unreadable files are added to `failures`."""
 
-    def __init__(self, catalog: Catalog, codec: EntryCodec, view: ArchiveView) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        codec: EntryCodec,
+        view: ArchiveView,
+        failures: dict[DataFile, FileError],
+    ) -> None:
         self._catalog = catalog
         self._codec = codec
         self._view = view
+        self._failures = failures
         self._pacer = Pacer()
 
     async def cutoffs(
         self,
         state: StreamState,
-        files: Iterable[DataFile],
+        groups: Iterable[FileGroup],
         checkpoint: GatewayState | None,
         *,
         by_total: Offset,
@@ -82,11 +91,11 @@ class PartitionRetention:
         Records that were archived while no gateway ran are in no partition. They are deleted below
         `by_total`, from which the stream has the size of all partitions' limits together.
         """
-        found = defaultdict[PartitionKey, list[tuple[DataFile, PartitionBytes]]](list)
-        for file in files:
-            for key, whole in (await self._file_sizes(file, state.stream)).items():
+        found = defaultdict[PartitionKey, list[tuple[FileGroup, PartitionBytes]]](list)
+        for group in groups:
+            for key, whole in (await self._group_sizes(group, state.stream)).items():
                 if whole.last >= self._view.cutoff_of(key):
-                    found[key].append((file, whole))
+                    found[key].append((group, whole))
         if all(whole.last < by_total for sizes in found.values() for _, whole in sizes):
             return TopicCutoffs(by_total, {})
         wanted = _bytes_per_partition(state, checkpoint, 1 + max(number for _, number in found))
@@ -100,14 +109,14 @@ class PartitionRetention:
             stream, {k: at for k, at in cutoffs.items() if at > self._view.cutoff_of(k)}
         )
 
-    async def _start_of_newest(self, key: PartitionKey, sizes: _FileSizes, wanted: int) -> Offset:
+    async def _start_of_newest(self, key: PartitionKey, sizes: _GroupSizes, wanted: int) -> Offset:
         """Return an offset from which a partition has at least `wanted` bytes; else 0."""
         if sum(whole.counted for _, whole in sizes) < wanted:
             return Offset(0)
         # Everything that is counted begins at the result or later, even if files overlap.
         lowest = OFFSET_MAX
-        for file, whole in sorted(sizes, key=lambda each: -each[1].first):
-            parts = [whole] if whole.counted < wanted else await self._block_sizes(file, key, whole)
+        for group, whole in sorted(sizes, key=lambda each: -each[1].first):
+            parts = [whole] if whole.counted < wanted else await self._part_sizes(group, key, whole)
             for part in sorted(parts, key=lambda each: -each.first):
                 if part.counted:
                     wanted, lowest = wanted - part.counted, min(lowest, part.first)
@@ -116,65 +125,90 @@ class PartitionRetention:
         return Offset(0)
 
     async def _split(
-        self, key: PartitionKey, sizes: _FileSizes, start: Offset
+        self, key: PartitionKey, sizes: _GroupSizes, start: Offset
     ) -> tuple[Offset, Offset]:
         """Return the cutoff that deletes the blocks below `start`, and the first kept offset.
 
         The cutoff follows a deleted record directly, so a reader from there on has missed nothing.
         """
         parts = []
-        for file, whole in sizes:
+        for group, whole in sizes:
             is_divided = whole.first < start <= whole.last
-            parts += await self._block_sizes(file, key, whole) if is_divided else [whole]
+            parts += await self._part_sizes(group, key, whole) if is_divided else [whole]
         ends = [Offset(part.last + 1) for part in parts if part.last < start]
         cutoff = max([self._view.cutoff_of(key), *ends])
         return cutoff, max(cutoff, min(part.first for part in parts if part.last >= cutoff))
 
     async def bytes_below(
-        self, file: DataFile, stream: StreamId, cutoffs: Mapping[PartitionKey, int], start: int
+        self, group: FileGroup, stream: StreamId, cutoffs: Mapping[PartitionKey, int], start: int
     ) -> int:
         """Return the stored size of a topic's records from `start` up to these cutoffs."""
-        if max(file.start, start) >= max(cutoffs.values(), default=0):
+        if max(group.start, start) >= max(cutoffs.values(), default=0):
             return 0
         size = 0
-        for key, whole in (await self._file_sizes(file, stream)).items():
+        for key, whole in (await self._group_sizes(group, stream)).items():
             end = cutoffs.get(key, 0)
             if start <= whole.first and whole.last < end:
                 size += whole.size
             elif whole.share(start, end):
-                size += sum(e.share(start, end) for e in await self._block_sizes(file, key, whole))
+                size += sum(e.share(start, end) for e in await self._part_sizes(group, key, whole))
         return size
 
-    async def kept_sizes(self, files: Iterable[DataFile]) -> dict[PartitionKey, int]:
+    async def kept_sizes(self, groups: Iterable[FileGroup]) -> dict[PartitionKey, int]:
         """Return the size of each partition's undeleted records, as Kafka counts it."""
         sizes = defaultdict[PartitionKey, int](int)
-        for file in files:
-            summary = await self._catalog.summary(file)
+        for group in groups:
+            summary = group.contents
             await self._pace(len(summary.partitions))
             for key, whole in (summary.partition_bytes or _estimated_sizes(summary)).items():
                 start = self._view.cutoff_of(key)
                 is_divided = whole.first < start <= whole.last
-                for part in await self._block_sizes(file, key, whole) if is_divided else [whole]:
+                for part in await self._part_sizes(group, key, whole) if is_divided else [whole]:
                     sizes[key] += part.counted * part.share(start, OFFSET_MAX) // part.size
         return sizes
 
-    async def _file_sizes(
-        self, file: DataFile, stream: StreamId
+    async def _group_sizes(
+        self, group: FileGroup, stream: StreamId
     ) -> dict[PartitionKey, PartitionBytes]:
-        sizes = (await self._catalog.summary(file)).partition_bytes
-        if sizes is None:
-            sizes = await self._measure(file, stream)
+        if (sizes := group.contents.partition_bytes) is None:
+            found = Contents()
+            for each in await self._file_sizes(group, stream):
+                found.add_sizes(each.items())
+            sizes = found.partition_bytes or {}
         await self._pace(len(sizes))
         return {key: each for key, each in sizes.items() if stream_of(key[0]) == stream}
 
-    async def _block_sizes(
-        self, file: DataFile, key: PartitionKey, whole: PartitionBytes
+    async def _file_sizes(
+        self, group: FileGroup, stream: StreamId
+    ) -> list[dict[PartitionKey, PartitionBytes]]:
+        found = []
+        for file in [file for file in group.files if self._catalog.may_affect(file, stream)]:
+            try:
+                sizes = (await self._catalog.summary(file)).partition_bytes
+                found.append(await self._measure(file, stream) if sizes is None else sizes)
+            except FileError as error:
+                self._failures[file] = error
+        return found
+
+    async def _part_sizes(
+        self, group: FileGroup, key: PartitionKey, whole: PartitionBytes
     ) -> list[PartitionBytes]:
-        """Return a partition's size in each block. An older file counts as one block."""
-        blocks = await self._catalog.blocks(file)
-        await self._pace(len(blocks))
-        listed = (block.contents.partition_bytes for block in blocks)
-        return [sizes[key] for sizes in listed if sizes and key in sizes] or [whole]
+        """Return a partition's size in each file of a group, or in each block of a single file.
+
+        An older file counts as one block, and so does a group with an unreadable file.
+        """
+        listed: Sequence[dict[PartitionKey, PartitionBytes] | None] = ()
+        if len(group.files) > 1:
+            listed = await self._file_sizes(group, stream_of(key[0]))
+        else:
+            try:
+                blocks = await self._catalog.blocks(group.files[0])
+                listed = [block.contents.partition_bytes for block in blocks]
+            except FileError as error:
+                self._failures[group.files[0]] = error
+        await self._pace(len(listed))
+        parts = [sizes[key] for sizes in listed if sizes and key in sizes]
+        return parts if sum(each.size for each in parts) == whole.size else [whole]
 
     async def _measure(
         self, file: DataFile, stream: StreamId

@@ -198,7 +198,7 @@ class ArchiverProcess:
         return {
             "disk_bytes": self._disk.total_bytes(),
             "disk_free_bytes": self._disk.free_bytes(),
-            "archive_bytes_read": 0 if archive is None else archive.catalog.bytes_read,
+            "archive_bytes_read": 0 if archive is None else archive.caches.bytes_read,
             "archive_bytes_written": 0 if archive is None else archive.publisher.bytes_written,
         }
 
@@ -229,6 +229,7 @@ class ArchiverProcess:
         if self.archive is None:
             self.archive = self._open_archive(status.config.store)
             self._spawn(self.archive.keep_files(self._has_changed))
+            self._spawn(self.archive.read_outlines())
             self._spawn(self.archive.scrub())
         is_worker = bool(reply.archivers) and reply.archivers[0].id == self.identity.id
         if is_worker != self.archive.is_worker:

@@ -28,14 +28,13 @@ from .copies import CHUNK_BYTES, Copies
 from .data_file import NewFile
 from .follower import StateFollower, request_deadline
 from .manifest import (
-    MANIFEST,
     CompactionProgress,
     DataFile,
     Manifest,
     PartitionCutoff,
     PartitionKey,
-    stored_file,
 )
+from .outline import Outline
 from .store import BadFileError, StoreError
 from .view import ArchiveView
 
@@ -62,6 +61,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         based_on: The policies by which records were removed.
         finished_run: The operator's request that this step completes.
         abandoned: The abandoned files that this step deals with.
+        outlines: Outlines for the files that have none, by name.
     """
 
     added: Sequence[NewFile] = ()
@@ -78,15 +78,21 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     based_on: PolicyVersions = PolicyVersions()
     finished_run: int = 0
     abandoned: tuple[str, ...] = ()
+    outlines: Mapping[str, Outline] = field(default_factory=dict)
 
     def apply(self, view: ArchiveView, added: Sequence[DataFile]) -> Manifest:
         """Return the next manifest. Raises OutdatedError if the step no longer fits."""
-        old, removed = view.manifest, set(self.removed)
-        if not removed <= set(old.files):
+        old, removed = view.manifest, {file.name for file in self.removed}
+        if not removed <= {file.name for file in old.files}:
             raise OutdatedError("another worker has replaced a file")
         if self.cut is not None and self.cut[0] != view.status.archived:
             raise OutdatedError("the archive's end has moved")
-        files = [file for file in old.files if file not in removed] + list(added)
+        files = [
+            file if file.outline else replace(file, outline=self.outlines.get(file.name))
+            for file in old.files
+            if file.name not in removed
+        ]
+        files += added
         starts = dict(old.partition_starts)
         for key, start in self.partition_starts.items():
             starts[key] = max(start, starts.get(key, 0))
@@ -125,12 +131,18 @@ class Publisher:
     """
 
     def __init__(
-        self, log: LogClient, follower: StateFollower, copies: Copies, own: Callable[[], Address]
+        self,
+        log: LogClient,
+        follower: StateFollower,
+        copies: Copies,
+        own: Callable[[], Address],
+        inline_summary_bytes: int,
     ) -> None:
         self._log = log
         self._follower = follower
         self._copies = copies
         self._own = own
+        self._inline_bytes = inline_summary_bytes
         self._lock = asyncio.Lock()
         self.bytes_written = 0
 
@@ -142,13 +154,13 @@ class Publisher:
             number, copies_min = view.manifest.number + 1, view.status.copies_min
             if not copies.is_shared and (running := 1 + len(copies.peers())) < copies_min:
                 raise StoreError(f"only {running} of the {copies_min} archivers that it needs run")
-            added = [each.named(copies.cluster, number) for each in edit.added]
+            added = [each.named(copies.cluster, number, self._inline_bytes) for each in edit.added]
             manifest = edit.apply(view, added)
             for new, file in zip(edit.added, added, strict=True):
                 await new.check(file)
                 await copies.put(file.stored, new.data, frees_space=frees_space)
                 await self._read_back(file.name, new.data)
-            own = stored_file(copies.cluster, number, MANIFEST, data := manifest.encode())
+            own, data = manifest.stored(copies.cluster)
             await copies.put(own, data, frees_space=frees_space)
             Manifest.decode(own, await copies.store.get(own.name, 0, own.size))
             files = [*(file.stored for file in added), own]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing
-from functools import cache
+from functools import cache, partial
 
 from corfu.formats.archive_results import EntryPage, FoundOffset, StartPassed
 from corfu.formats.archived_entry import NO_DETAILS, Row
@@ -17,6 +17,8 @@ from corfu.types import Offset, StreamId
 from .catalog import Catalog
 from .data_file import Contents
 from .entries import head_of_row
+from .manifest import DataFile
+from .outline import Outline
 from .store import StoreError
 from .view import ArchiveView
 
@@ -59,10 +61,12 @@ async def read_page(
         return any(r and r.last >= max(query.start, view.start_of(each)) for each, r in ranges)
 
     parts: list[bytes | memoryview] = []
-    if await _is_within_loss(catalog, view, query.start, end):
+    if await _is_within_loss(catalog, view, query, end):
         parts.append(Row(query.start, NO_DETAILS, b"").encode())
     size, last, is_late = 0, -1, page_timer()
-    runs = catalog.runs(view.manifest.files, wants, query.start, end, ahead_bytes=bytes_max)
+    # A read of no stream asks for all lost offsets.
+    files, needs = view.manifest.files, partial(view.needs, query.streams or streams)
+    runs = catalog.runs(files, wants, query.start, end, needs=needs, ahead_bytes=bytes_max)
     async with aclosing(runs):
         try:
             async for run in runs:
@@ -72,10 +76,13 @@ async def read_page(
                     end = first
                     break
                 last, size = run.block.offsets[run.end - 1], size + len(data := run.data)
-                if not view.has_deleted(run.block.contents):
+                contents = run.block.contents
+                is_for_all = contents.lost_streams in ((), (UNKNOWN_STREAM,))
+                if is_for_all and not view.has_deleted(contents):
                     parts.append(data)
                     continue
-                kept = (view.without_deleted(row, codec) for row in run.rows())
+                rows = (row for row in run.rows() if _concerns(view, query, row))
+                kept = (view.without_deleted(row, codec) for row in rows)
                 parts += [row.encode() for row in kept if row is not None]
                 size += _OPENED_ROW_BYTES * (run.end - run.first)
         except StoreError:
@@ -96,18 +103,33 @@ async def read_page(
     )
 
 
-async def _is_within_loss(catalog: Catalog, view: ArchiveView, start: Offset, end: Offset) -> bool:
+def _concerns(view: ArchiveView, query: ReadArchive, row: Row) -> bool:
+    """Return False for the row of an abandoned file that had no kept record for this reader."""
+    if (lost := row.details.lost_streams) is None:
+        return True
+    own = set(lost).intersection(query.streams) if query.streams else lost
+    return any(row.offset >= view.start_of(stream) for stream in own)
+
+
+async def _is_within_loss(
+    catalog: Catalog, view: ArchiveView, query: ReadArchive, end: Offset
+) -> bool:
     """Return True if a range lies between the first and the last offset of an abandoned file.
 
     Only those two offsets have rows, so the range would look empty (rule `missing-is-loud`).
     """
     if end <= view.start_of(UNKNOWN_STREAM):
         return False
-    files = [file for file in view.manifest.files if file.start < start and end < file.end]
-    runs = catalog.runs(files, lambda contents: UNKNOWN_STREAM in contents.streams, end)
+    start, streams = query.start, query.streams or None
+    runs = catalog.runs(
+        [file for file in view.manifest.files if file.start < start and end < file.end],
+        lambda contents: UNKNOWN_STREAM in contents.streams,
+        end,
+        needs=lambda file, outline: outline.has_unknown and view.needs(streams, file, outline),
+    )
     async with aclosing(runs):
         async for run in runs:
-            firsts = (row.details.lost_from for row in run.rows())
+            firsts = (row.details.lost_from for row in run.rows() if _concerns(view, query, row))
             if any(first is not None and first < start for first in firsts):
                 return True
     return False
@@ -134,7 +156,10 @@ async def seek(catalog: Catalog, view: ArchiveView, query: SeekArchive) -> Found
     def wants(contents: Contents) -> bool:
         return contents.newest_us >= query.time_us and view.has_kept(contents)
 
-    runs = catalog.runs(view.manifest.files, wants, view.status.log_start, query.end)
+    def needs(file: DataFile, outline: Outline) -> bool:
+        return outline.newest_us >= query.time_us and view.needs(None, file, outline)
+
+    runs = catalog.runs(view.manifest.files, wants, view.status.log_start, query.end, needs=needs)
     async with aclosing(runs):
         async for run in runs:
             for row in run.rows():

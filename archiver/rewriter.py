@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import aclosing
 from functools import partial
 
-from corfu.formats.archived_entry import NO_DETAILS, EntryDetails, Row
+from corfu.formats.archived_entry import ROW_HEAD, EntryDetails, Row
 from corfu.formats.compression import EntryCodec
-from corfu.types import Offset
+from corfu.messages import UNKNOWN_STREAM
+from corfu.types import Offset, StreamId
 
 from .catalog import Catalog
-from .data_file import FileWriter
+from .data_file import FileWriter, NewFile
 from .entries import describe
 from .inventory import Inventory
 from .manifest import DataFile, PartitionKey
 from .partition_sizes import partition_sizes
 from .publisher import ManifestEdit
 from .settings import ArchiverSettings
+from .store import FileError
 from .view import ArchiveView
 
 Transform = Callable[[Row], Row | None]
@@ -33,13 +35,16 @@ class Rewriter:
         self._codec = codec
         self._settings = settings
 
-    def drop_dead(self, inventory: Inventory) -> ManifestEdit | None:
+    async def drop_dead(self, inventory: Inventory) -> ManifestEdit | None:
         """Return the step that removes all files without a kept record, if there are any."""
-        view, summaries = inventory.view, inventory.summaries
-        dead = [file for file in view.manifest.files if not view.has_kept(summaries[file.name])]
-        starts: dict[PartitionKey, int] = {}
-        for file in dead:
-            for key, found in summaries[file.name].partitions.items():
+        files = [each.file for each in await inventory.dead_bytes() if not each.has_kept]
+        dead, starts = [], dict[PartitionKey, int]()
+        async for file, summary in self._catalog.summaries(files):
+            if isinstance(summary, FileError):
+                inventory.failures[file] = summary
+                continue
+            dead.append(file)
+            for key, found in summary.partitions.items():
                 starts[key] = max(starts.get(key, 0), found.end)
         return ManifestEdit(removed=dead, partition_starts=starts) if dead else None
 
@@ -48,14 +53,11 @@ class Rewriter:
         names, added = view.status.abandoned, []
         files = [file for file in view.manifest.files if file.name in names]
         for file in files:
-            # A reader that starts within the range still meets its last offset. One that also ends
-            # within it is told by `lost_from`.
-            writer = FileWriter(self._settings.block_bytes)
-            rows = {file.start: NO_DETAILS, file.end - 1: EntryDetails(lost_from=file.start)}
-            for offset, details in rows.items():
-                row = Row(Offset(offset), details, b"")
-                writer.add(row, *describe(row, self._codec))
-            added += await writer.finish()
+            outline = self._catalog.known_outline(file)
+            streams = (
+                None if outline is None or outline.affects_all else tuple(outline.stream_ids())
+            )
+            added.append(await loss_file(file.start, file.end, streams))
         return ManifestEdit(added=added, removed=files, abandoned=names)
 
     async def rewrite(
@@ -89,6 +91,17 @@ class Rewriter:
         return ManifestEdit(added=await writer.finish(), removed=files, partition_starts=starts)
 
 
+async def loss_file(start: Offset, end: Offset, streams: tuple[StreamId, ...] | None) -> NewFile:
+    """Return a file that records a loss in `[start, end)`, of these streams or of any."""
+    # A reader that starts within the range still meets its last offset. One that also ends within
+    # it is told by `lost_from`.
+    writer = FileWriter(block_bytes=1)
+    for offset, lost_from in {start: None, Offset(end - 1): start}.items():
+        row = Row(offset, EntryDetails(lost_from=lost_from, lost_streams=streams), b"")
+        writer.add(row, ((UNKNOWN_STREAM, ROW_HEAD.size),), 0)
+    return (await writer.finish())[0]
+
+
 def without_deleted(
     view: ArchiveView, row: Row, codec: EntryCodec, starts: dict[PartitionKey, int]
 ) -> Row | None:
@@ -99,7 +112,9 @@ def without_deleted(
     return view.without_deleted(row, codec)
 
 
-def mergeable(files: Sequence[DataFile], file_bytes: int, count_min: int) -> list[DataFile]:
+def mergeable(
+    files: Sequence[DataFile], file_bytes: int, count_min: int, unreadable: Container[str]
+) -> list[DataFile]:
     """Return small neighbouring files to merge, if there are any.
 
     No file is more than half of the result, so a byte is rewritten only a few times.
@@ -112,7 +127,7 @@ def mergeable(files: Sequence[DataFile], file_bytes: int, count_min: int) -> lis
             for last in range(first, min(len(same), first + 4 * count_min)):
                 size = same[last].stored.size
                 total, largest = total + size, max(largest, size)
-                if total > file_bytes:
+                if total > file_bytes or same[last].name in unreadable:
                     break
                 is_enough = last + 1 - first >= count_min or 2 * total >= file_bytes
                 if is_enough and 2 * largest <= total:

@@ -37,6 +37,12 @@ class ArchiverSettings(Struct, frozen=True, kw_only=True):
     cache_bytes: int = 64 << 20
     """The size of the cache of blocks. Unsent results take at most as much again."""
 
+    summary_bytes: int = 64 << 20
+    """The memory for the index of streams. The cache of file summaries takes half as much."""
+
+    inline_summary_bytes: int = 400
+    """The manifest includes the summary of a file if it is at most this long."""
+
     keys_max: int = 2_000_000
     """The keys that one compaction keeps in memory, at about 130 bytes each."""
 

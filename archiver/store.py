@@ -21,12 +21,19 @@ class StoreError(CorfuError):
     """A store has failed. A write or deletion may have taken effect, or may do so later."""
 
 
-class BadFileError(StoreError):
+class FileError(StoreError):
+    """The file `name` cannot be read now. Other files may be readable."""
+
+    def __init__(self, name: str, text: str) -> None:
+        super().__init__(text)
+        self.name = name
+
+
+class BadFileError(FileError):
     """The file `name` is missing or damaged in this store."""
 
     def __init__(self, name: str, why: str) -> None:
-        super().__init__(f"the archive file {name} {why}")
-        self.name = name
+        super().__init__(name, f"the archive file {name} {why}")
 
 
 class ArchiveStore(Protocol):

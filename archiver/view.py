@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cached_property
 
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
 from corfu.gateway.kafka.state.topics import stream_of
-from corfu.messages import ArchiveStatus, StreamState
+from corfu.messages import UNKNOWN_STREAM, ArchiveStatus, StreamState
 from corfu.types import Offset, StreamId
 
 from .data_file import Contents
 from .entries import OpenEntry, RecordGroup, UnreadableError, describe
-from .manifest import Manifest, PartitionKey
+from .manifest import DataFile, Manifest, PartitionKey
+from .outline import Outline
 
 
 class ArchiveView:
@@ -75,6 +76,11 @@ class ArchiveView:
         passed = [each.passed for each in self.manifest.compactions.values()]
         return max([self.status.log_start, *starts, *passed, *self._highest_cutoffs.values()])
 
+    @cached_property
+    def with_lag_max(self) -> list[StreamId]:
+        """The streams that have a maximum compaction lag."""
+        return [stream for stream, state in self.states.items() if state.policy.lag_s_max]
+
     def has_deleted(self, contents: Contents) -> bool:
         """Return True if a block or file may have deleted records."""
         if contents.first >= self.deleted_until:
@@ -86,6 +92,13 @@ class ArchiveView:
         if contents.last >= self.deleted_until:
             return True
         return any(found.last >= self.start_of(each) for each, found in contents.streams.items())
+
+    def needs(self, streams: Iterable[StreamId] | None, file: DataFile, outline: Outline) -> bool:
+        """Return True if a file may have kept rows for a reader of `streams`, or of all streams."""
+        if outline.affects_all and file.end > self.start_of(UNKNOWN_STREAM):
+            return True
+        own = outline.stream_ids() if streams is None else filter(outline.has, streams)
+        return any(file.end > self.start_of(stream) for stream in own)
 
     def without_deleted(self, row: Row, codec: EntryCodec) -> Row | None:
         """Return a row without its deleted records; None if none is left."""

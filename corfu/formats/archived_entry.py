@@ -66,6 +66,7 @@ class EntryDetails(Struct, frozen=True, array_like=True, gc=False):
         tombstones: The compacted streams that have a tombstone in the entry. Each has the cluster
             time since which no earlier record of those keys is left, or 0.
         lost_from: For the last offset of an abandoned file, the file's first offset.
+        lost_streams: The streams of an abandoned file; None if any stream may have lost records.
     """
 
     is_joined: bool = False
@@ -74,6 +75,7 @@ class EntryDetails(Struct, frozen=True, array_like=True, gc=False):
     deltas: tuple[int, ...] | None = None
     tombstones: tuple[tuple[StreamId, int], ...] = ()
     lost_from: Offset | None = None
+    lost_streams: tuple[StreamId, ...] | None = None
 
 
 NO_DETAILS = EntryDetails()

@@ -3,8 +3,9 @@
 import asyncio
 from contextlib import aclosing
 
-from corfu.archiver.catalog import Catalog
+from corfu.archiver.catalog import Caches, Catalog
 from corfu.archiver.data_file import FileWriter
+from corfu.archiver.settings import ArchiverSettings
 from corfu.formats.archived_entry import NO_DETAILS, Row
 
 BLOCK_BYTES = 8000
@@ -30,33 +31,34 @@ async def _catalog(count, cache_bytes, streams_at=lambda _: [1]):
     """Return a catalog that has read the footer of one file, whose rows have 1,000 bytes."""
     (new,) = await _writer(count, streams_at).finish()
     file = new.named(bytes(8), 1)
-    catalog = Catalog(_OneFile(new.data), cache_bytes, on_damage=print)
+    caches = Caches(ArchiverSettings(cache_bytes=cache_bytes))
+    catalog = Catalog(_OneFile(new.data), caches, on_damage=print)
     await catalog.summary(file)
-    catalog.bytes_read = 0
-    return catalog, file
+    caches.bytes_read = 0
+    return catalog, caches, file
 
 
 async def test_interleaved_short_scans_read_each_block_once():
-    catalog, file = await _catalog(4000, cache_bytes=400_000)
+    catalog, caches, file = await _catalog(4000, cache_bytes=400_000)
     for page in range(0, 80, 8):
         for reader in range(0, 4000, 80):
             runs = catalog.runs([file], lambda _: True, reader + page, ahead_bytes=BLOCK_BYTES)
             async with aclosing(runs):
                 assert len((await anext(runs)).offsets) == 8
-    assert catalog.bytes_read == 4_000_000
+    assert caches.bytes_read == 4_000_000
 
 
 async def test_footer_larger_than_the_cache_is_not_read_again():
-    catalog, file = await _catalog(100, cache_bytes=100)
+    catalog, caches, file = await _catalog(100, cache_bytes=100)
     assert await catalog.blocks(file)
-    assert catalog.bytes_read == 0
+    assert caches.bytes_read == 0
 
 
 async def test_rare_stream_among_several_is_read_without_neighbouring_entries():
-    catalog, file = await _catalog(100, 400_000, lambda at: [1, 2, 3, 4 if at == 50 else 5])
+    catalog, caches, file = await _catalog(100, 400_000, lambda at: [1, 2, 3, 4 if at == 50 else 5])
     runs = catalog.runs([file], lambda contents: 4 in contents.streams)
     assert [run.offsets async for run in runs] == [[50]]
-    assert catalog.bytes_read == 1000
+    assert caches.bytes_read == 1000
 
 
 async def test_other_tasks_run_while_a_large_file_is_finished():
