@@ -20,7 +20,7 @@ from .entries import OpenEntry
 from .manifest import DataFile, PartitionKey
 from .outline import Outline
 from .reads import page_timer
-from .store import BadFileError
+from .store import BadFileError, OfflineFileError
 from .view import ArchiveView
 
 _BATCHES_MAX = 4096
@@ -84,7 +84,7 @@ class PartitionReader:
     async def _probe(self, file: DataFile) -> PartitionRange | None:
         try:
             return await self._range_in(file)
-        except BadFileError:
+        except (BadFileError, OfflineFileError):
             # The search uses the next file. If the read needs this one, it fails there.
             return None
 

@@ -20,7 +20,7 @@ from corfu.ports import Network
 from corfu.types import Address, Offset, RequestId
 
 from .entries import UnreadableError
-from .store import BadFileError, StoreError
+from .store import BadFileError, OfflineFileError, StoreError
 
 _QUERIES_MAX = 2048
 """Further queries are dropped, and their senders retransmit them."""
@@ -88,7 +88,7 @@ class QueryServer:
         page_bytes = max(_PAGE_BYTES_MIN, self._bytes_max // (4 * len(self._running)))
         try:
             return await self._answer(query, page_bytes)
-        except BadFileError as error:
+        except (BadFileError, OfflineFileError) as error:
             return ArchiveProblem(str(error), error.name)
         except (StoreError, UnavailableError, UnreadableError) as error:
             return ArchiveProblem(str(error))

@@ -16,7 +16,7 @@ from msgspec import Struct
 from corfu.runtime.native_threads import wait_for_native_threads_at_exit
 
 from .s3_environment import S3Environment, read_environment
-from .store import ArchiveStore, BadFileError, StoreError
+from .store import ArchiveStore, BadFileError, OfflineFileError, StoreError
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config
@@ -256,6 +256,8 @@ class S3Store:
             # A 404 with another code is about the bucket or the endpoint, and not about the file.
             if error.code == "NoSuchKey":
                 raise BadFileError(name, f"is missing from {self._url}") from None
+            if error.code == "InvalidObjectState":
+                raise OfflineFileError(name, str(error)) from None
             if error.code in ("InvalidRange", "416"):
                 raise too_short from None
             raise

@@ -36,6 +36,10 @@ class BadFileError(FileError):
         super().__init__(name, f"the archive file {name} {why}")
 
 
+class OfflineFileError(FileError):
+    """The file `name` is in an offline storage class, until an operator restores it."""
+
+
 class ArchiveStore(Protocol):
     """Files by name. Every call may raise StoreError."""
 
