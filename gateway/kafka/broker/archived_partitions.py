@@ -23,6 +23,9 @@ from .checkpoints import request_deadline
 
 _READS_IN_FLIGHT_MAX = 8
 
+_SLOW_S = 1.0
+"""A topic whose last read took this long is read separately, so that it delays no other."""
+
 _KEPT_BYTES_MAX, _KEPT_S = 64 << 20, 2.0
 """Limits on the pages that wait for their consumer. A deletion is noticed after that time."""
 
@@ -64,6 +67,8 @@ class ArchivedPartitions:
     def __init__(self, log: LogClient) -> None:
         self._log = log
         self._queue: asyncio.Queue[PageRequest] = asyncio.Queue()
+        self._slow_queue: asyncio.Queue[PageRequest] = asyncio.Queue()
+        self._slow_topics: set[int] = set()
         self._pending: dict[tuple[PartitionKey, int], asyncio.Future[bool]] = {}
         self._pages: dict[tuple[PartitionKey, int], ArchivedPage] = {}
         self._bytes = 0
@@ -71,7 +76,8 @@ class ArchivedPartitions:
 
     async def run(self) -> None:
         """Execute the reads that `load` queues, until cancelled."""
-        await run_until_first(*[self._read_loop() for _ in range(_READS_IN_FLIGHT_MAX)])
+        loops = [self._read_loop, self._slow_read_loop] * _READS_IN_FLIGHT_MAX
+        await run_until_first(*[loop() for loop in loops])
 
     def known_start(self, key: PartitionKey) -> int:
         """Return a lower bound on the offset below which the archive has deleted a partition."""
@@ -119,19 +125,36 @@ class ArchivedPartitions:
 
     async def _read_loop(self) -> None:
         while True:
-            request, is_valid = await self._queue.get(), True
-            name = request.key, request.offset
-            try:
-                page = await self._read_page(request)
-            except (CorfuError, RefusedError) as error:
-                request.on_error(error)
-                is_valid = False
-            else:
-                self.drop(*name)
-                self._pages[name] = page
-                self._bytes += len(page.batches)
-                self._expire()
-            self._pending.pop(name).set_result(is_valid)
+            request = await self._queue.get()
+            if (topic := request.key[0]) not in self._slow_topics:
+                try:
+                    async with asyncio.timeout(_SLOW_S):
+                        await self._execute(request)
+                    continue
+                except TimeoutError:
+                    self._slow_topics.add(topic)
+            self._slow_queue.put_nowait(request)
+
+    async def _slow_read_loop(self) -> None:
+        while True:
+            request, began = await self._slow_queue.get(), self._log.endpoint.now()
+            await self._execute(request)
+            if self._log.endpoint.now() - began < _SLOW_S:
+                self._slow_topics.discard(request.key[0])
+
+    async def _execute(self, request: PageRequest) -> None:
+        name, is_valid = (request.key, request.offset), True
+        try:
+            page = await self._read_page(request)
+        except (CorfuError, RefusedError) as error:
+            request.on_error(error)
+            is_valid = False
+        else:
+            self.drop(*name)
+            self._pages[name] = page
+            self._bytes += len(page.batches)
+            self._expire()
+        self._pending.pop(name).set_result(is_valid)
 
     async def _read_page(self, request: PageRequest) -> ArchivedPage:
         # This comes first: the archive has everything that was evicted before it is asked.
