@@ -117,6 +117,13 @@ class Completed(_Result, frozen=True, tag=8):
     """The query was carried out."""
 
 
+class FileList(_Result, frozen=True, tag=9):
+    """The size of each file in an archiver's store, and the manifest in its memory, if any."""
+
+    sizes: dict[str, int]
+    manifest: bytes
+
+
 ArchiveResult = (
     ArchiveProblem
     | EntryPage
@@ -126,6 +133,7 @@ ArchiveResult = (
     | ArchiveUsage
     | FileChunk
     | Completed
+    | FileList
 )
 
 _DECODER: msgpack.Decoder[ArchiveResult] = msgpack.Decoder(ArchiveResult)

@@ -129,6 +129,8 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.RunArchive: "running the archive's policies",
     messages.AbandonArchiveFile: "abandoning an archive file",
     messages.CheckArchiveStore: "configuring the archive",
+    messages.ListArchiveFiles: "rebuilding the archive",
+    messages.WriteArchiveFile: "rebuilding the archive",
     messages.ReadArchiveFile: "copying archive files",
     messages.ResetGroup: "moving a group's cursor",
     messages.RemoveGroup: "removing a group",

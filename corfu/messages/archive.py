@@ -616,3 +616,21 @@ class CheckArchiveStore(ArchiveQuery, frozen=True):
     """Tool to archiver: write, read, list and delete a file in the store at `url`."""
 
     url: str
+
+
+@numbered(228, Role.ADMIN)
+class ListArchiveFiles(ArchiveQuery, frozen=True):
+    """Tool to archiver: list the archive's files in the store, whether or not a manifest does."""
+
+
+@numbered(229, Role.ADMIN)
+class WriteArchiveFile(ArchiveQuery, frozen=True):
+    """Tool to archiver: receive the next part of a file, and store the file after its last part.
+
+    If `replaces` names the current manifest and that is lost, the file becomes the next manifest.
+    """
+
+    file: StoredFile
+    position: int
+    data: bytes
+    replaces: str
