@@ -19,11 +19,13 @@ from corfu.messages import (
     ArchiveQuery,
     CopyArchiveFiles,
     GetArchiveUsage,
+    ListArchiveFiles,
     ReadArchive,
     ReadArchiveFile,
     ReadPartition,
     SeekArchive,
     SeekPartition,
+    WriteArchiveFile,
 )
 from corfu.types import Address
 
@@ -40,6 +42,7 @@ from .partition_reads import PartitionReader
 from .problems import Problems
 from .publisher import OutdatedError, Publisher
 from .reads import read_page, seek
+from .rebuild_handler import RebuildHandler
 from .settings import ArchiverSettings
 from .store import BadFileError, FileError, StoreError
 from .stream_index import Indexer
@@ -79,6 +82,7 @@ class Archive:
         background = Catalog(self._background_reader, self.caches, copies.on_damage)
         self.indexer = Indexer(background, settings.summary_bytes)
         self.publisher = Publisher(log, follower, copies, own, settings.inline_summary_bytes)
+        self._rebuilds = RebuildHandler(log, follower, copies, own)
         self.is_worker = False
         self._usage_checkpoints = CheckpointReader(log, codec, problems.warn)
         self._totals: tuple[object, tuple[int, int]] = None, (0, 0)
@@ -99,6 +103,10 @@ class Archive:
     async def answer(self, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
         """Answer a query. May raise StoreError, UnavailableError and UnreadableError."""
         copies = self.copies
+        if isinstance(query, ListArchiveFiles):
+            return await self._rebuilds.list_files()
+        if isinstance(query, WriteArchiveFile):
+            return await self._rebuilds.write(query)
         if isinstance(query, ReadArchiveFile):
             if number_in(query.name, copies.cluster) is None or not 0 < query.length <= CHUNK_BYTES:
                 raise StoreError("that is no range of an archive file")

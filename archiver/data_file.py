@@ -12,6 +12,7 @@ import asyncio
 import io
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import copy
 from operator import itemgetter
 from typing import NamedTuple
@@ -182,6 +183,27 @@ def decode_footer(file: DataFile, data: bytes) -> list[DataBlock]:
         return _FOOTER.decode(data)
     except DecodeError as error:
         raise BadFileError(file.name, f"has a malformed footer: {error}") from error
+
+
+def find_footer(tail: bytes, size: int) -> tuple[int, list[DataBlock]] | None:
+    """Return the position and blocks of the footer, if the last bytes of a file include it.
+
+    Only the manifest has that position. The footer is recognized by its first block, which follows
+    the file's head, and by blocks that fill the file up to the footer.
+    """
+    first_block, at = msgpack.encode(DataBlock(len(_HEAD), 0, 0, Contents()))[:2], len(tail)
+    while (at := tail.rfind(first_block, 0, at)) > 0:
+        # The header of a MessagePack array has one of these lengths.
+        for start in [at - length for length in (1, 3, 5) if length <= at]:
+            with suppress(DecodeError):
+                blocks, position = (
+                    _FOOTER.decode(memoryview(tail)[start:]),
+                    size - len(tail) + start,
+                )
+                ends = [len(_HEAD), *(block.position + block.length for block in blocks)]
+                if ends == [*(block.position for block in blocks), position]:
+                    return position, blocks
+    return None
 
 
 class BlockRows:

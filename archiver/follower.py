@@ -81,9 +81,10 @@ class StateFollower:
                 raise UnavailableError(ARCHIVE_IS_OFF if reply.status is None else "it is starting")
             try:
                 return await self._view_of(reply.status)
-            except BadFileError:
+            except BadFileError as error:
                 # A newer manifest may have replaced it, and it may be deleted.
                 if reply.status.manifest == failed:
+                    error.args = (f"{error}: if it is lost, run corfu archive rebuild",)
                     raise
                 failed = reply.status.manifest
 

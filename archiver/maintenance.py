@@ -27,7 +27,7 @@ from .data_file import Contents
 from .follower import StateFollower, request_deadline
 from .inventory import Inventory, older_than
 from .kafka_offsets import CheckpointReader
-from .manifest import CompactionProgress, DataFile, PartitionCutoff, PartitionKey
+from .manifest import CompactionProgress, DataFile, Fingerprint, PartitionCutoff, PartitionKey
 from .publisher import ManifestEdit, OutdatedError, Publisher
 from .rewriter import Rewriter, mergeable
 from .settings import ArchiverSettings
@@ -89,7 +89,6 @@ class Maintenance:
         self._failures = {}
         if view.status.abandoned:
             view = await self._publisher.publish(await self._rewriter.abandon(view))
-        await self._store_outlines(view)
         run, is_paused = pending_run(view.status), view.status.config.is_paused
         ages = await self._log.archive.ages(request_deadline(self._log))
         if not is_paused:
@@ -101,6 +100,7 @@ class Maintenance:
         inventory = await self._inventory()
         # A merge applies no policy, so its failure does not hold back a run.
         is_finished = run is not None and inventory.failure_of(run.stream) is None
+        await self._store_outlines(inventory.view)
         await self._merge()
         await self._update_names(inventory)
         if run is not None and is_finished:
@@ -121,10 +121,10 @@ class Maintenance:
         return file
 
     async def _store_outlines(self, view: ArchiveView) -> None:
-        """Add the outlines that a worker of an earlier version has left out of the manifest."""
+        """Add outlines and a fingerprint, if an earlier version or a restore has left them out."""
         files, known = view.manifest.files, self._catalog.known_outline
-        await self._indexer.index(files)
-        if outlines := {f.name: each for f in files if f.outline is None and (each := known(f))}:
+        outlines = {f.name: each for f in files if f.outline is None and (each := known(f))}
+        if outlines or (view.status.manifest and Fingerprint.of(view.status.manifest) is None):
             await self._publisher.publish(ManifestEdit(outlines=outlines))
 
     # Retention only raises starts. Rewrites then remove what is below them.

@@ -155,6 +155,36 @@ async def test_lost_file_is_named_by_reads_and_can_be_abandoned(tmp_path):
         assert await run(cluster, "read", "--stream", "a", "--skip-lost") == "kept\n"
 
 
+async def test_lost_manifest_is_rebuilt_from_the_files_or_a_backup_or_abandoned(tmp_path):
+    backup, rebuild = str(tmp_path / "backup"), ("archive", "rebuild")
+
+    async def lose(*patterns):
+        archiver = cluster.process("archiver", 1)
+        assert await archiver.terminate() == 0
+        files = [file for each in patterns for file in (folder / "archiver-1").glob(each)]
+        for file in files:
+            file.unlink()
+        await cluster.restart(archiver)
+        return files[0].name
+
+    folder = tmp_path / "cluster"
+    async with archived_cluster(folder) as cluster, corfu.connect(cluster.cluster) as log:
+        await log.stream("a").append(b"record")
+        await run(cluster, "archive", "run", "--purge")
+        await run(cluster, "backup", backup)
+        await lose("*.manifest")
+        assert "would be rebuilt, with 1 data file" in await run(cluster, *rebuild, "--dry-run")
+        assert "is rebuilt" in await run(cluster, *rebuild)
+        await lose("*.manifest", "*.data")
+        status, error = await fails(cluster, *rebuild)
+        assert (status, "--yes" in error) == (2, True)
+        report = await run_json(cluster, *rebuild, "--from", backup)
+        assert (report["verified"], len(report["copied"])) == (True, 1)
+        assert await run(cluster, "read", "--stream", "a") == "record\n"
+        await run(cluster, "archive", "abandon", await lose("*.manifest", "*.data"), "--yes")
+        assert "lost" in (await fails(cluster, "read"))[1]
+
+
 def fill_topic(servers, name, configs):
     create_topic(servers, name, configs=configs)
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})

@@ -25,6 +25,7 @@ from corfu.tools.cli.completion import complete_stream
 from .archive_abandon import abandon
 from .archive_adopt import adopt
 from .archive_progress import wait_for_worker
+from .archive_rebuild import rebuild
 from .archive_serve import serve
 from .archive_settings import (
     ArchiveChange,
@@ -65,7 +66,7 @@ def archive() -> None:
     """
 
 
-for _command in (serve, show, adopt, abandon):
+for _command in (serve, show, adopt, abandon, rebuild):
     archive.add_command(_command)
 
 

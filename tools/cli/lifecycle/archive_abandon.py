@@ -20,6 +20,7 @@ from corfu.tools.cli.common.tables import offset_range_text
 from corfu.types import Address, Offset
 
 from .archive_progress import wait_for_worker
+from .archive_rebuild import rebuild_archive
 
 
 @click.command(
@@ -29,10 +30,11 @@ Examples:
   corfu archive abandon 8f3a6c11d2e94b07-000000000042-5d1c09e7a3b2f644.data --dry-run
   corfu archive abandon 8f3a6c11d2e94b07-000000000042-5d1c09e7a3b2f644.data --yes
 
-Reads that need a missing or damaged file fail with an error that names it. If you have a copy, for
-example in a backup, put it into an archiver's folder or into the store, and restart an archiver.
-Otherwise abandon the file. Readers then get LostError for its offsets, which `corfu read
---skip-lost` skips. A file of which a running archiver has an intact copy cannot be abandoned.
+Reads that need a missing or damaged file fail with an error that names it. If you have a copy, put
+it into an archiver's folder or into the store, and restart an archiver; `corfu archive rebuild
+--from` copies missing files from a backup. Otherwise abandon the file. Readers of its streams then
+get LostError, which `corfu read --skip-lost` skips. A file of which a running archiver has an
+intact copy cannot be abandoned. Abandoning a lost manifest runs `corfu archive rebuild`.
 """
 )
 @click.argument("name", metavar="FILE")
@@ -47,7 +49,9 @@ def abandon(name: str, opts: CommonOptions) -> None:
         await log.archive.abandon(name, request_deadline(log))
         await wait_for_worker(log, Offset(0), lambda s: name not in s.abandoned, "the request")
 
-    file = opts.run(lambda log: _find_lost_file(log, name))
+    if (file := opts.run(lambda log: _find_lost_file(log, name))) is None:
+        rebuild_archive(opts, None, assumes_complete=False)
+        return
     records = f"the records that {name} had, within {offset_range_text(file.start, file.end)}"
     if not (opts.dry_run or opts.yes):
         if not on_terminal():
@@ -61,11 +65,18 @@ def abandon(name: str, opts: CommonOptions) -> None:
     )
 
 
-async def _find_lost_file(log: LogClient, name: str) -> DataFile:
-    """Return the manifest's entry for a file, after checking that no live archiver can read it."""
+async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
+    """Return the manifest's entry for a file, after checking that no live archiver can read it.
+
+    Returns None if the file is the manifest itself.
+    """
     status = await log.archive.status(request_deadline(log))
     if not (archivers := [each.address for each in log.archive.archivers]):
         raise CommandError(NO_ARCHIVER, Status.UNAVAILABLE)
+    if status.manifest is not None and status.manifest.name == name:
+        copies = [await _read(log, archiver, status.manifest) for archiver in archivers]
+        if not any(copies):
+            return None
     manifest = await _read_manifest(log, archivers, status.manifest)
     if (file := next((each for each in manifest.files if each.name == name), None)) is None:
         raise CommandError(
@@ -94,7 +105,7 @@ async def _read_manifest(
             return Manifest.decode(file, data)
     raise CommandError(
         f"no archiver has the manifest {file.name}: try again in case it was just replaced, or "
-        "else restore a backup",
+        "else run corfu archive rebuild",
         Status.UNAVAILABLE,
     )
 

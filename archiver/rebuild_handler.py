@@ -1,0 +1,88 @@
+"""An archiver's handlers for `corfu archive rebuild`. They work without a manifest."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from corfu.client.log_client import LogClient
+from corfu.errors import UsageError
+from corfu.formats.archive_results import Completed, FileList
+from corfu.messages import (
+    ArchiveStatus,
+    CommitManifest,
+    ManifestCommit,
+    StoredFile,
+    WriteArchiveFile,
+)
+from corfu.types import Address
+
+from .copies import Copies
+from .follower import StateFollower, request_deadline
+from .manifest import Manifest, check_digest, digest_in, number_in
+from .store import BadFileError, StoreError
+
+
+class RebuildHandler:
+    """Lists and receives files. Every call may raise StoreError and UnavailableError."""
+
+    def __init__(
+        self, log: LogClient, follower: StateFollower, copies: Copies, own: Callable[[], Address]
+    ) -> None:
+        self._log = log
+        self._follower = follower
+        self._copies = copies
+        self._own = own
+        self._file: StoredFile | None = None
+        self._received = bytearray()
+        """The first bytes of `_file`. One file is received at a time."""
+
+    async def list_files(self) -> FileList:
+        """List the store. Also return the loaded manifest, whose file may be lost."""
+        view, sizes = self._follower.latest, dict(await self._copies.list_files())
+        return FileList(sizes, b"" if view is None else view.manifest.encode())
+
+    async def write(self, query: WriteArchiveFile) -> Completed:
+        """Receive a part of a file. After the last, store the file and have it copied."""
+        file, copies = query.file, self._copies
+        if number_in(file.name, copies.cluster) is None:
+            raise StoreError(f"{file.name!r} is not the name of a file of this archive")
+        if file != self._file and not query.position:
+            self._file, self._received = file, bytearray()
+        if file != self._file or query.position > len(self._received):
+            raise StoreError(f"the transfer of {file.name} was interrupted: try again")
+        self._received += query.data[len(self._received) - query.position :]
+        if len(self._received) < file.size:
+            return Completed()
+        data, self._file, self._received = bytes(self._received), None, bytearray()
+        check_digest(file, data)
+        status = await self._log.archive.status(request_deadline(self._log))
+        if file != status.manifest and not query.replaces and digest_in(file.name) != file.digest:
+            raise StoreError(f"{file.name} is no data file with this content, nor the manifest")
+        try:
+            commit = await self._commit_of(query, data, status) if query.replaces else None
+            await copies.put(file, data, frees_space=False)
+            check_digest(file, await copies.store.get(file.name, 0, file.size, fresh=True))
+            await copies.replicate([file], self._own(), status.copies_min, frees_space=False)
+            if commit is not None:
+                message = CommitManifest(self._log.endpoint.new_request(), commit)
+                await self._log.archive.expect_report(
+                    message, request_deadline(self._log), "commit"
+                )
+        except UsageError as error:
+            raise StoreError(str(error)) from error
+        return Completed()
+
+    async def _commit_of(
+        self, query: WriteArchiveFile, data: bytes, status: ArchiveStatus
+    ) -> ManifestCommit:
+        """Return the commit of a rebuilt manifest, if the one that it replaces is still lost."""
+        new, old = Manifest.decode(query.file, data), status.manifest
+        if old is None or old.name != query.replaces or new.number != status.number + 1:
+            raise StoreError(f"{query.replaces} is no longer the current manifest")
+        if new.stored(self._copies.cluster)[0] != query.file or new.end > status.archived:
+            raise StoreError(f"{query.file.name} has a wrong name, or ends beyond the archive")
+        try:
+            await self._copies.load_manifest(old)
+        except BadFileError:
+            return ManifestCommit(new.number, query.file, new.end)
+        raise StoreError(f"the manifest {old.name} is intact, so it is not replaced")
