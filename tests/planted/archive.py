@@ -169,6 +169,12 @@ BUGS = (
         options=archive_options("file_missing", archive_read_gap_s=0.1),
     ),
     Bug(
+        name="abandoned-file-read-as-empty",
+        broken="The readers of an abandoned file's streams get no error.",
+        edits=(edit(reads, "_concerns", ("return any(", "return planted(False) and any(")),),
+        options=archive_options("file_abandoned", archive_read_gap_s=0.1),
+    ),
+    Bug(
         name="unconfirmed-manifest",
         broken="An archiver answers a read from the view that it has, without asking the leader.",
         edits=(

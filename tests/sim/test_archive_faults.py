@@ -55,6 +55,18 @@ def test_simulate_archive_with_one_kind_of_fault_breaks_no_rule(kind):
 
 
 @pytest.mark.more
+@pytest.mark.parametrize("object_store", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "effect"),
+    [("file_abandoned", "scans with LostError"), ("manifest_lost", "manifests rebuilt")],
+)
+def test_simulate_archive_with_destroyed_files_breaks_no_rule(kind, effect, object_store):
+    options = archive_options(kind, steps=POLICIES, object_store=object_store)
+    reports = [passing_run(seed, options) for seed in range(sized(2, 2, 10))]
+    assert any(effect in each.faults for each in reports)
+
+
+@pytest.mark.more
 def test_simulate_command_with_archive_and_kafka_runs_both():
     words = "--archive --kafka --seeds 1 --jobs 1 --set seconds=0.5 --trace"
     result = CliRunner().invoke(simulate, words.split())

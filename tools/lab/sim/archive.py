@@ -15,7 +15,7 @@ from corfu.client.log_client import LogClient
 from corfu.tools.lab.history.operations import FinalLog
 
 from .archive_admin import ArchiveAdmin
-from .archive_audit import ArchiveAuditor
+from .archive_audit import FILE_REMOVING_FAULTS, ArchiveAuditor
 from .archive_clients import STREAMS, GroupReader, Reader, Writer, resume_position
 from .archive_faults import ArchiveFaults
 from .archive_files import ArchiveFiles
@@ -41,6 +41,7 @@ RULES = {
     "tombstone": "a tombstone outlives the earlier records of its key, and its retention",
     "table": "a complete scan of a compacted stream misses no key",
     "kept": "a reader gets each kept record once and in order, or else an error",
+    "abandoned": "an abandoned file gives LostError only to the readers of its own streams",
     "position": "a record keeps its position, its Kafka offset and its content",
     "revived": "no read gets a record after a trim or delete of it has returned",
     "garbage": "in the end, only the manifest's files are left, without deleted records",
@@ -76,7 +77,7 @@ class SimulatedArchive:
 
     def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
-        return ArchiveFaults(self._world, self._files, self.auditor).kinds()
+        return ArchiveFaults(self._world, self._files, self.auditor, self.model).kinds()
 
     async def prepare(self) -> None:
         """Create the streams and groups, and turn the archive on if that is due."""
@@ -191,7 +192,7 @@ class SimulatedArchive:
 
     def _check_warnings(self) -> None:
         """Check that no scrub has reported a missing object, unless a fault has removed one."""
-        if "file_missing" not in self._world.faults:
+        if self._world.faults.keys().isdisjoint(FILE_REMOVING_FAULTS):
             for host in self._world.archiver_hosts:
                 for line in host.log:
                     if "is missing from the store" in line:

@@ -12,8 +12,9 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable
 from operator import itemgetter
+from typing import NamedTuple
 
-from corfu.archiver.manifest import Manifest, PartitionKey
+from corfu.archiver.manifest import DataFile, Manifest, PartitionKey
 from corfu.formats.labels import NO_STREAM
 from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM, PolicyOwner, Retention, StoredFile, StreamState
@@ -28,7 +29,8 @@ from .archive_files import ArchiveFiles, FileContents, StoredRecord
 from .invariants import RuleBroken
 from .world import World
 
-_COPY_DESTROYING_FAULTS = "archiver_wiped", "file_damaged", "file_missing"
+FILE_REMOVING_FAULTS = "file_missing", "file_abandoned", "manifest_lost"
+_COPY_DESTROYING_FAULTS = "archiver_wiped", "file_damaged", *FILE_REMOVING_FAULTS
 
 RETENTION_BYTES = 1000
 """The only `retention.bytes` that simulated topics get."""
@@ -38,6 +40,15 @@ _TOMBSTONE_SLACK_S = 1.0
 
 Permit = Callable[[StreamId, int], bool]
 """Returns True if a user has asked to delete a stream's records below an offset."""
+
+
+class Loss(NamedTuple):
+    """An abandoned file: its first and last offset, its streams, and when it was replaced."""
+
+    first: int
+    last: int
+    streams: frozenset[StreamId]
+    at: float
 
 
 class Timeline:
@@ -78,6 +89,8 @@ class ArchiveAuditor:
         ever_stored: The records of all manifests so far.
         compacted_at: When compaction removed each record.
         maybe_compacted_at: Removal times of records that both deletion and compaction explain.
+        losses: The abandoned files.
+        lost: The records that they had.
     """
 
     def __init__(self, world: World, files: ArchiveFiles) -> None:
@@ -94,7 +107,11 @@ class ArchiveAuditor:
         self.compacted_at: dict[StoredRecord, float] = {}
         self.maybe_compacted_at: dict[StoredRecord, float] = {}
         self.log_start, self.trim_mark = Timeline(), Timeline()
+        self.losses: list[Loss] = []
+        self.lost: dict[Position, Loss] = {}
         self.number = 0
+        self._data_files: tuple[DataFile, ...] = ()
+        self._abandoned: tuple[str, ...] = ()
         self._starts: defaultdict[StreamId, Timeline] = defaultdict(Timeline)
         self._closed_until = Timeline()
         self._revision = self._manifest_end = 0
@@ -153,6 +170,7 @@ class ArchiveAuditor:
         progress = progress_of(directory)
         if progress.manifest is not None and [progress.manifest] != self.files[:1]:
             self._on_commit(progress.number, progress.manifest)
+        self._abandoned = progress.abandoned
         archived = min(mark_of(directory, ARCHIVED), max(self._manifest_end, self.log_start.last))
         if self.trim_mark.last > archived:
             raise RuleBroken(f"evicted: the trim mark has passed the archive's end at {archived}")
@@ -228,6 +246,10 @@ class ArchiveAuditor:
         manifest = Manifest.decode(own, self._read(own))
         self.files += [file.stored for file in manifest.files]
         self.check_copies()
+        abandoned = [
+            f for f in self._data_files if f.name in self._abandoned and f.stored not in self.files
+        ]
+        before, self._data_files = self._contents, manifest.files
         self._contents = {
             file.name: self._contents.get(file.name)
             or self._files.decode(file, self._read(file.stored))
@@ -249,7 +271,32 @@ class ArchiveAuditor:
                 raise RuleBroken(f"manifest: {old.get(position)} has become {record}")
         self._manifest_end = manifest.end
         self.ever_stored |= dict.fromkeys(listed)
-        self._check_removed([record for at, record in old.items() if at not in self.records])
+        for file in abandoned:
+            self._on_abandoned(file, before[file.name])
+        gone = old.keys() - self.records.keys() - self.lost.keys()
+        self._check_removed([record for at, record in old.items() if at in gone])
+
+    def _on_abandoned(self, file: DataFile, contents: FileContents) -> None:
+        if not any((file.start, file.end - 1) in each.losses for each in self._contents.values()):
+            # A step that was in progress has replaced the file, and is checked like any other.
+            return
+        streams = {stream for stream, _ in contents.sizes}
+        loss = Loss(file.start, file.end - 1, frozenset(streams), self._world.loop.now)
+        self.lost |= {
+            each.position: loss for each in contents.records if each.position not in self.records
+        }
+        self.losses.append(loss)
+        self._world.count("files abandoned")
+
+    def files_with_only(self, streams: set[StreamId]) -> list[StoredFile]:
+        """Return the data files that have records of no other streams, and no record of a loss."""
+        return [
+            file.stored
+            for file in self._data_files
+            if not (contents := self._contents[file.name]).losses
+            and contents.sizes
+            and all(stream in streams for stream, _ in contents.sizes)
+        ]
 
     def _read(self, file: StoredFile) -> bytes:
         if (data := self._files.read(file)) is None:

@@ -165,7 +165,7 @@ class Reader:
         """Run one scan, and add it to the model."""
         loop, model = self._world.loop, self._model
         # Starting again after each lost offset of a chain would take too long.
-        skips_lost = "lost chain" in self._world.faults and self._rng.random() < 0.5
+        skips_lost = model.has_losses and self._rng.random() < 0.5
         model.scans.append(scan := Scan(streams, start, loop.now, skips_lost))
         began = self._fresh_since(log) if streams is None else loop.now
         read = log.follow if follows else log.scan
@@ -185,7 +185,7 @@ class Reader:
             scan.error = error
             self._world.count(f"scans with {type(error).__name__}")
             if isinstance(error, LostError):
-                model.check_loss(error.offset)
+                model.check_loss(error.offset, streams)
         except UnavailableError:
             return scan
         scan.ended = loop.now
@@ -273,7 +273,7 @@ class GroupReader:
         else:
             names = sorted(each.name for each in wanted - self._delivered)
             raise RuleBroken(f"kept: {self._name} never gets {names[:3]}")
-        if self._on_trimmed == "skip" or "lost chain" in self._world.faults or not wanted:
+        if self._on_trimmed == "skip" or self._model.has_losses or not wanted:
             return
         # The group has not reported a deletion, so it must have missed nothing.
         compacted, last = self._model.compacted(), max(e.position for e in wanted if e.position)

@@ -8,26 +8,40 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from corfu.archiver.manifest import number_in
 from corfu.archiver.process import ArchiverProcess
+from corfu.archiver.rebuild import Rebuild
+from corfu.archiver.store import StoreError
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError, UsageError
 from corfu.messages import StoredFile
 from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
 
 from .archive_audit import ArchiveAuditor
 from .archive_files import ArchiveFiles
+from .archive_model import ArchiveModel
+from .client_processes import open_log
 from .disk import Crashed, FolderCopy, SimDisk
 from .faults import Faults
 from .world import Host, World
+
+_OPERATOR_S = 8.0
+"""If other faults keep the operator from replacing a file for this long, a copy is put back."""
 
 
 class ArchiveFaults(Faults):
     """Faults of archivers, their files and the object store."""
 
-    def __init__(self, world: World, files: ArchiveFiles, auditor: ArchiveAuditor) -> None:
+    def __init__(
+        self, world: World, files: ArchiveFiles, auditor: ArchiveAuditor, model: ArchiveModel
+    ) -> None:
         self._world = world
         self._files = files
         self._auditor = auditor
+        self._model = model
 
     async def archiver_killed(self, rng: random.Random) -> None:
         """Kill an archiver, and restart it."""
@@ -139,6 +153,56 @@ class ArchiveFaults(Faults):
             await asyncio.sleep(rng.uniform(0.5, 3))
         finally:
             self._replace_file(file.name, data, [rng.choice(world.archiver_hosts)])
+            del files.hidden[file.name]
+
+    async def file_abandoned(self, rng: random.Random) -> None:
+        """Destroy a data file that has only records of the archive's workload, and abandon it."""
+        world = self._world
+        # The history checker reads the whole log, and knows only the losses of chains.
+        own = set() if world.options.clients else set(self._model.ids.values())
+        if not (files := self._auditor.files_with_only(own)):
+            return
+        file = rng.choice(files)
+
+        async def abandon(log: LogClient) -> None:
+            await log.archive.abandon(file.name, log.endpoint.now() + _OPERATOR_S)
+
+        await self._destroy(file, abandon, rng)
+
+    async def manifest_lost(self, rng: random.Random) -> None:
+        """Destroy the manifest. An operator rebuilds it, but accepts no risk."""
+
+        async def rebuild(log: LogClient) -> None:
+            rebuild = Rebuild(log, None, lambda _: None)
+            plan = await rebuild.plan()
+            if plan.is_new and plan.is_verified and not plan.has_lost_cutoffs:
+                await rebuild.apply(plan)
+                self._world.count("manifests rebuilt")
+
+        if self._auditor.files:
+            await self._destroy(self._auditor.files[0], rebuild, rng)
+
+    async def _destroy(
+        self, file: StoredFile, remedy: Callable[[LogClient], Awaitable[None]], rng: random.Random
+    ) -> None:
+        """Remove all copies of a file, and apply a remedy until the archive no longer needs it."""
+        files, world = self._files, self._world
+        if file.name in files.hidden or (data := files.read(file)) is None:
+            return
+        world.note("nemesis", f"destroys {file.name}")
+        files.hidden[file.name] = data
+        self._replace_file(file.name, None, world.archiver_hosts)
+        try:
+            await asyncio.sleep(rng.uniform(0, 1.5))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_OPERATOR_S), await open_log(world) as log:
+                    while file in self._auditor.files:
+                        with suppress(StoreError, UnavailableError, UsageError):
+                            await remedy(log)
+                        await asyncio.sleep(0.5)
+        finally:
+            if file in self._auditor.files:
+                self._replace_file(file.name, data, [rng.choice(world.archiver_hosts)])
             del files.hidden[file.name]
 
     def _replace_file(self, name: str, data: bytes | None, hosts: list[Host]) -> None:

@@ -50,10 +50,14 @@ class StoredRecord(NamedTuple):
 
 
 class FileContents(NamedTuple):
-    """The records of a data file, and the size of each stream and partition in each entry."""
+    """The records of a data file, and the size of each stream and partition in each entry.
+
+    `losses` has the first and last offset of each lost range that it records.
+    """
 
     records: list[StoredRecord]
     sizes: dict[tuple[StreamId, int], int]
+    losses: set[tuple[int, int]]
     partition_sizes: Counter[tuple[PartitionKey, int]]
 
 
@@ -106,7 +110,7 @@ class ArchiveFiles:
 
     def decode(self, file: DataFile, data: bytes) -> FileContents:
         """Decode a whole data file."""
-        contents = FileContents([], {}, Counter())
+        contents = FileContents([], {}, set(), Counter())
         for block in decode_footer(file, data[file.footer_at :]):
             for row in decode_rows(data[block.position : block.position + block.length]):
                 if row.entry:
@@ -115,6 +119,9 @@ class ArchiveFiles:
                     contents.sizes.update(((each, row.offset), size) for each, size in sizes)
                     for key, found in partition_sizes(row, sizes, self._codec):
                         contents.partition_sizes[key, row.offset] += found.counted
+                else:
+                    first = row.details.lost_from
+                    contents.losses.add((row.offset if first is None else first, row.offset))
         return contents
 
     def _records_of(self, row: Row) -> Iterator[StoredRecord]:

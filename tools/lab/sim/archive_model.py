@@ -114,7 +114,9 @@ class ArchiveModel:
         return self._auditor.start_of(self.ids[stream], time)
 
     def is_expired_loss(self, position: Position, time: float = math.inf) -> bool:
-        """Return True if a record was lost unarchived, and retention has passed its offset."""
+        """Return True if a record was lost, and retention has passed its offset."""
+        if position in self._auditor.lost:
+            return position.offset < self._auditor.start_of(UNKNOWN_STREAM, time)
         return (
             "lost chain" in self._world.faults
             and position.offset < self._auditor.start_of(UNKNOWN_STREAM, time)
@@ -129,10 +131,20 @@ class ArchiveModel:
         """Yield the records whose position is known, in log order."""
         return iter(sorted(self._at.items(), key=lambda each: each[0]))
 
-    def check_loss(self, offset: int) -> None:
-        """Check that no acknowledged record is reported as lost, unless a chain was abandoned."""
+    @property
+    def has_losses(self) -> bool:
+        """Whether a chain or a file was abandoned."""
+        return "lost chain" in self._world.faults or bool(self._auditor.losses)
+
+    def check_loss(self, offset: int, streams: tuple[str, ...] | None = None) -> None:
+        """Check that only an abandoned chain or file makes a reader of `streams` lose a record."""
         if "lost chain" in self._world.faults:
             return
+        losses = [each for each in self._auditor.losses if each.first <= offset <= each.last]
+        if any(self.ids[s] in each.streams for each in losses for s in streams or self.ids):
+            return
+        if any(offset in (each.first, each.last) for each in losses):
+            raise RuleBroken(f"abandoned: a reader of {streams} gets LostError at offset {offset}")
         for position, written in self._at.items():
             if position.offset == offset and written.acknowledged < math.inf:
                 raise RuleBroken(f"kept: {written.name!r} at {position} is reported as lost")
@@ -177,6 +189,8 @@ class ArchiveModel:
                 missed.pop((written.stream, written.key), None)
             elif time is None or (following is None and not _must_reach(scan, position, written)):
                 continue
+            elif self._is_reported_loss(scan, position, time):
+                missed.pop((written.stream, written.key), None)
             elif compacted.get(position, math.inf) <= time:
                 missed[written.stream, written.key] = written
             elif position.offset < self._accepted_start(
@@ -191,6 +205,16 @@ class ArchiveModel:
             for written in missed.values():
                 self._check_missed_key(scan, written, compacted)
 
+    def _is_reported_loss(self, scan: Scan, position: Position, time: float) -> bool:
+        """Return True if a record was abandoned, and a scan has not silently passed its file."""
+        if (loss := self._auditor.lost.get(position)) is None or loss.at > time:
+            return False
+        if scan.skips_lost:
+            return True
+        last = scan.delivered[-1][1].position if scan.delivered else None
+        is_complete = scan.ended is not None and scan.error is None
+        return not is_complete and (last is None or last.offset <= loss.last)
+
     def _check_missed_key(
         self, scan: Scan, last: Written, compacted: dict[Position, float]
     ) -> None:
@@ -201,6 +225,7 @@ class ArchiveModel:
         for position, written in self._at.items():
             is_same = (written.stream, written.key) == (last.stream, last.key)
             is_gone = position.offset < start or (written.data is None and position in compacted)
+            is_gone = is_gone or position in self._auditor.lost
             if is_same and position >= last.position and is_gone:
                 return
         raise RuleBroken(f"table: {scan} gets nothing for {last.key!r} from {last.position} on")

@@ -24,6 +24,7 @@ from .options import (
     FLEET_KINDS,
     FOLDER_KINDS,
     GATEWAY_KINDS,
+    LOSS_KINDS,
     MIRRORS,
     OUTAGE_KINDS,
     PULSAR_KINDS,
@@ -305,6 +306,7 @@ def with_archive(options: Options, seed: int) -> Options:
         gateway_upgrade=False,
         large_writers=0,
     )
+    options = _with_lost_files(options, generator("lost-files", seed))
     if generator("small", seed).random() < SMALL_SHARE:
         options = _with_small_cluster(options)
     if options.gateways:
@@ -314,6 +316,17 @@ def with_archive(options: Options, seed: int) -> Options:
         steps = "request_run", "change_hot"
         return replace(options, archive_steps=steps, clients=1, append_gap_s=0.2, read_gap_s=0.3)
     return replace(options, clients=0, members=0, streams=False)
+
+
+def _with_lost_files(options: Options, rng: random.Random) -> Options:
+    """Draw what archivers know of a file without reading it, and whether files are destroyed."""
+    archiver = structs.replace(
+        options.archiver,
+        summary_bytes=rng.choice((5000, 64 << 20, 64 << 20)),
+        inline_summary_bytes=rng.choice((0, 400)),
+    )
+    losses = LOSS_KINDS if rng.random() < 0.5 else ()
+    return replace(options, archiver=archiver, archive_kinds=(*options.archive_kinds, *losses))
 
 
 def _with_fewer_clients(options: Options, rng: random.Random) -> Options:

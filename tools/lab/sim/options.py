@@ -105,6 +105,9 @@ ARCHIVER_KINDS = (
     "worker_changes",
     "file_missing",
 )
+LOSS_KINDS = ("file_abandoned", "file_abandoned", "manifest_lost")
+"""Faults that destroy a file of the archive permanently."""
+
 FOLDER_KINDS = ("archiver_loses_power", "archiver_disk_full", "file_damaged")
 STORE_KINDS = ("store_errors", "store_errors", "store_outage")
 
