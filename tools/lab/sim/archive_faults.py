@@ -28,6 +28,7 @@ from .disk import Crashed, FolderCopy, SimDisk
 from .faults import Faults
 from .world import Host, World
 
+_FILE_WAIT_S = 3.0
 _OPERATOR_S = 8.0
 """If other faults keep the operator from replacing a file for this long, a copy is put back."""
 
@@ -160,8 +161,11 @@ class ArchiveFaults(Faults):
         world = self._world
         # The history checker reads the whole log, and knows only the losses of chains.
         own = set() if world.options.clients else set(self._model.ids.values())
-        if not (files := self._auditor.files_with_only(own)):
-            return
+        until = world.loop.now + _FILE_WAIT_S
+        while not (files := self._auditor.files_with_only(own)):
+            if world.loop.now >= until:
+                return
+            await asyncio.sleep(0.1)
         file = rng.choice(files)
 
         async def abandon(log: LogClient) -> None:
