@@ -42,7 +42,7 @@ from .partition_reads import PartitionReader
 from .problems import Problems
 from .publisher import OutdatedError, Publisher
 from .reads import read_page, seek
-from .rebuild_handler import RebuildHandler
+from .rebuild_handler import ManifestRebuildHandler
 from .settings import ArchiverSettings
 from .store import BadFileError, FileError, StoreError
 from .stream_index import Indexer
@@ -82,7 +82,7 @@ class Archive:
         background = Catalog(self._background_reader, self.caches, copies.on_damage)
         self.indexer = Indexer(background, settings.summary_bytes)
         self.publisher = Publisher(log, follower, copies, own, settings.inline_summary_bytes)
-        self._rebuilds = RebuildHandler(log, follower, copies, own)
+        self._rebuilds = ManifestRebuildHandler(log, follower, copies, own)
         self.is_worker = False
         self._usage_checkpoints = CheckpointReader(log, codec, problems.warn)
         self._totals: tuple[object, tuple[int, int]] = None, (0, 0)

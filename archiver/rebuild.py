@@ -86,7 +86,7 @@ class RebuildPlan(Struct, frozen=True, kw_only=True):
         return self.manifest.number > self.status.number
 
 
-class Rebuild:
+class ManifestRebuild:
     """Plans and applies a rebuild. Calls may raise StoreError, UnavailableError and UsageError."""
 
     def __init__(

@@ -22,7 +22,7 @@ from .manifest import Manifest, check_digest, digest_in, number_in
 from .store import BadFileError, StoreError
 
 
-class RebuildHandler:
+class ManifestRebuildHandler:
     """Lists and receives files. Every call may raise StoreError and UnavailableError."""
 
     def __init__(

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from corfu.archiver.rebuild import Rebuild
+from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.remote_files import RemoteFiles
 from corfu.errors import ArchiveFileError, LostError, UnavailableError, UsageError
 from corfu.tools.cli.lifecycle.archive_rebuild import backup_source
@@ -26,7 +26,7 @@ async def lose_manifest(scenario):
 async def rebuilt(scenario, *, from_backup=False, **options):
     log = await scenario.log()
     backup = await backup_source(scenario.store, log.cluster) if from_backup else None
-    rebuild = Rebuild(log, backup, ignore)
+    rebuild = ManifestRebuild(log, backup, ignore)
     await rebuild.apply(plan := await rebuild.plan(**options))
     return plan
 
@@ -150,7 +150,7 @@ async def test_manifest_of_an_earlier_version_is_complete_only_if_assumed(scenar
     await scenario.archived(log, "s", b"record")
     await scenario.commit(log, await scenario.manifest(log), as_old_worker=True)
     await lose_manifest(scenario)
-    assert (await Rebuild(log, None, ignore).plan()).lost
+    assert (await ManifestRebuild(log, None, ignore).plan()).lost
     assert not (await rebuilt(scenario, assumes_complete=True)).is_verified
     assert await data_of(log, "s") == [b"record"]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import click
 
-from corfu.archiver.rebuild import Rebuild, RebuildPlan, Source
+from corfu.archiver.rebuild import ManifestRebuild, RebuildPlan, Source
 from corfu.archiver.store import ArchiveStore
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
@@ -60,13 +60,15 @@ def rebuild_archive(opts: CommonOptions, url: str | None, *, assumes_complete: b
     async def make_plan(log: LogClient) -> tuple[RebuildPlan, list[str], int]:
         backup = None if url is None else await backup_source(open_store(url), log.cluster)
         with progress_line() as progress:
-            plan = await Rebuild(log, backup, progress).plan(assumes_complete=assumes_complete)
+            plan = await ManifestRebuild(log, backup, progress).plan(
+                assumes_complete=assumes_complete
+            )
         return plan, await _names(log, plan), len(log.archive.archivers)
 
     async def apply(log: LogClient) -> None:
         backup = None if url is None else await backup_source(open_store(url), log.cluster)
         with progress_line() as progress:
-            await Rebuild(log, backup, progress).apply(plan)
+            await ManifestRebuild(log, backup, progress).apply(plan)
 
     plan, revived, running = opts.run(make_plan)
     for risk in (risks := list(_risks(plan, revived, running, has_backup=url is not None))):

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from corfu.archiver.manifest import number_in
 from corfu.archiver.process import ArchiverProcess
-from corfu.archiver.rebuild import Rebuild
+from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.store import StoreError
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
@@ -177,7 +177,7 @@ class ArchiveFaults(Faults):
         """Destroy the manifest. An operator rebuilds it, but accepts no risk."""
 
         async def rebuild(log: LogClient) -> None:
-            rebuild = Rebuild(log, None, lambda _: None)
+            rebuild = ManifestRebuild(log, None, lambda _: None)
             plan = await rebuild.plan()
             if plan.is_new and plan.is_verified and not plan.has_lost_cutoffs:
                 await rebuild.apply(plan)
