@@ -54,6 +54,19 @@ async def test_standby_keeps_what_its_source_keeps(east, west, is_admin):
 
 
 @with_archives
+async def test_guarded_stream_that_a_writer_cannot_protect_is_refused(east, west):
+    log, copy = await archives(east, west)
+    ledger, spec = log.stream("ledger", guarded=True), MirrorSpec(("ledger",), (), "")
+    await ledger.append(b"1")
+    await ledger.retain(forever=True)
+    await copy.directory.set_retention(2, 0, west.deadline())
+    with pytest.raises(UsageError, match="retention would delete its copies"):
+        await catch_up(east, west, spec, is_admin=False)
+    assert await catch_up(east, west, spec) == []
+    assert await policy(copy, "ledger") == (PolicyOwner.ADMIN, KEEP_FOREVER)
+
+
+@with_archives
 async def test_changed_policy_follows_unless_an_admin_has_set_that_of_the_copy(east, west):
     log, copy = await archives(east, west)
     await log.directory.set_retention(86400, 0, east.deadline())

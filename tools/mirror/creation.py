@@ -142,6 +142,8 @@ class MirrorCreator:
                 "copying deletions needs an admin key, and the archive in this cluster: provide "
                 "both, or pass --no-deletions"
             )
+        if is_new and options.policies and not self._is_admin:
+            await self._refuse_unprotected(spec)
         kafka = KafkaState(source)
         if is_new and options.kafka_groups:
             await kafka.advance()
@@ -155,6 +157,21 @@ class MirrorCreator:
                 raise UsageError(
                     f"Kafka groups cannot be copied: in the source, {kafka.problem}. To do without "
                     "them, pass --no-kafka-groups"
+                )
+
+    async def _refuse_unprotected(self, spec: MirrorSpec) -> None:
+        """Refuse a guarded stream with a policy, which a writer cannot exempt from retention."""
+        source, target = self._source, self._target
+        retention = (await target.directory.retention(request_deadline(target))).retention
+        if not ((retention.time_s or retention.size_bytes) and await source.archive.is_on()):
+            return
+        for stream in filter(None, map(source.directory.guarded.get, spec.streams)):
+            state = await source.archive.state_of(stream.id, request_deadline(source))
+            if stream.kind is GuardedKind.STREAM and not state.policy.inherits:
+                raise UsageError(
+                    f"the policy of the guarded stream {stream.name} cannot be copied with a "
+                    "writer key, so this cluster's retention would delete its copies: use an admin "
+                    "key, or pass --no-policies"
                 )
 
     async def _find_earlier(self, predecessor: Predecessor) -> EarlierMirror:
