@@ -453,8 +453,9 @@ class BackupWriter:
                 except StoreError as error:
                     problem = error
             had_archivers = bool(archive.archivers)
-            status = await archive.status(self._log.endpoint.now() + timeout_s)
-            if had_archivers and status.manifest != manifest:
+            # `archive.status` would report the archive as off if a survey timed out.
+            status = (await archive.report(self._log.endpoint.now() + timeout_s)).status
+            if had_archivers and status is not None and status.manifest != manifest:
                 raise _OvertakenError(str(problem))
             if self._log.endpoint.now() >= deadline:
                 raise problem
