@@ -22,6 +22,7 @@ from corfu.types import SyncMode
 from .disk_worker import DiskLatency
 from .network import NetworkSettings
 from .options import (
+    ADDRESS_KINDS,
     BASE_KINDS,
     EXTRA_KINDS,
     GROUP_KINDS,
@@ -79,6 +80,9 @@ PLACEMENT_SHARE = 0.1
 
 MAINTENANCE_SHARE = 0.15
 """Fraction of the eligible seeds with clean stops and maintenance."""
+
+ADDRESS_SHARE = 0.2
+"""Fraction of the eligible seeds with reused addresses and NAT."""
 
 PARALLEL_SHARE = 0.7
 """Fraction of the seeds in which units forward before their own fsync."""
@@ -152,6 +156,25 @@ def with_machines(options: Options, seed: int) -> Options:
         zones=rng.choice((0, 0, 2, 3)),
         sequencer=structs.replace(options.sequencer, placement_delay_s=rng.choice((0.05, 0.5))),
         seconds=max(options.seconds, rng.uniform(0, 2)),
+    )
+
+
+def with_some_address_faults(options: Options, seed: int) -> Options:
+    """Add reused addresses, host names and NAT to some of the seeds without other features."""
+    rng = generator("addresses", seed)
+    is_special = options.kinds in (RESTORE_KINDS, OUTAGE_KINDS, STORM_KINDS) or options.goals
+    if rng.random() >= ADDRESS_SHARE or is_special:
+        return options
+    return replace(
+        options,
+        kinds=(*options.kinds, *ADDRESS_KINDS * (1 + len(options.kinds) // 5)),
+        host_names=rng.random() < 0.75,
+        nat_share=rng.choice((0.0, 0.5, 1.0)),
+        seconds=max(options.seconds, rng.uniform(1, 3)),
+        # The key faults and the checks of key management identify a server by its address.
+        keys="on" if options.keys == "on" else "off",
+        key_steps=(),
+        key_kinds=(),
     )
 
 

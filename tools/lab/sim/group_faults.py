@@ -42,7 +42,10 @@ class GroupFaults(Faults):
 
     async def member_cut_off(self, rng: random.Random) -> None:
         """Drop a member's heartbeats or their replies while it continues to read."""
-        ends = [rng.choice(self._groups.members).addresses[-1:], list(self._world.sequencers)]
+        ends = [
+            rng.choice(self._groups.members).addresses[-1:],
+            [each.address for each in self._world.replicas],
+        ]
         rng.shuffle(ends)
         self._world.network.block(*ends)
         await asyncio.sleep(self._absence_s(rng))

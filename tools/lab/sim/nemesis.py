@@ -7,6 +7,7 @@ import random
 from collections.abc import Coroutine
 from dataclasses import dataclass
 
+from .address_faults import AddressFaults
 from .bit_rot import BitRot
 from .faults import FaultFunction
 from .load_faults import LoadFaults
@@ -56,6 +57,7 @@ class Nemesis:
         self._kinds: dict[str, FaultFunction] = {
             **MachineFaults(world).kinds(),
             **MaintenanceFaults(world).kinds(),
+            **AddressFaults(world).kinds(),
             **NetworkFaults(world).kinds(),
             **LoadFaults(world).kinds(),
             "rot": self._rot,

@@ -20,6 +20,7 @@ from corfu.types import Address
 
 from .cpu import SimCpu
 from .loop import VirtualLoop
+from .nat import SimNat
 
 Receive = Callable[[bytes, Address], None]
 
@@ -267,6 +268,7 @@ class SimNetwork:
         self.settings = settings
         self.counters = NetworkCounters()
         self.tap: Tap | None = None
+        self.nat = SimNat()
         self.context = contextvars.Context()
         self._rng = rng
         self._endpoints: dict[Address, SimDatagrams] = {}
@@ -384,6 +386,8 @@ class SimNetwork:
         if len(data) > settings.datagram_bytes_max:
             counters.oversize += 1
             return
+        if source in self.nat.clients:
+            source = self.nat.outbound(source, target)
         if self.tap is not None:
             self.tap.sent(source, target, data)
         if self._classify is not None:
@@ -415,7 +419,10 @@ class SimNetwork:
         self.loop.call_at(due, self._deliver, source, target, data, context=self.context)
 
     def _deliver(self, source: Address, target: Address, data: bytes) -> None:
-        if self._is_cut(source, target):
+        origin = source
+        if self.nat.clients:
+            origin, target = self.nat.private(source), self.nat.inbound(source, target)
+        if self._is_cut(origin, target):
             self.counters.blocked += 1
             return
         endpoint = self._endpoints.get(target)

@@ -63,6 +63,9 @@ MAINTENANCE_KINDS = ("clean_stop", "maintenance")
 STORM_KINDS = ("reader_storm", "reader_storm", "kill", "pause")
 """Fault kinds for runs with storms of readers."""
 
+ADDRESS_KINDS = ("addresses_reused", "addresses_reused", "nat_restarts")
+"""Fault kinds that are added in runs with changing addresses."""
+
 GROUP_KINDS = (
     "member_stops",
     "member_killed",
@@ -165,6 +168,12 @@ class Options:
     spares: int = 1
     shared_hosts: bool = False
     """Whether each replica shares its IP address with a unit."""
+
+    host_names: bool = False
+    """Whether replicas and units are known by names, whose DNS records may lag."""
+
+    nat_share: float = 0.0
+    """Fraction of the clients behind a NAT that uses another port for each server."""
 
     machines: int = 0
     """Number of machines over which the units are distributed; 0 gives each its own."""

@@ -53,6 +53,7 @@ from .disk import Crashed, SimDisk
 from .disk_worker import DiskLatency, SimDiskWorker
 from .invariants import RuleBroken, reports_violation, unit_without_mark
 from .loop import ProcessTasks, VirtualLoop
+from .name_server import SimNameServer
 from .network import SimDatagrams, SimNetwork
 from .options import RELIABLE_NETWORK, Options
 from .placement import draw_locations
@@ -76,6 +77,8 @@ class World:
         self._native_rng = generator("lanes", seed)
         self._fan_out_rng = generator("ways", seed)
         self.network = SimNetwork(self.loop, generator("network", seed), RELIABLE_NETWORK)
+        self.name_server = SimNameServer(self.loop, generator("names", seed))
+        self._nat_rng = generator("nat", seed)
         self.failure: BaseException | None = None
         self.faults: dict[str, int] = {}
         self.events: list[str] = []
@@ -115,7 +118,7 @@ class World:
     @property
     def sequencers(self) -> tuple[Address, ...]:
         """The replicas' addresses."""
-        return tuple(host.address for host in self.replicas)
+        return tuple(host.advertised or host.address for host in self.replicas)
 
     def native(self) -> ModuleType | None:
         """Return the Rust module or None at random, so that clusters mix both implementations."""
@@ -216,6 +219,8 @@ class World:
         """Open a socket in the calling process, and append its address to `client_addresses`."""
         net, number = divmod(len(self.client_addresses), 250)
         self.client_addresses.append(Address(f"10.0.{3 + net}.{number + 1}", 7000))
+        if self._nat_rng.random() < self.options.nat_share:
+            self.network.nat.clients.add(self.client_addresses[-1])
         if key is not None:
             self.key_at[self.client_addresses[-1]] = key.name
         return open_endpoint(
@@ -226,6 +231,7 @@ class World:
             entropy=self.entropy,
             loop=self.loop,
             on_fatal=self.fail,
+            resolver=self.name_server.resolve,
             native=module,
             key=key,
         )
@@ -303,6 +309,8 @@ class World:
             log=host.on_log,
             on_fatal=host.on_fatal,
             native=self.native(),
+            resolver=self.name_server.resolve,
+            advertise=host.advertised,
             keys=host.keys,
         )
 
@@ -330,6 +338,7 @@ class World:
             settings=replace(
                 self._unit_settings(),
                 offers=self._fan_out_rng.random() >= self.options.older_share,
+                advertise=host.advertised or self.options.unit.advertise,
                 machine=None if location is None else location.machine,
                 zone=None if location is None else location.zone,
             ),
@@ -337,6 +346,7 @@ class World:
             log=host.on_log,
             on_fatal=host.on_fatal,
             native=module,
+            resolver=self.name_server.resolve,
             on_new_incarnation=host.on_new_incarnation,
             keys=host.keys,
         )
@@ -443,11 +453,11 @@ class World:
         """Format every folder, as an operator does before the first start."""
         options = self.options
         units = tuple(
-            Unit(UnitId(n), Incarnation(self.entropy(16)), host.address)
+            Unit(UnitId(n), Incarnation(self.entropy(16)), host.advertised or host.address)
             for n, host in enumerate(self.units, 1)
         )
         replicas = tuple(
-            Replica(ReplicaId(n), Incarnation(self.entropy(16)), host.address)
+            Replica(ReplicaId(n), Incarnation(self.entropy(16)), host.advertised or host.address)
             for n, host in enumerate(self.replicas, 1)
         )
         width = options.units_per_chain
@@ -516,8 +526,14 @@ class Host:
     def __post_init__(self) -> None:
         world = self.world
         world.host_at[self.address] = self
+        world.name_server.publish(self.name, self.address.host)
         if world.cluster_keys and (world.clients_key is not None or world.rng.random() < 0.5):
             self.keys = world.cluster_keys
+
+    @property
+    def advertised(self) -> Address | None:
+        """The server's name and port, in a run with host names."""
+        return Address(self.name, self.address.port) if self.world.options.host_names else None
 
     @property
     def clock(self) -> float:
