@@ -144,11 +144,28 @@ class AddressUpdater:
                 self._core.paxos.record_address(moved)
                 if self._core.leads:
                     self._log(f"replica {moved.id} has moved to {moved.address}")
-                    command = MoveReplica(moved.id, moved.incarnation, moved.address)
-                    now = self._driver.now()
-                    self._driver.run(self._core.propose(command, lambda _: None, now))
+                    self._release(moved)
+                    self._propose_move(moved, moved.address)
         finally:
             self._verifying.discard(moved.id)
+
+    def _release(self, moved: Replica) -> None:
+        """Free the new address of `moved` if a replica that has moved too is still listed there.
+
+        No two replicas may be listed at one address, so two that have exchanged theirs would block
+        each other. Port 0 takes its place until the other replica's next announcement.
+        """
+        core = self._core
+        for other in core.state.replicas:
+            if other.id != moved.id and other.address == moved.address:
+                is_own = other.id == core.identity.replica
+                current = self._own if is_own else core.paxos.address_of(other)
+                if current not in (None, other.address):
+                    self._propose_move(other, Address(other.address.host, 0))
+
+    def _propose_move(self, replica: Replica, to: Address) -> None:
+        command = MoveReplica(replica.id, replica.incarnation, to)
+        self._driver.run(self._core.propose(command, lambda _: None, self._driver.now()))
 
     async def _has_moved(self, moved: Replica) -> bool:
         listed = find_replica(self._core.state, moved.id)
