@@ -109,6 +109,12 @@ def format_tried(tried: Iterable[Address], resolve: Callable[[Address], Address 
     )
 
 
+UDP_HINT = (
+    "if the servers are running, check that firewalls and port mappings pass UDP, not only TCP"
+)
+"""The remedy for servers from which nothing has ever arrived."""
+
+
 def is_name(address: Address) -> bool:
     """Return True if the host is a name that must be resolved."""
     return _numeric(address) is None

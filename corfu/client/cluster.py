@@ -15,7 +15,7 @@ from typing import Generic, Protocol, TypeVar
 
 from msgspec import Struct
 
-from corfu.addresses import format_tried
+from corfu.addresses import UDP_HINT, format_tried
 from corfu.client.settings import ClientSettings
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.formats.compression import EntryCodec
@@ -67,6 +67,10 @@ class Endpoint(Network, Clock, Protocol):
 
         Otherwise a firewall drops their replies to requests that were sent to another server.
         """
+        ...
+
+    def is_unreached(self, server: Address) -> bool:
+        """Return True if a server gets keep-alives, and has never acknowledged one."""
         ...
 
     def resolve(self, to: Address) -> Address | None:
@@ -165,6 +169,7 @@ class Cluster:
         """Whether a report scheduled by `schedule_latency_report` has yet to be sent."""
         self._layout: Layout | None = None
         self._seeds = sequencers
+        self._has_reply = False
         self._turn = rng.randrange(len(sequencers))
         self._leader: Address | None = None
         # The replica that last timed out. It is avoided for one more budget, while the others elect
@@ -243,10 +248,11 @@ class Cluster:
                 if self._denials and (late or 2 * len(self._denials) > len(self._seeds)):
                     raise AccessError(str(next(iter(self._denials.values()))))
                 if late:
+                    hint = "" if self._has_reply else f"; {UDP_HINT}"
                     tried = format_tried(self._seeds, self.endpoint.resolve)
                     raise UnavailableError(
                         f"no sequencer replica returned an active layout within {timeout_s:g} s; "
-                        f"tried {tried}"
+                        f"tried {tried}{hint}"
                     )
                 await self.endpoint.sleep(backoff.next_s())
         await self._check_seeds()
@@ -322,7 +328,7 @@ class Cluster:
                 await self.endpoint.sleep(backoff.next_s())
                 continue
             except UnansweredError:
-                last_error = f"replica {to} did not answer"
+                last_error = f"replica {to} did not answer{self.path_hint()}"
                 self._silent_times = (
                     self._silent_times + 1 if self._resolved(to) == self._silent else 1
                 )
@@ -516,10 +522,21 @@ class Cluster:
             return
         except UnansweredError:
             return
+        self._has_reply = True
         self._foreign_clusters.pop(self._resolved(replica), None)
         self._denials.pop(self._resolved(replica), None)
         if isinstance(reply, LayoutIs):
             self._learn_layout(reply)
+
+    def path_hint(self) -> str:
+        """Return a suffix for a timeout's message if a unit or the leader was never reached."""
+        if self._layout is None:
+            return ""
+        servers = (self._leader_by_layout(), *(unit.address for unit in self._layout.units))
+        unreached = [str(each) for each in servers if each and self.endpoint.is_unreached(each)]
+        if not unreached:
+            return ""
+        return f"; this client has never reached {', '.join(unreached)}: {UDP_HINT}"
 
     def keep_alive_all_units(self) -> None:
         """From now on, also send keep-alives to the units in the middle of chains."""

@@ -150,6 +150,10 @@ class AddressValidator:
         self.on_validated(sender, now + RENEW_S, now)
         return self._pop_deferred(sender)
 
+    def is_validated(self, address: Address, now: float) -> bool:
+        """Return True if an address has recently proved that it receives our datagrams."""
+        return self._validation_age(address, now) < VALID_S
+
     def _validation_age(self, to: Address, now: float) -> float:
         """Return the seconds since an address was validated; infinity if it was not."""
         return now - self._validated_at.get(to, -math.inf)

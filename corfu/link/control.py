@@ -28,6 +28,9 @@ UNKNOWN, PARTIAL, COMPLETE = 0, 1, 2
 KEEPALIVE_PROBE = 0
 """The `kind` of a keepalive probe. It refers to no transfer, but is answered like any probe."""
 
+ROUTE_SEQUENCE = 1
+"""The sequence number in the request id of a keepalive that requests a reply route."""
+
 DIAGNOSTIC_PROBE = 254
 """The `kind` of a plaintext probe that asks why a handshake gets no reply."""
 

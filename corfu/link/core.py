@@ -27,6 +27,7 @@ from corfu.link.control import (
     KEEPALIVE_PROBE,
     LINK_KINDS_MIN,
     REFUSAL,
+    ROUTE_SEQUENCE,
     VALIDATION_PROBE,
     FragmentProbe,
     decode_ack,
@@ -39,6 +40,7 @@ from corfu.link.foreign_clusters import ForeignPeers
 from corfu.link.keepalive import Keepalives
 from corfu.link.outbox import FrameOutbox
 from corfu.link.reassembly import Reassembly, ReassemblyKey
+from corfu.link.reply_routes import ROUTED_REPLIES, ReplyRoutes, source_digest
 from corfu.link.sender import Sender
 from corfu.messages import KINDS, REPLIES, Message, ReadDelayed
 from corfu.types import Address, ClusterId, Incarnation, RequestId
@@ -68,6 +70,7 @@ class Link:
         counters: Traffic statistics.
         foreign_peers: Processes of other clusters from which frames have arrived.
         denials: Access denials from servers, kept until `take_denials` is called.
+        reply_routes: The addresses of clients behind NAT.
     """
 
     def __init__(
@@ -91,6 +94,8 @@ class Link:
         self.counters = LinkCounters()
         self.foreign_peers = ForeignPeers()
         self.denials: list[Denial] = []
+        self.reply_routes = ReplyRoutes()
+        self._routes = self.reply_routes.by_client
         self._cluster = cluster
         self._session = session
         self._sequence = 0
@@ -172,6 +177,8 @@ class Link:
             ValueError: The message exceeds the maximum message size.
         """
         wire = codec.encode(message)
+        if self._routes and type(message) in ROUTED_REPLIES:
+            to = self._routes.get(message.request.client, to)
         if type(message) not in REPLIES or self._validator.admit(to, wire, now):
             self._sender.send(to, wire, now, burst=burst)
 
@@ -217,6 +224,10 @@ class Link:
         self._keepalives.set_targets(addresses, now)
         self._send_keepalives(now)
 
+    def unreached(self) -> list[Address]:
+        """Return the addresses of `keep_alive` that have never acknowledged a keepalive."""
+        return self._keepalives.unreached()
+
     def key_of_request(self, request: RequestId) -> KeyName | None:
         """Return the name of a request's access key; None for plaintext or a server's request."""
         return self._outbox.key_of_request(request)
@@ -261,7 +272,10 @@ class Link:
         """Run the timers that are due. Return the expired requests, which are no longer pending."""
         self._reassembly.expire(now)
         self._send_keepalives(now)
-        return self._sender.tick(now)
+        expired = self._sender.tick(now)
+        if expired:
+            self._keepalives.on_timeout(now)
+        return expired
 
     def receive(self, datagram: bytes, sender: Address, now: float) -> list[Delivery]:
         """Process a datagram, and return the messages it completes. Invalid bytes are dropped."""
@@ -324,9 +338,23 @@ class Link:
 
     def _send_keepalives(self, now: float) -> None:
         for to in self._keepalives.take_due(now):
-            self._outbox.put_probe(
-                to, FragmentProbe(KEEPALIVE_PROBE, 1), RequestId(self._session, 0)
-            )
+            probe = FragmentProbe(KEEPALIVE_PROBE, 1)
+            if self._keepalives.needs_routes:
+                self._outbox.put_route_request(to, probe, self._session)
+            else:
+                self._outbox.put_probe(to, probe, RequestId(self._session, 0))
+
+    def _answer_keepalive(self, frame: Frame, ack: bytes, sender: Address, now: float) -> None:
+        wants_route = frame.request.sequence == ROUTE_SEQUENCE
+        if wants_route and not self._validator.is_validated(sender, now):
+            # Without an ack, the client repeats its request, in case the validation is lost.
+            self.reply_routes.set_when_validated(frame.request.client, sender)
+        else:
+            if wants_route:
+                self.reply_routes.set(frame.request.client, sender)
+            header = frame._replace(offset=source_digest(sender))
+            self._outbox.put_control(sender, FRAGMENT_ACK, header, ack)
+        self._validator.challenge(sender, frame.request, now)
 
     def _handle_control(self, frame: Frame, sender: Address, now: float) -> None:
         try:
@@ -337,10 +365,15 @@ class Link:
             elif frame.kind == FRAGMENT_ACK:
                 ack = decode_ack(frame.payload)
                 if ack.kind == KEEPALIVE_PROBE:
-                    self._keepalives.on_ack(sender)
+                    has_route = frame.request.sequence == ROUTE_SEQUENCE
+                    self._keepalives.on_ack(sender, frame.offset, now, has_route=has_route)
+                    if self._keepalives.needs_routes:
+                        self._send_keepalives(now)
                 elif ack.kind == VALIDATION_PROBE:
                     for reply in self._validator.on_response(sender, ack.serial, now):
                         self._sender.send(sender, reply, now)
+                    if self._validator.is_validated(sender, now):
+                        self.reply_routes.on_validated(sender)
                 else:
                     self._sender.on_ack(ack, frame, sender, now)
             else:
@@ -349,8 +382,9 @@ class Link:
                     sender, kind, frame.flags, frame.request, frame.epoch, frame.offset
                 )
                 payload = encode_ack(self._reassembly.ack_probe(key, kind, serial))
-                self._outbox.put_control(sender, FRAGMENT_ACK, frame, payload)
                 if kind == KEEPALIVE_PROBE:
-                    self._validator.challenge(sender, frame.request, now)
+                    self._answer_keepalive(frame, payload, sender, now)
+                else:
+                    self._outbox.put_control(sender, FRAGMENT_ACK, frame, payload)
         except WireError:
             self.counters.drops["body"] += 1

@@ -2,6 +2,9 @@
 
 A chain's tail unit answers requests that were sent to the head. A stateful firewall admits that
 reply only if the client has recently sent something to the tail unit.
+
+Their acknowledgements also reveal whether servers see the client under different addresses. If so,
+later keepalives request reply routes; see `corfu.link.reply_routes`.
 """
 
 from __future__ import annotations
@@ -30,23 +33,46 @@ class _Target(Struct):
     interval: float = KEEPALIVE_RETRY_S
     sent_at: float | None = None
     """The send time of the unanswered keepalive, if any."""
+    has_replied: bool = False
 
 
 class Keepalives:
     """The keepalive schedule for a set of addresses."""
 
-    __slots__ = ("_targets", "deadline")
+    __slots__ = ("_renewed_at", "_seen_as", "_targets", "deadline", "needs_routes")
 
     def __init__(self) -> None:
         self.deadline = math.inf
         """The time at which the next keepalive is due."""
+        self.needs_routes = False
+        """Whether servers have seen this process under more than one address."""
         self._targets: dict[Address, _Target] = {}
+        self._seen_as = 0
+        self._renewed_at = -math.inf
 
     def set_targets(self, addresses: Iterable[Address], now: float) -> None:
         """Replace the set of addresses. New ones are due now; the others keep their schedule."""
         previous = self._targets
         self._targets = {to: previous.get(to) or _Target(now) for to in addresses}
+        if self.needs_routes:
+            # A new layout may follow the restart of a unit, which has then lost its routes.
+            self._renew(now)
         self._update_deadline()
+
+    def on_timeout(self, now: float) -> None:
+        """Renew the routes after a request has expired, because a NAT may have changed ports."""
+        if self.needs_routes and now >= self._renewed_at + KEEPALIVE_RETRY_S:
+            self._renew(now)
+
+    def _renew(self, now: float) -> None:
+        self._renewed_at = now
+        for target in self._targets.values():
+            target.due, target.interval = now, KEEPALIVE_RETRY_S
+        self._update_deadline()
+
+    def unreached(self) -> list[Address]:
+        """Return the addresses that have never acknowledged a keepalive."""
+        return [to for to, target in self._targets.items() if not target.has_replied]
 
     def take_due(self, now: float) -> list[Address]:
         """Return the addresses that are due for a keepalive, and schedule their next one."""
@@ -62,10 +88,24 @@ class Keepalives:
         self._update_deadline()
         return found
 
-    def on_ack(self, sender: Address) -> None:
-        """Record the acknowledgement of a keepalive, which ends its retries."""
+    def on_ack(self, sender: Address, seen_as: int, now: float, *, has_route: bool) -> None:
+        """Record the acknowledgement of a keepalive, which ends its retries.
+
+        Args:
+            sender: The server.
+            seen_as: The digest of the source address that it saw; 0 from earlier versions.
+            now: The current time.
+            has_route: Whether the keepalive requested a reply route.
+        """
         target = self._targets.get(sender)
-        if target is not None and target.sent_at is not None:
+        if target is None:
+            return
+        target.has_replied = True
+        self._seen_as = self._seen_as or seen_as
+        if not self.needs_routes and seen_as not in (0, self._seen_as):
+            self.needs_routes = True
+            self._renew(now)
+        elif target.sent_at is not None and has_route == self.needs_routes:
             target.due = target.sent_at + KEEPALIVE_S
             target.interval, target.sent_at = KEEPALIVE_RETRY_S, None
             self._update_deadline()

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from corfu.codec import HEADER_BYTES, NO_CLUSTER, Encoded, Frame, encode_frame, encode_whole
 from corfu.keys import KeyName
-from corfu.link.control import FRAGMENT_PROBE, FragmentProbe, encode_probe
+from corfu.link.control import FRAGMENT_PROBE, ROUTE_SEQUENCE, FragmentProbe, encode_probe
 from corfu.link.counters import LinkCounters
 from corfu.link.transfer import fragment_frame, fragments_of
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, RequestId
@@ -140,6 +140,11 @@ class FrameOutbox:
         header = _NO_TRANSFER
         if (name := self.key_of_request(trigger)) is not None:
             header = header._replace(request=RequestId(Incarnation(name.ljust(16, b"\0")), 0))
+        self.put_control(to, FRAGMENT_PROBE, header, encode_probe(probe))
+
+    def put_route_request(self, to: Address, probe: FragmentProbe, client: Incarnation) -> None:
+        """Queue a keepalive that also requests a reply route for a client incarnation."""
+        header = _NO_TRANSFER._replace(request=RequestId(client, ROUTE_SEQUENCE))
         self.put_control(to, FRAGMENT_PROBE, header, encode_probe(probe))
 
     @property

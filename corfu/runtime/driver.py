@@ -184,6 +184,7 @@ class Driver:
         if fast_path is not None and isinstance(core, FastPathCore):
             fast_path.handler = core.active_handler
             link.watch_validations(fast_path.proven)
+            link.reply_routes.on_change = lambda client, to: fast_path.set_reply_route(client, to)
         if fast_path is not None and handshaker is not None:
             fast_path.cipher, fast_path.on_events = handshaker.cipher, self._schedule_flush
         # The fast path handles nothing until the link has learned its cluster id.
@@ -445,6 +446,11 @@ class Driver:
             resolved = filter(None, map(self.resolve, self._kept_alive))
             self.link.keep_alive(resolved, self._loop.time())
             self._schedule_flush()
+
+    def is_unreached(self, server: Address) -> bool:
+        """Return True if a server gets keepalives, and has never acknowledged one."""
+        at = self.resolve(server)
+        return server in self._kept_alive and (at is None or at in self.link.unreached())
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message:
         """Send a request, retransmit it with backoff, and return the first reply to it.

@@ -141,7 +141,10 @@ async def ask_fill(
     try:
         reply = await cluster.endpoint.ask(chain[0].address, message, budget_s)
     except UnansweredError:
-        return Inconclusive(f"unit {chain[0].id} did not answer a fill of {offset}", silent=True)
+        return Inconclusive(
+            f"unit {chain[0].id} did not answer a fill of {offset}{cluster.path_hint()}",
+            silent=True,
+        )
     if isinstance(reply, Filled) and reply.epoch == layout.epoch:
         held = offset_state_in(reply, offset)
         if held is not None:
@@ -328,7 +331,10 @@ class Writer:
             refresh_after_s = 0.0 if entry.offered else self._answer_wait_s(entry, left)
             reply = await self._ask_head(head, message, refresh_after_s, left)
             if reply is None:
-                entry.last_error = f"unit {head.id} or the units after it did not answer a write"
+                entry.last_error = (
+                    f"unit {head.id} or the units after it did not answer a write"
+                    f"{self._cluster.path_hint()}"
+                )
                 return None
             outcome = outcome_of_write(token, entry, reply)
             if outcome is WriteOutcome.OTHER and entry.offered:

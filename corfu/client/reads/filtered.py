@@ -114,7 +114,7 @@ class FilteredReader:
             except TimeoutError:
                 reason = last_error or "the request is still in flight"
                 raise UnavailableError(
-                    f"read: no answer in time at offset {start}: {reason}"
+                    f"read: no answer in time at offset {start}: {reason}{cluster.path_hint()}"
                 ) from None
             except Retry as retry:
                 last_error = retry

@@ -120,7 +120,7 @@ class Reader:
             UnavailableError: `deadline` has passed.
         """
         if deadline is not None and self._endpoint.now() >= deadline:
-            raise UnavailableError(f"read: no answer in time: {retry}")
+            raise UnavailableError(f"read: no answer in time: {retry}{self._cluster.path_hint()}")
         self._cluster.retried()
         if not await self._cluster.refresh():
             await self._endpoint.sleep(backoff.next_s())
@@ -243,6 +243,7 @@ class Reader:
         reason = window.progress.last_error or "the request is still in flight"
         raise UnavailableError(
             f"read: no answer in time at offset {window.yielded_until}: {reason}"
+            f"{self._cluster.path_hint()}"
         )
 
     def _start_window(

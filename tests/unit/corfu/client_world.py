@@ -185,6 +185,9 @@ class FakeCluster:
         self.asked.append((to, message))
         self.times.append(self.now())
 
+    def is_unreached(self, server: Address) -> bool:
+        return False
+
     def keep_alive(self, addresses: Iterable[Address]) -> None:
         self.greeted = tuple(addresses)
 

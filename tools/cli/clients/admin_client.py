@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import replace
 from statistics import median
 
-from corfu.addresses import format_tried, parse_addresses
+from corfu.addresses import UDP_HINT, format_tried, parse_addresses
 from corfu.client.directory import VersionSurvey, replica_names
 from corfu.client.keys import key_status
 from corfu.client.stream_listing import StreamListing
@@ -283,7 +283,7 @@ class AdminClient:
         answers = await self.statuses(asked, budget_s)
         if not answers:
             raise CommandError(
-                f"no replica answers at {format_tried(asked, self._driver.resolve)}",
+                f"no replica answers at {format_tried(asked, self._driver.resolve)}; {UDP_HINT}",
                 Status.UNAVAILABLE,
             )
         # Also query replacement replicas that the cluster string does not list.

@@ -42,6 +42,7 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
+from corfu.tools.cli.reports.client_path import with_client_path
 from corfu.tools.cli.reports.gateway_status import (
     gateway_lines,
     gateways_json,
@@ -143,7 +144,7 @@ def status(opts: CommonOptions) -> None:
 
 
 async def _collect(client: AdminClient, cluster: str, budget_s: float) -> StatusReport:
-    health = await client.health(cluster, budget_s)
+    health = await with_client_path(client, await client.health(cluster, budget_s), budget_s)
     replicas = [each.address for each in health.replicas if each.answer is not None]
     units = [each.address for each in health.best.units if is_up(each)]
     servers = [*replicas, *units]

@@ -11,6 +11,7 @@ pub mod outbox;
 pub mod peer;
 pub mod proven;
 pub mod reassembly;
+pub mod reply_routes;
 pub mod sessions;
 pub mod socket;
 pub mod token_messages;

@@ -8,6 +8,7 @@ use crate::link::frame::{self, HEADER_BYTES, Head};
 use crate::link::gaps::Gaps;
 use crate::link::gather::{GatherBuffer, Piece};
 use crate::link::proven::ProvenAddresses;
+use crate::link::reply_routes::ReplyRoutes;
 use crate::link::sessions::Envelope;
 
 /// Number of queued datagrams to search for one to the same peer that has room.
@@ -78,6 +79,8 @@ pub struct Outbox {
     pub bytes: u64,
     /// The addresses that may receive long replies.
     pub proven: ProvenAddresses,
+    /// The addresses of clients behind NAT.
+    pub reply_routes: ReplyRoutes,
     datagram_bytes_max: usize,
     queued: Vec<Datagram>,
     retained: VecDeque<RetainedBurst>,
@@ -95,6 +98,7 @@ impl Outbox {
             datagrams: 0,
             bytes: 0,
             proven: ProvenAddresses::default(),
+            reply_routes: ReplyRoutes::default(),
             datagram_bytes_max,
             queued: Vec::new(),
             retained: VecDeque::new(),
@@ -115,6 +119,7 @@ impl Outbox {
         head: &Head,
         parts: &[impl Into<Piece<'a>> + Copy],
     ) {
+        let to = self.reply_routes.destination(to, head);
         let pieces = parts.iter().map(|part| (*part).into());
         let total: usize = pieces.clone().map(|piece| piece.len()).sum();
         let mut head = Head {

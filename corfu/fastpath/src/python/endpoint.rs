@@ -111,6 +111,17 @@ impl Endpoint {
         Ok(())
     }
 
+    /// Sets the reply route of a client behind NAT, or removes it.
+    fn set_reply_route(
+        &mut self,
+        client: [u8; 16],
+        address: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<()> {
+        let address = address.map(address::from_python).transpose()?.flatten();
+        self.endpoint.outbox.reply_routes.set(client, address);
+        Ok(())
+    }
+
     /// Sets the handler. It may also be None, or a function that returns a handler or None and is
     /// called each time that processing starts or resumes.
     #[setter]

@@ -18,7 +18,8 @@ pub const FILL: u8 = 5;
 /// Message kind of `FillList`.
 pub const FILL_LIST: u8 = 6;
 
-const FILLED: u8 = 7;
+/// Message kind of `Filled`.
+pub const FILLED: u8 = 7;
 
 /// Maximum number of entries in one list.
 const HELD_MAX: u64 = 1024;

@@ -1,0 +1,82 @@
+"""Check of the network path from the caller's machine to the servers, which clients there need."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+from corfu.address_map import ADDRESS_MAP_VARIABLE
+from corfu.health import Health, is_up
+from corfu.messages import GetStatus, Inspect, Inspected, StatusIs, UnitStatus
+from corfu.ports import DeniedError, UnansweredError
+from corfu.tools.cli.clients.admin_client import AdminClient
+from corfu.types import OFFSET_MAX, Address, Offset, UnitId
+
+_REMEDY = f"allow UDP to that port, or set {ADDRESS_MAP_VARIABLE} if it is published elsewhere"
+
+
+async def with_client_path(client: AdminClient, health: Health, budget_s: float) -> Health:
+    """Add a problem for each server that the replicas reach, but the caller does not."""
+    units = [unit for unit in health.best.units if is_up(unit)]
+    began = client.driver.now()
+    repliers = await asyncio.gather(*(_replier(client, unit, budget_s) for unit in units))
+    # A server that has just stopped is not a network problem, so ask who has been heard since.
+    fresh = await _status_again(client, health, budget_s) if None in repliers else health.best
+    since_ms = 1000 * (client.driver.now() - began)
+    heard = {u.unit for u in fresh.units if u.heard_ms is not None and u.heard_ms < since_ms}
+    found = []
+    for unit, replier in zip(units, repliers, strict=True):
+        where = f"storage unit {unit.unit} at {_route(client, unit.address)}"
+        if replier is None and unit.unit in heard:
+            found.append(f"{where} answers the replicas, but not this machine: {_REMEDY}")
+        elif replier is None:
+            found.append(f"{where} has just stopped answering: check that it is running")
+        elif replier != unit.unit:
+            found.append(
+                f"{where} is not reached from this machine, because unit {replier} answers there: "
+                f"correct {ADDRESS_MAP_VARIABLE} or the published ports"
+            )
+    silent = {each.address for each in health.replicas if each.answer is None} - {*client.denials}
+    if silent:
+        # These replicas have already been silent for `budget_s`.
+        found += [
+            f"replica {each.replica} at {_route(client, each.address)} answers the replicas, but "
+            f"not this machine: {_REMEDY}"
+            for each in (await _status_again(client, health, budget_s)).replicas
+            if each.address in silent
+            and each.heard_ms is not None
+            and each.heard_ms < 500 * budget_s
+        ]
+    return replace(health, problems=(*health.problems, *found))
+
+
+async def _replier(client: AdminClient, unit: UnitStatus, budget_s: float) -> UnitId | None:
+    """Return the id of the unit that answers the caller at a unit's address, if any does."""
+    # Units of every version answer this request in any epoch. No entry has to be read for it.
+    request = Inspect(client.new_request(), Offset(OFFSET_MAX - 1), Offset(OFFSET_MAX))
+    try:
+        reply = await client.driver.ask(unit.address, request, budget_s)
+    except DeniedError:
+        # The path works. Keys have a report of their own.
+        return unit.unit
+    except UnansweredError:
+        # An overloaded unit postpones inspections, but not this request.
+        is_reached = await client.compiled([unit.address])
+        return unit.unit if is_reached else None
+    return reply.unit if isinstance(reply, Inspected) else unit.unit
+
+
+async def _status_again(client: AdminClient, health: Health, budget_s: float) -> StatusIs:
+    """Ask the best-informed replica again. Return its earlier status if it does not reply."""
+    for replica in health.replicas:
+        if replica.id == health.best.replica:
+            reply = await client.ask(replica.address, GetStatus(client.new_request()), budget_s)
+            if isinstance(reply, StatusIs):
+                return reply
+    return health.best
+
+
+def _route(client: AdminClient, listed: Address) -> str:
+    """Describe a server's address, with the one to which the caller sends if that differs."""
+    at = client.driver.resolve(listed)
+    return str(listed) if at == listed else f"{listed} ({at or 'unresolved'} here)"
