@@ -22,8 +22,9 @@ from corfu.fastpath import native as compiled
 from corfu.journal.overlay import OverlayDisk
 from corfu.link import KeyPolicy
 from corfu.messages import GetStatus, GuardedKind, StatusIs
+from corfu.runtime.binding import choose_client_host
 from corfu.runtime.disk import FileDisk
-from corfu.runtime.endpoint import ClientEndpoint, choose_bind_host, open_endpoint
+from corfu.runtime.endpoint import ClientEndpoint, open_endpoint
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.key_manager import check_cluster
 from corfu.runtime.portability import read_boot_id
@@ -71,7 +72,7 @@ class OnlineOptions:
         """Yield a connection with the servers' own key. Without a `cluster`, peers are replicas."""
         if keys := find_cluster_keys(self.key, warn):
             check_cluster(keys, cluster := cluster or keys[0].cluster)
-        datagrams = await bind_udp(await choose_bind_host(peers), 0, native=None)
+        datagrams = await bind_udp(await choose_client_host(peers), 0, native=None)
         driver = open_endpoint(
             datagrams,
             cluster=cluster,
@@ -79,6 +80,7 @@ class OnlineOptions:
             rng=random.Random(os.urandom(16)),  # noqa: S311 - jitter
             entropy=os.urandom,
             loop=asyncio.get_running_loop(),
+            servers=lambda: peers,
             # With a log, a refused request is repeated under each cluster key, as a server's is.
             log=warn if keys else None,
             key=KeyPolicy(keys, required=True) if keys else None,
