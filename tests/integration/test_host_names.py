@@ -37,6 +37,7 @@ def test_client_appends_through_any_address_of_a_replica(tmp_path, keys, fast_pa
         site.start()
         assert unit_addresses(site.healthy(site.node1)) == [f"{first}:9710", f"{second}:9710"]
         site.python(site.node1, APPEND, "node1:9700", "localhost:9700", "127.0.1.1:9700")
+        site.node1.output("corfu", "alive", "node1:9710")
         assert fragments_created(site.node1) == 0
         # This machine knows no names, and also uses the replica's secondary address.
         site.set_names(site.app, [])

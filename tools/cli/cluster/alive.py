@@ -7,7 +7,7 @@ import time
 
 import click
 
-from corfu.addresses import parse_address, parse_addresses
+from corfu.addresses import is_name, parse_address, parse_addresses
 from corfu.errors import UsageError
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import Address
@@ -98,13 +98,21 @@ def probe(server: Address, budget_s: float) -> bool:
     Raises:
         OSError: The host name does not resolve, or there is no route to the host.
     """
-    family, kind, protocol, _, socket_address = socket.getaddrinfo(*server, type=socket.SOCK_DGRAM)[
-        0
-    ]
+    hosts = [str(each[4][0]) for each in socket.getaddrinfo(*server, type=socket.SOCK_DGRAM)]
+    if is_name(server) and hosts[0].startswith("127.0."):
+        # This is the machine's own name. A server that listens on all addresses replies from
+        # 127.0.0.1, even to a request for 127.0.1.1.
+        hosts.insert(0, "127.0.0.1")
+    hosts = list(dict.fromkeys(hosts))
+    return any(_probe_at(Address(host, server.port), budget_s / len(hosts)) for host in hosts)
+
+
+def _probe_at(server: Address, budget_s: float) -> bool:
+    family = socket.AF_INET6 if ":" in server.host else socket.AF_INET
     deadline = time.monotonic() + budget_s
-    with socket.socket(family, kind, protocol) as connection:
+    with socket.socket(family, socket.SOCK_DGRAM) as connection:
         # A connected socket receives only from this server, and reports a closed port at once.
-        connection.connect(socket_address)
+        connection.connect(server)
         while (remaining_s := deadline - time.monotonic()) > 0:
             connection.settimeout(min(remaining_s, _RETRY_S))
             try:
