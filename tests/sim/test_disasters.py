@@ -96,6 +96,7 @@ async def test_survivor_that_missed_a_trim_and_a_replacement_keeps_every_entry(w
     assert folders(*world.hosts) == before
     assert sorted(plan.view.members) == [2, 3, 4, 5]
     assert "the survivor is behind" in plan.notes[0]
+    assert plan.state.history == ()
 
     await recover(world, operator, (), hints)
     survivor.kill()

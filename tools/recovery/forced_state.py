@@ -104,7 +104,8 @@ class ClusterView:
             left=state.left + self._left(),
             rebuilt=(),
             wanted_chains=max(state.wanted_chains, len(layout.open_segment.chains)),
-            history=past_layouts(state),
+            # A history with a gap would show units in chains for longer than they were.
+            history=past_layouts(state) if layout.epoch == state.active.epoch else (),
             goals=tuple(each for each in state.goals if each.status is not GoalStatus.ACTIVE),
         )
         # Replicas with different values here neither follow nor catch up from each other.
