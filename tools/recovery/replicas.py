@@ -120,7 +120,12 @@ class ReplicaRecovery:
                 return list(reached.values())
             asked.update(new)
             for unit in await self.servers.survey(new):
-                reached.setdefault(unit.report.session, unit)
+                # A given address may work only from this machine, so the layout's is preferred.
+                listed = unit.report.layout.units if unit.report.layout else ()
+                if unit.report.session not in reached or any(
+                    u.address == unit.address for u in listed
+                ):
+                    reached[unit.report.session] = unit
             layouts = [each.report.layout for each in reached.values() if each.report.layout]
 
     async def _check_replicas(self, replicas: list[Replica]) -> None:
