@@ -106,7 +106,11 @@ def _verified(name: str, data: bytes, cluster: ClusterId) -> tuple[StoredFile, M
     """Decode a manifest, whose name is the only record of its digest. Raises BadFileError."""
     file = StoredFile(name, len(data), xxh3_64_intdigest(data))
     manifest = Manifest.decode(file, data)
-    if file != stored_file(cluster, manifest.number, MANIFEST, data):
+    # Earlier versions named a manifest by its digest alone.
+    if file not in (
+        manifest.stored(cluster)[0],
+        stored_file(cluster, manifest.number, MANIFEST, data),
+    ):
         raise BadFileError(name, "is damaged: it fails its digest")
     return file, manifest
 

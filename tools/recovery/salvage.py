@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from corfu.archiver.manifest import MANIFEST, stored_file
 from corfu.archiver.store import ArchiveStore, BadFileError
 from corfu.messages import CHECKPOINTS_STREAM, StoredFile
 from corfu.sequencer.state.archive import ArchiveProgress, store_progress
@@ -200,9 +199,8 @@ class Salvage:
             await self._put(copy_of(file.stored), data)
             contents.entries.update(dict.fromkeys(await archive.streams_of(file), 0))
             kept.append(file)
-        data = replace(manifest, files=tuple(kept)).encode()
-        own = copy_of(stored_file(self._cluster, manifest.number, MANIFEST, data))
-        return *(copy_of(file.stored) for file in kept), await self._put(own, data)
+        own, data = replace(manifest, files=tuple(kept)).stored(self._cluster)
+        return *(copy_of(file.stored) for file in kept), await self._put(copy_of(own), data)
 
     def _notes(self, *, has_directory: bool) -> list[str]:
         notes = [
