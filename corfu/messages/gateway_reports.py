@@ -1,8 +1,12 @@
-"""What the reports of Kinesis and Pulsar gateways to the leader have in common."""
+"""What the reports of gateways to the leader have in common."""
 
 from __future__ import annotations
 
 from msgspec import Struct
+
+from corfu.keys import Role
+from corfu.messages.kinds import numbered
+from corfu.messages.sequencer import SequencerMessage
 
 REPORTS_MAX = 64
 """The leader lists this many gateways of each protocol."""
@@ -17,6 +21,9 @@ REPORT_INTERVAL_S = 2.0
 REPORT_VALID_S = 10.0
 """The leader forgets a gateway that has not reported for this long."""
 
+CERTIFICATE_COUNTER_PREFIX = "certificate_expiry_"
+"""With a listener's address, the name of the leader's counter for a `ReportCertificate`."""
+
 
 class GatewayKeyCounters(Struct, frozen=True):
     """The totals of a tenant, or of a key with a quota, at one gateway."""
@@ -27,3 +34,14 @@ class GatewayKeyCounters(Struct, frozen=True):
     produce_throttled_ms: int
     fetch_throttled_ms: int
     denials: int
+
+
+@numbered(124, Role.WRITER)
+class ReportCertificate(SequencerMessage, frozen=True):
+    """Gateway to leader: the Unix time at which the certificate of a TLS listener expires.
+
+    It has no reply, so an older leader, which drops it, does not delay the gateway.
+    """
+
+    listener: str
+    expires_s: int

@@ -1,4 +1,4 @@
-"""The leader's lists of live Kinesis and Pulsar gateways. They are not replicated."""
+"""The leader's lists of live gateways and of their certificates. They are not replicated."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Generic, TypeVar
 from msgspec.structs import replace
 
 from corfu.messages import (
+    CERTIFICATE_COUNTER_PREFIX,
     REPORT_TEXT_BYTES_MAX,
     REPORT_VALID_S,
     REPORTS_MAX,
@@ -18,6 +19,7 @@ from corfu.messages import (
     Message,
     PulsarGatewaysAre,
     PulsarGatewayStatus,
+    ReportCertificate,
     ReportKinesisGateway,
     ReportPulsarGateway,
 )
@@ -79,13 +81,39 @@ class _GatewayList(Generic[S]):
             self._directory.send(sender, self._reply(message.request, found))
 
 
+class CertificateList:
+    """The expiry that each TLS listener has reported. If there are too many, the earliest ones."""
+
+    def __init__(self) -> None:
+        self._reports: dict[str, tuple[int, float]] = {}
+
+    def on_report(self, message: ReportCertificate, _sender: Address, now: float) -> None:
+        """Store a report, unless its listener's name is invalid."""
+        name = message.listener
+        if name.isprintable() and len(name.encode()) <= REPORT_TEXT_BYTES_MAX:
+            self._reports = self._recent(now) | {name: (message.expires_s, now)}
+            if len(self._reports) > REPORTS_MAX:
+                del self._reports[max(self._reports, key=self._reports.__getitem__)]
+
+    def counts(self, now: float) -> dict[str, int]:
+        """Return a counter for each listener that has reported recently."""
+        recent = self._recent(now).items()
+        return {CERTIFICATE_COUNTER_PREFIX + name: expires_s for name, (expires_s, _) in recent}
+
+    def _recent(self, now: float) -> dict[str, tuple[int, float]]:
+        oldest = now - REPORT_VALID_S
+        return {name: each for name, each in self._reports.items() if each[1] > oldest}
+
+
 class GatewayReportHandler:
     """Handles the reports of gateways, and the requests that list them."""
 
     def __init__(self, directory: DirectoryHandler) -> None:
         kinesis = self.kinesis = _GatewayList[KinesisGatewayStatus](directory, KinesisGatewaysAre)
         pulsar = self.pulsar = _GatewayList[PulsarGatewayStatus](directory, PulsarGatewaysAre)
+        self.certificates = CertificateList()
         self.handlers: dict[type[Message], Handler] = {
+            ReportCertificate: self.certificates.on_report,
             ReportKinesisGateway: lambda m, sender, now: kinesis.on_report(
                 m, m.status, sender, now
             ),
