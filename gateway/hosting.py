@@ -1,4 +1,4 @@
-"""What the processes of all gateways share: start, stop, clock, listening sockets and TLS."""
+"""What the processes of all gateways share: start, stop, clock and listening sockets."""
 
 from __future__ import annotations
 
@@ -7,17 +7,18 @@ import gc
 import logging
 import signal
 import socket
-import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.config import LinkSettings
-from corfu.errors import CorfuError, UsageError
-from corfu.gateway.core.tasks import LOG
+from corfu.errors import CorfuError
+from corfu.gateway.core.tasks import LOG, run_until_first
+from corfu.gateway.tls import TlsContext
+from corfu.messages import REPORT_INTERVAL_S, ReportCertificate
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.portability import enable_keepalive, raise_open_files_limit
 from corfu.runtime.server_log import LogHandler, ServerLog
@@ -66,46 +67,6 @@ class ClusterOptions:
             await log.close(timeout=0.1)
 
 
-class TlsContext:
-    """The gateway's TLS context, loaded from PEM files that may be renewed while it runs."""
-
-    def __init__(self, certificate: str, key: str | None, client_ca: str | None) -> None:
-        """Load the files. Raise UsageError if they are unusable."""
-        self._files = certificate, key, client_ca
-        self.context = self._newest = self._read()
-        self.context.sni_callback = self._choose
-
-    def reload(self) -> None:
-        """Reload the files for new connections. If they are unusable, keep the old context."""
-        try:
-            self._newest = self._read()
-        except UsageError as error:
-            LOG.warning("keeping the old certificate: %s", error)
-        else:
-            LOG.info("read the certificate again")
-
-    def _choose(self, connection: ssl.SSLObject, _name: str | None, _first: object) -> None:
-        connection.context = self._newest
-
-    def _read(self) -> ssl.SSLContext:
-        certificate, key, client_ca = self._files
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        wanted = f"a certificate in {certificate} and its key, unencrypted, in {key or certificate}"
-        try:
-            # Without a password argument, OpenSSL would prompt for one on the terminal.
-            context.load_cert_chain(certificate, key, password="")
-            if client_ca is not None:
-                wanted = f"certificates in {client_ca}"
-                context.load_verify_locations(client_ca)
-                context.verify_mode = ssl.CERT_REQUIRED
-        except OSError as error:
-            reason = (
-                (error.reason or "not PEM") if isinstance(error, ssl.SSLError) else error.strerror
-            )
-            raise UsageError(f"TLS needs {wanted}: {reason}") from error
-        return context
-
-
 class GatewayProcess:
     """A gateway's process: its event loop, its log on stderr, and its signals.
 
@@ -116,7 +77,7 @@ class GatewayProcess:
     """
 
     def __init__(self, tls: Sequence[TlsContext] = ()) -> None:
-        """SIGHUP reloads the contexts in `tls`."""
+        """The contexts in `tls` are reloaded when their files change, and on SIGHUP."""
         self.version = installed_version()
         self._tls = tls
         self._lines = ServerLog()
@@ -149,7 +110,8 @@ class GatewayProcess:
         self._lines.announce(f"ready: {name} of cluster {log.cluster} since {since} at {address}")
 
     async def _run_with_signals(self, work: Coroutine[object, object, None]) -> None:
-        loop, task = asyncio.get_running_loop(), asyncio.create_task(work)
+        loop = asyncio.get_running_loop()
+        task = asyncio.create_task(run_until_first(work, *(each.watch() for each in self._tls)))
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._stop, task)
         if self._tls:
@@ -169,6 +131,17 @@ class GatewayProcess:
     def _reload_tls(self) -> None:
         for context in self._tls:
             context.reload()
+
+
+async def report_certificates(log: LogClient, listeners: Mapping[str, TlsContext | None]) -> None:
+    """Report the expiry of each listener's certificate to the leader, until cancelled."""
+    endpoint, cluster = log.endpoint, log.internals.backend.cluster
+    while True:
+        for name, tls in listeners.items():
+            if tls is not None and tls.expires_s is not None and cluster.leader is not None:
+                report = ReportCertificate(endpoint.new_request(), name, tls.expires_s)
+                endpoint.send(cluster.leader, report)
+        await endpoint.sleep(REPORT_INTERVAL_S)
 
 
 def wall_ms() -> int:

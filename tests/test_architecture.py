@@ -54,6 +54,7 @@ SHELLS = (
     "archiver/server.py",
     "gateway/hosting.py",
     "gateway/http_server.py",
+    "gateway/tls.py",
     "gateway/kafka/server.py",
     "gateway/pulsar/server.py",
     "gateway/kinesis/server.py",
@@ -76,7 +77,7 @@ LAYERS = {
         "leader",
         "address_updater process server __main__",
     ),
-    "corfu.gateway": ("core", "hosting http_server", "kafka kinesis pulsar"),
+    "corfu.gateway": ("core", "tls", "hosting http_server", "kafka kinesis pulsar"),
     "corfu.gateway.kafka": (
         "state",
         "broker",

@@ -155,6 +155,11 @@ groups:
         for: 10m
         annotations:
           summary: Commands fail at the Pulsar gateway {{ $labels.gateway }} because of the cluster (see its log)
+      - alert: CorfuCertificateExpiring
+        expr: corfu_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        annotations:
+          summary: The TLS certificate of {{ $labels.listener }} expires within 14 days (renew its files)
       - alert: CorfuAppendsSlow
         expr: corfu_write_p99_seconds > 1
         for: 5m

@@ -15,9 +15,9 @@ from corfu.gateway.hosting import (
     ClusterOptions,
     GatewayProcess,
     ListenError,
-    TlsContext,
     bind,
     listen,
+    report_certificates,
     wall_ms,
 )
 from corfu.gateway.kafka.broker.broker import Broker
@@ -26,6 +26,7 @@ from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.router import RequestRouter
 from corfu.gateway.kafka.state.listeners import Listener
+from corfu.gateway.tls import TlsContext
 from corfu.keys import Role
 from corfu.types import Address
 
@@ -131,4 +132,4 @@ async def _listen(
             )
         except CorfuError as error:
             LOG.warning("corfu status cannot show this gateway's version: %s", error)
-        await asyncio.Future()
+        await report_certificates(log, {str(each.address): each.options.tls for each in bound})

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from pathlib import Path
 
 from corfu.gateway.core.reports import report_stop, run_reports
 from corfu.gateway.core.tables import load_at_start
 from corfu.gateway.core.tasks import LOG, run_until_first
-from corfu.gateway.hosting import STOP_S_MAX, ClusterOptions, GatewayProcess, wall_ms
+from corfu.gateway.hosting import (
+    STOP_S_MAX,
+    ClusterOptions,
+    GatewayProcess,
+    report_certificates,
+    wall_ms,
+)
 from corfu.gateway.http_server import HttpServer
+from corfu.gateway.tls import TlsContext
 from corfu.keys import Role
 from corfu.places import OnLost
 from corfu.types import Address
@@ -28,8 +34,7 @@ class KinesisOptions(ClusterOptions):
     role: Role | None
     listen: Address
     advertise: Address | None
-    tls_cert: Path | None
-    tls_key: Path | None
+    tls: TlsContext | None
     on_lost: OnLost
 
 
@@ -40,8 +45,8 @@ def serve(options: KinesisOptions) -> None:
         ListenError: The port cannot be used.
         CorfuError: The cluster does not answer at the start, or refuses the gateway.
     """
-    http = HttpServer(options.listen, options.tls_cert, options.tls_key)
-    process = GatewayProcess()
+    http = HttpServer(options.listen, options.tls)
+    process = GatewayProcess([] if options.tls is None else [options.tls])
     process.run(lambda: _run(process, options, http))
 
 
@@ -68,7 +73,7 @@ async def _serve(
 ) -> None:
     log, stopping = app.service.log, asyncio.Event()
     address = options.advertise or Address(options.listen.host, http.bind_port)
-    url = f"{'https' if options.tls_cert else 'http'}://{address}"
+    url = f"{'https' if options.tls else 'http'}://{address}"
 
     async def announce() -> None:
         await http.listening.wait()
@@ -82,7 +87,8 @@ async def _serve(
 
     async with http.serving(app) as failed:
         try:
-            await run_until_first(announce(), stopping.wait(), failed())
+            certificates = report_certificates(log, {url: options.tls})
+            await run_until_first(announce(), certificates, stopping.wait(), failed())
         finally:
             app.end_subscriptions()
     await report_stop(log, app.status(url, process.version))

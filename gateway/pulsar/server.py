@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 from dataclasses import dataclass
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -18,12 +17,13 @@ from corfu.gateway.hosting import (
     ClusterOptions,
     GatewayProcess,
     ListenError,
-    TlsContext,
     bind,
     listen,
+    report_certificates,
     wall_ms,
 )
 from corfu.gateway.http_server import HttpServer
+from corfu.gateway.tls import TlsContext
 from corfu.messages import PULSAR_CATALOG
 from corfu.places import OnLost
 from corfu.types import Address
@@ -45,8 +45,7 @@ class PulsarOptions(ClusterOptions):
     advertise: Address
     http_listen: Address
     http_advertise: Address
-    tls_cert: Path | None
-    tls_key: Path | None
+    tls: TlsContext | None
     message_bytes_max: int
     defaults: PulsarTopicSettings
     on_lost: OnLost
@@ -60,7 +59,7 @@ def serve(options: PulsarOptions) -> None:
         CorfuError: The cluster does not answer at the start, or refuses the gateway.
     """
     with bind(options.listen) as bound:
-        http = HttpServer(options.http_listen, options.tls_cert, options.tls_key)
+        http = HttpServer(options.http_listen, options.tls)
         if bound.getsockname()[:2] == (http.bind_addr, http.bind_port):
             text = f"cannot listen at {options.listen} twice: give --http-listen another port"
             raise ListenError(text)
@@ -74,12 +73,8 @@ def _url(scheme: str, advertised: Address, bound_port: int) -> str:
 class _Server:
     def __init__(self, options: PulsarOptions, bound: socket.socket, http: HttpServer) -> None:
         self._options, self._bound, self._http = options, bound, http
-        self._tls: TlsContext | None = None
-        schemes = "pulsar", "http"
-        if options.tls_cert is not None:
-            key = None if options.tls_key is None else str(options.tls_key)
-            self._tls = TlsContext(str(options.tls_cert), key, None)
-            schemes = "pulsar+ssl", "https"
+        self._tls = options.tls
+        schemes = ("pulsar", "http") if self._tls is None else ("pulsar+ssl", "https")
         self._urls = GatewayUrls(
             _url(schemes[0], options.advertise, bound.getsockname()[1]),
             _url(schemes[1], options.http_advertise, http.bind_port),
@@ -134,4 +129,7 @@ class _Server:
             LOG.info("the gateway has no key, so it accepts every client")
         LOG.info("the admin API is at %s", urls.http)
         self._process.announce_ready("Pulsar gateway", service.log, urls.service, service.stop)
-        await run_reports(service.log, connections.status)
+        await run_until_first(
+            run_reports(service.log, connections.status),
+            report_certificates(service.log, {urls.service: self._tls}),
+        )

@@ -65,7 +65,8 @@ class AccessMiddleware:
         if request.url.path == "/" and self._matches(given):
             # Move the token into a cookie, so that it disappears from the address bar.
             answer = Response(status_code=303, headers={"location": "/"})
-            answer.set_cookie(cookie, given, httponly=True, samesite="strict")
+            is_tls = request.url.scheme == "https"
+            answer.set_cookie(cookie, given, secure=is_tls, httponly=True, samesite="strict")
             return answer
         bearer = request.headers.get("authorization", "").removeprefix("Bearer ")
         if self._matches(bearer) or self._matches(request.cookies.get(cookie, "")):

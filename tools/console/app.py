@@ -23,6 +23,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response, Strea
 from starlette.routing import Route
 
 from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
+from corfu.gateway.tls import TlsContext
 from corfu.tools.cli.clients.group_listing import NATIVE
 from corfu.tools.cli.clients.table_client import table_names
 from corfu.tools.cli.common.failure import CommandError
@@ -56,7 +57,10 @@ class _JsonResponse(JSONResponse):
 
 
 def application(
-    monitor: ClusterMonitor, token: str | None = None, actions: ActionRunner | None = None
+    monitor: ClusterMonitor,
+    token: str | None = None,
+    actions: ActionRunner | None = None,
+    tls: TlsContext | None = None,
 ) -> Starlette:
     """Return the application, which serves `monitor`'s data. `actions` enables admin routes."""
     files = {
@@ -94,7 +98,8 @@ def application(
         kafka, sizes = await monitor.kafka(), await monitor.archive_sizes()
         groups = None if listing is None else listing.groups
         mirrors, found = await monitor.mirrors(), await queues.poll(groups)
-        text = exposition(snapshots[-1], listing, keys, kafka, sizes, mirrors, found)
+        expiry_s = None if tls is None else tls.expires_s
+        text = exposition(snapshots[-1], listing, keys, kafka, sizes, mirrors, found, expiry_s)
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def live(_request: Request) -> Response:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from typing import TYPE_CHECKING
 
 import click
 
@@ -13,7 +14,11 @@ from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import cluster_option, require_role
 from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.tls_options import load_tls, tls_cert_option, tls_key_option
 from corfu.types import Address
+
+if TYPE_CHECKING:
+    from corfu.gateway.tls import TlsContext
 
 
 @click.command(
@@ -22,7 +27,7 @@ from corfu.types import Address
 Examples:
   corfu console                                    http://127.0.0.1:9780
   corfu console --listen 127.0.0.1:8000
-  corfu console --listen 0.0.0.0:9780 --token secret
+  corfu console --listen 0.0.0.0:9780 --token secret --tls-cert host.pem
   corfu console --token secret --allow-admin
 
 The page shows a cluster's health, its streams with their sizes and rates, and its consumer groups
@@ -36,7 +41,7 @@ sender.
 
 Anyone who can open the page can read all records, so a token is required on a non-loopback address.
 The page asks for the token, or can be opened as /?token=TOKEN; programs send Authorization: Bearer
-TOKEN. The console speaks plain HTTP: put a TLS proxy in front of it, or use ssh -L.
+TOKEN. Without --tls-cert, the token and the records are sent unencrypted.
 
 In a cluster with keys, the console needs a reader key. With an admin key it also lists the keys by
 name, and --allow-admin works. Without a token, all users of this machine can read through that key.
@@ -57,10 +62,18 @@ name, and --allow-admin works. Without a token, all users of this machine can re
     help="Require this token from every visitor.",
 )
 @click.option("--allow-admin", is_flag=True, help="Let holders of the token change the cluster.")
+@tls_cert_option
+@tls_key_option
 @dictionary_option
 @cluster_option
 def console(
-    listen: str, token: str | None, allow_admin: bool, dictionaries: tuple[bytes, ...], cluster: str
+    listen: str,
+    token: str | None,
+    allow_admin: bool,
+    tls_cert: str | None,
+    tls_key: str | None,
+    dictionaries: tuple[bytes, ...],
+    cluster: str,
 ) -> None:
     """Serve a web page and metrics for the cluster until Ctrl-C."""
     try:
@@ -81,7 +94,8 @@ def console(
         )
     # This also detects an unreadable key file.
     require_role(Role.ADMIN if allow_admin else Role.READER, "--allow-admin")
-    run(_serve(cluster, address, token, dictionaries, allow_admin=allow_admin))
+    tls = load_tls(tls_cert, tls_key)
+    run(_serve(cluster, address, token, dictionaries, tls, allow_admin=allow_admin))
 
 
 async def _serve(
@@ -89,6 +103,7 @@ async def _serve(
     address: Address,
     token: str | None,
     dictionaries: tuple[bytes, ...],
+    tls: TlsContext | None,
     *,
     allow_admin: bool,
 ) -> None:
@@ -101,5 +116,7 @@ async def _serve(
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.create_server((address.host, address.port), family=family) as listening:
         host = f"[{address.host}]" if ":" in address.host else address.host
-        click.echo(f"http://{host}:{listening.getsockname()[1]}")
-        await serve(cluster, listening, token, allow_admin=allow_admin, dictionaries=dictionaries)
+        click.echo(f"{'https' if tls else 'http'}://{host}:{listening.getsockname()[1]}")
+        await serve(
+            cluster, listening, token, allow_admin=allow_admin, dictionaries=dictionaries, tls=tls
+        )

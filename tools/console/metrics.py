@@ -16,6 +16,7 @@ from corfu.health import is_retired, is_up
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.clients.group_starts import PassedStart
 from corfu.tools.cli.clients.queue_client import QueueStatus
+from corfu.tools.cli.reports.certificate_status import certificate_expiries
 from corfu.tools.cli.reports.polling import DROPPED, ClusterSnapshot
 from corfu.tools.cli.reports.status_archive import ArchiveSizes
 from corfu.tools.cli.reports.unit_status import chain_units
@@ -74,6 +75,7 @@ def exposition(
     sizes: ArchiveSizes | None = None,
     mirrors: Iterable[MirrorStatus] = (),
     queues: Iterable[QueueStatus] = (),
+    own_expiry_s: int | None = None,
 ) -> str:
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
@@ -88,6 +90,7 @@ def exposition(
         *queue_gauges(list(queues)),
         *kinesis_gauges(snapshot.kinesis),
         *pulsar_gauges(snapshot.pulsar),
+        _certificate_expiry(snapshot, own_expiry_s),
     ]
     lines = _reachable(is_reachable=True) + [
         line for each in gauges for line in _family(*each, kind="gauge")
@@ -122,6 +125,18 @@ def outage_exposition() -> str:
 def _reachable(*, is_reachable: bool) -> list[str]:
     help_text = "Whether any replica responds. If not, all other metrics are absent."
     return _family("corfu_reachable", help_text, [({}, is_reachable)], kind="gauge")
+
+
+def _certificate_expiry(snapshot: ClusterSnapshot, own_expiry_s: int | None) -> Metric:
+    counts = {each.address: each.counts or {} for each in snapshot.servers}
+    found = certificate_expiries(snapshot.health, counts)
+    if own_expiry_s is not None:
+        found["console"] = own_expiry_s
+    return (
+        "corfu_certificate_expiry_timestamp_seconds",
+        "Unix time at which the certificate of a gateway's listener, or of this console, expires.",
+        [({"listener": listener}, at) for listener, at in found.items()],
+    )
 
 
 def _commit_times(snapshot: ClusterSnapshot) -> list[str]:

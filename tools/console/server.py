@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
+import signal
 import socket
 from types import FrameType
 
 import click
 import uvicorn
+
+from corfu.gateway.core.tasks import LOG, run_until_first
+from corfu.gateway.tls import TlsContext
 
 from .actions import ActionRunner
 from .app import application
@@ -49,6 +55,7 @@ async def serve(
     *,
     allow_admin: bool,
     dictionaries: tuple[bytes, ...] = (),
+    tls: TlsContext | None = None,
 ) -> None:
     """Serve the console of `cluster` on a listening socket."""
     monitor = ClusterMonitor(cluster, dictionaries)
@@ -56,10 +63,19 @@ async def serve(
         ActionRunner(monitor, lambda line: click.echo(line, err=True)) if allow_admin else None
     )
     config = uvicorn.Config(
-        application(monitor, token, actions),
+        application(monitor, token, actions, tls),
         log_level="warning",
         access_log=False,
         lifespan="off",
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )
-    await _Server(config, monitor, actions).serve(sockets=[listening])
+    server = _Server(config, monitor, actions)
+    if tls is None:
+        await server.serve(sockets=[listening])
+        return
+    config.load()
+    config.ssl = tls.context
+    LOG.addHandler(logging.StreamHandler())
+    LOG.setLevel(logging.INFO)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, tls.reload)
+    await run_until_first(server.serve(sockets=[listening]), tls.watch())

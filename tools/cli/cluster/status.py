@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
+import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
@@ -40,6 +41,7 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
+from corfu.tools.cli.reports.certificate_status import with_certificates
 from corfu.tools.cli.reports.gateway_status import (
     gateway_lines,
     gateways_json,
@@ -158,7 +160,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
     gateways = await read_gateways(client, health, counts)
-    health = with_gateways(health, gateways)
+    health = with_certificates(with_gateways(health, gateways), counts, time.time())
     cells = await read_cells(client, health, counts)
     level = None if cells is None else gateway_level(cells)
     versions = find_versions(counts, gateways, cells or ())

@@ -20,15 +20,14 @@ from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
+from corfu.tools.cli.common.tls_options import PEM_FILE, tls_cert_option, tls_key_option
 
 from .gateway_kinesis import kinesis
 from .gateway_options import (
-    PEM_FILE,
     address_options,
     advertised_address,
     listen_errors,
     require_packages,
-    tls_key_option,
 )
 from .gateway_pulsar import pulsar
 from .gateway_release import release
@@ -112,11 +111,7 @@ or SIGTERM it hands its work over to the other gateways and exits with status 0.
     show_default=True,
     help="Create a topic when it is first used.",
 )
-@click.option(
-    "--tls-cert",
-    type=PEM_FILE,
-    help="Enable TLS with this PEM certificate chain; SIGHUP reloads it.",
-)
+@tls_cert_option
 @tls_key_option
 @click.option(
     "--tls-client-ca",
@@ -246,8 +241,8 @@ def _checked_listener(flags: ListenerFlags) -> ListenerOptions:
         flags.anonymous, flags.sasl, is_private=bool(certificate) or address.host in LOOPBACK_HOSTS
     )
     require_extra()
-    from corfu.gateway.hosting import TlsContext
     from corfu.gateway.kafka.server import ListenerOptions
+    from corfu.gateway.tls import TlsContext
 
     return ListenerOptions(
         name=(flags.name or default_listener_name(tls=bool(certificate))).upper(),

@@ -11,16 +11,14 @@ from corfu.keys import Role
 from corfu.places import OnLost
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
+from corfu.tools.cli.common.tls_options import load_tls, tls_cert_option, tls_key_option
 from corfu.types import Address
 
 from .gateway_options import (
-    PEM_FILE,
     address_options,
     listen_errors,
     on_lost_option,
     require_packages,
-    tls_files,
-    tls_key_option,
 )
 
 KINESIS_PORT = 4567
@@ -58,7 +56,7 @@ or SIGTERM it finishes the requests in progress and exits with status 0.
     "Listen on this address",
     "Show this address in corfu status.  [default: the listen address, or the host's name]",
 )
-@click.option("--tls-cert", type=PEM_FILE, help="Enable TLS with this PEM certificate chain.")
+@tls_cert_option
 @tls_key_option
 @on_lost_option("the shards of streams")
 @dictionary_option
@@ -78,7 +76,7 @@ def kinesis(
     advertised = None if advertise is None else parse_reachable(advertise)
     if advertised is None and is_unspecified(address) and address.port:
         advertised = Address(socket.gethostname(), address.port)
-    certificate, private_key = tls_files(tls_cert, tls_key)
+    tls = load_tls(tls_cert, tls_key)
     require_role(Role.WRITER, "a gateway")
     require_kinesis_extra()
     # Imported late because it is slow to load, and `corfu --help` loads this module.
@@ -91,8 +89,7 @@ def kinesis(
         role=None if key is None else key.role,
         listen=address,
         advertise=advertised,
-        tls_cert=certificate,
-        tls_key=private_key,
+        tls=tls,
         on_lost=on_lost,
         dictionaries=dictionaries,
     )

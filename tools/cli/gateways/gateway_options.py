@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import click
 
@@ -13,14 +12,6 @@ from corfu.addresses import is_unspecified, parse_reachable
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import Command
 from corfu.types import Address
-
-PEM_FILE = click.Path(exists=True, dir_okay=False)
-
-tls_key_option = click.option(
-    "--tls-key",
-    type=PEM_FILE,
-    help="Read the TLS private key from this file.  [default: the --tls-cert file]",
-)
 
 
 def address_options(port: int, listen: str, advertise: str) -> Callable[[Command], Command]:
@@ -68,13 +59,6 @@ def on_lost_option(rows: str) -> Callable[[Command], Command]:
         show_default=True,
         help=f"Choose what to do if trimmed or lost offsets may have held {rows}.",
     )
-
-
-def tls_files(certificate: str | None, key: str | None) -> tuple[Path | None, Path | None]:
-    """Return the values of `--tls-cert` and `--tls-key`. A key alone is an error."""
-    if certificate is None and key is not None:
-        raise CommandError("TLS needs the gateway's certificate: add --tls-cert", Status.USAGE)
-    return Path(certificate) if certificate else None, Path(key) if key else None
 
 
 def require_packages(extra: str, modules: Iterable[str]) -> None:

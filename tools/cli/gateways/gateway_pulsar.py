@@ -10,17 +10,15 @@ from corfu.places import OnLost
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
+from corfu.tools.cli.common.tls_options import PEM_FILE, load_tls, tls_key_option
 from corfu.types import Address
 
 from .gateway_options import (
-    PEM_FILE,
     address_options,
     advertised_address,
     listen_errors,
     on_lost_option,
     require_packages,
-    tls_files,
-    tls_key_option,
 )
 
 PULSAR_PORT = 6650
@@ -127,10 +125,10 @@ def pulsar(
     http = Address(address.host, PULSAR_HTTP_PORT)
     http = http if http_listen is None else parse_address(http_listen, port_min=0)
     http_host = advertised.host if http.host == address.host or is_unspecified(http) else http.host
-    certificate, private_key = tls_files(tls_cert, tls_key)
+    tls = load_tls(tls_cert, tls_key)
     require_role(Role.WRITER, "a gateway")
     has_key = own_key() is not None
-    if has_key and certificate is None and not plaintext_tokens:
+    if has_key and tls is None and not plaintext_tokens:
         _require_loopback(address, http)
     require_pulsar_extra()
     # Imported late because they are slow to load, and `corfu --help` loads this module.
@@ -145,8 +143,7 @@ def pulsar(
         advertise=advertised,
         http_listen=http,
         http_advertise=advertised_address(Address(http_host, http.port), http_advertise),
-        tls_cert=certificate,
-        tls_key=private_key,
+        tls=tls,
         message_bytes_max=max_message_bytes,
         defaults=PulsarTopicSettings(auto_create, deduplication),
         on_lost=on_lost,

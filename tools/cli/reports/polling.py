@@ -56,6 +56,8 @@ from corfu.tools.cli.reports.status_reports import read_kinesis_gateways, read_p
 from corfu.tools.cli.reports.unit_status import DepartedUnit, missing_units
 from corfu.types import Address, ClusterId, Offset, Range
 
+from .certificate_status import with_certificates
+
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewayMonitor, GatewaySnapshot
 
@@ -317,7 +319,7 @@ async def _take_snapshot(
     health = await client.with_trim_holds(with_vacancies(health, counts), counts)
     archive = await read_archive(client, health, counts)
     archive = await read_loss(client, archive, None if before is None else before.archive)
-    health = with_archive(health, archive)
+    health = with_certificates(with_archive(health, archive), counts, time.time())
     kinesis = await read_kinesis_gateways(client, health, counts)
     pulsar = await read_pulsar_gateways(client, health, counts)
     return ClusterSnapshot(

@@ -1,0 +1,114 @@
+"""The TLS certificate of a gateway or of the console, which is reloaded when its files change."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+
+from corfu.errors import UsageError
+from corfu.gateway.core.tasks import LOG
+
+POLL_INTERVAL_S = 1.0
+
+
+class TlsContext:
+    """A server's TLS context, loaded from PEM files that may be renewed while it runs.
+
+    Attributes:
+        pem: The contents of the certificate's file and of the key's file, as last loaded.
+        expires_s: The Unix time at which the first certificate of the chain expires, if known.
+        on_reload: Receives the new `pem` before it is used, and may refuse it with UsageError.
+    """
+
+    def __init__(self, certificate: str, key: str | None, client_ca: str | None = None) -> None:
+        """Load the files. Raise UsageError if they are unusable."""
+        self._files = certificate, key or certificate, client_ca
+        self.on_reload: Callable[[tuple[bytes, bytes]], None] | None = None
+        self._load()
+        self._polled = self._tried
+        self.context = self._newest
+        self.context.sni_callback = self._choose
+
+    def reload(self) -> None:
+        """Reload the files for new connections. If they are unusable, keep the old context."""
+        try:
+            self._load()
+        except UsageError as error:
+            LOG.warning("keeping the old certificate: %s", error)
+        else:
+            LOG.info("read the certificate again")
+
+    def poll(self) -> None:
+        """Reload the files if they have changed, and are the same as at the previous call.
+
+        A renewal replaces the certificate and the key separately, so they briefly do not match.
+        Contents are compared, because a renewal may replace a symbolic link or keep the times.
+        """
+        before, self._polled = self._polled, self._contents()
+        if self._polled == before != self._tried:
+            self.reload()
+
+    async def watch(self) -> None:
+        """Poll the files until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            self.poll()
+
+    def _choose(self, connection: ssl.SSLObject, _name: str | None, _first: object) -> None:
+        connection.context = self._newest
+
+    def _contents(self) -> list[bytes]:
+        return [_read_if_possible(file) for file in self._files if file is not None]
+
+    def _load(self) -> None:
+        while True:
+            self._tried: list[bytes] = self._contents()
+            context = self._new_context()
+            # OpenSSL opens the files itself, and `pem` must be what it has validated.
+            if self._contents() == self._tried:
+                break
+        pem = self._tried[0], self._tried[1]
+        if self.on_reload is not None:
+            self.on_reload(pem)
+        self._newest: ssl.SSLContext = context
+        self.pem, self.expires_s = pem, _expiry(pem[0])
+
+    def _new_context(self) -> ssl.SSLContext:
+        certificate, key, client_ca = self._files
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        wanted = f"a certificate in {certificate} and its key, unencrypted, in {key}"
+        try:
+            # Without a password argument, OpenSSL would prompt for one on the terminal.
+            context.load_cert_chain(certificate, key, password="")
+            if client_ca is not None:
+                wanted = f"certificates in {client_ca}"
+                context.load_verify_locations(client_ca)
+                context.verify_mode = ssl.CERT_REQUIRED
+        except OSError as error:
+            reason = (
+                (error.reason or "not PEM") if isinstance(error, ssl.SSLError) else error.strerror
+            )
+            raise UsageError(f"TLS needs {wanted}: {reason}") from error
+        return context
+
+
+def _read_if_possible(file: str) -> bytes:
+    """Return a file's contents, or none. Loading an unreadable file reports the reason."""
+    try:
+        return Path(file).read_bytes()
+    except OSError:
+        return b""
+
+
+def _expiry(chain: bytes) -> int | None:
+    from cryptography import x509
+
+    try:
+        times = [each.not_valid_after_utc for each in x509.load_pem_x509_certificates(chain)]
+    except (ValueError, x509.InvalidVersion) as error:
+        # OpenSSL accepts some encodings that this parser rejects.
+        LOG.warning("cannot monitor the certificate's expiry: %s", error)
+        return None
+    return max(0, int(min(times).timestamp()))

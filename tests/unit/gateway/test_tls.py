@@ -1,0 +1,49 @@
+"""Reloading of certificates, and the leader's list of their expiry times."""
+
+import shutil
+
+from corfu.gateway.tls import TlsContext
+from corfu.messages import REPORT_VALID_S, REPORTS_MAX, ReportCertificate
+from corfu.sequencer.handlers.gateway_reports import CertificateList
+from tests.certificates import issue
+
+
+def expiries(tls, polls):
+    return [tls.poll() or tls.expires_s for _ in range(polls)]
+
+
+def test_certificate_behind_a_replaced_link_is_loaded_once_it_is_stable(tmp_path):
+    issue(tmp_path / "old", 100)
+    issue(tmp_path / "renewed", 200)
+    (link := tmp_path / "live").symlink_to("old")
+    tls = TlsContext(str(link), None)
+    link.unlink()
+    assert expiries(tls, 2) == [100, 100]
+    link.symlink_to("renewed")
+    assert expiries(tls, 2) == [100, 200]
+
+
+def test_certificate_without_its_key_warns_once_and_loads_when_the_key_arrives(tmp_path, caplog):
+    issue(file := tmp_path / "crt", 100)
+    tls = TlsContext(str(file), str(shutil.copy(file, tmp_path / "key")))
+    issue(file, 200)
+    assert expiries(tls, 4) == [100] * 4
+    assert caplog.text.count("keeping the old certificate") == 1
+    shutil.copy(file, tmp_path / "key")
+    assert expiries(tls, 2) == [100, 200]
+
+
+def test_chain_expires_with_its_earliest_certificate(tmp_path):
+    issue(file := tmp_path / "crt", 200)
+    file.write_text(file.read_text() + issue(tmp_path / "intermediate", 100))
+    assert TlsContext(str(file), None).expires_s == 100
+
+
+def test_leader_keeps_the_earliest_valid_reports_until_they_are_stale():
+    listed = CertificateList()
+    for name in ("a\nb", "a" * 301):
+        listed.on_report(ReportCertificate(1, name, 0), None, 0)
+    for number in reversed(range(REPORTS_MAX + 5)):
+        listed.on_report(ReportCertificate(1, f"host:{number}", number), None, 0)
+    assert sorted(listed.counts(1).values()) == list(range(REPORTS_MAX))
+    assert listed.counts(REPORT_VALID_S) == {}
