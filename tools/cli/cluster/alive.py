@@ -47,6 +47,7 @@ it does, do not stop another server. Exit status: 0 alive, 1 the cluster is degr
 )
 @click.argument("server", metavar="HOST:PORT")
 @click.option("--whole", is_flag=True, help="Also check that the cluster is not degraded.")
+@click.option("--archive", is_flag=True, help="Also check that the archive has all its copies.")
 @click.option(
     "--cluster",
     envvar="CORFU_CLUSTER",
@@ -65,16 +66,24 @@ it does, do not stop another server. Exit status: 0 alive, 1 the cluster is degr
     metavar="SECONDS",
     help="Wait at most this long for a response.",
 )
-def alive(server: str, whole: bool, cluster: str | None, key: str | None, timeout: float) -> None:
-    """Check whether one replica or storage unit responds."""
+def alive(
+    server: str, whole: bool, archive: bool, cluster: str | None, key: str | None, timeout: float
+) -> None:
+    """Check whether one replica, storage unit or archiver responds."""
     try:
         address = parse_address(server)
     except UsageError as error:
         raise click.UsageError(str(error)) from error
     if whole and not cluster:
         raise click.UsageError("--whole needs --cluster, or CORFU_CLUSTER")
+    if archive and not cluster:
+        raise click.UsageError("--archive needs --cluster, or CORFU_CLUSTER")
     if not probe(address, timeout):
         raise CommandError(f"no server answers at {address}", Status.UNAVAILABLE)
+    if archive and cluster:
+        from .archive_copies import require_all_copies
+
+        require_all_copies(cluster, key, timeout)
     if whole and cluster:
         # Imported here to keep the plain probe cheap: it runs every few seconds.
         from corfu.tools.cli.clients.admin_client import with_any_key

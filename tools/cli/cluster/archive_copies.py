@@ -1,0 +1,31 @@
+"""The check of `corfu alive --archive`, which is the readiness probe of archivers."""
+
+from __future__ import annotations
+
+from corfu.addresses import parse_addresses
+from corfu.tools.cli.clients.admin_client import AdminClient, with_any_key
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import use_key
+from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.reports.status_archive import read_archive
+
+
+def require_all_copies(cluster: str, key: str | None, timeout_s: float) -> None:
+    """Raise CommandError unless the archive is off, or enough archivers have every file."""
+
+    async def check(client: AdminClient) -> None:
+        health = await client.health(cluster, timeout_s)
+        leader = health.leader_address
+        counts = await client.counts([leader] if leader else [])
+        if leader in counts and not counts[leader].get("has_archive"):
+            return
+        archive = await read_archive(client, health, counts)
+        if archive is None or archive.copies is None:
+            raise CommandError("degraded: no leader reports the state of the archive", Status.NO)
+        if archive.copies < (wanted := archive.status.config.copies):
+            text = f"degraded: only {archive.copies} of {wanted} archivers have every file"
+            raise CommandError(text, Status.NO)
+
+    if key is not None:
+        use_key(key)
+    run(with_any_key(parse_addresses(cluster), check))
