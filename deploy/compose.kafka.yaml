@@ -24,6 +24,8 @@ x-gateway: &gateway
   # On SIGTERM a gateway hands its partitions and groups over to the other one.
   stop_signal: SIGTERM
   stop_grace_period: 30s
+  # Docker's default never rotates the log.
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}}
   ulimits: {nofile: 65536}
   read_only: true
   cap_drop: [ALL]
@@ -32,7 +34,7 @@ x-gateway: &gateway
     CORFU_CLUSTER: 172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700
   # A gateway starts listening only when it is ready to serve.
   healthcheck:
-    test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 9092))"]
+    test: [CMD, python, -c, "import socket; s = socket.create_connection(('127.0.0.1', 9092), 5); s.shutdown(1); s.recv(1)"]
     interval: 10s
     timeout: 5s
     retries: 3

@@ -23,6 +23,8 @@ x-server: &server
   restart: unless-stopped
   stop_signal: SIGTERM
   stop_grace_period: 30s
+  # Docker's default never rotates the log.
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}}
   ulimits: {nofile: 65536}
   read_only: true
   cap_drop: [ALL]

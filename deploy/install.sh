@@ -53,11 +53,13 @@ command -v systemctl > /dev/null || refuse "systemctl not found: start the serve
     refuse "a Kinesis gateway needs the kinesis extra: run $corfu/bin/pip install 'WHEEL[kinesis]'"
 [ ! -e services/corfu-pulsar@.service ] || "$corfu/bin/python" -c 'import avro, granian' 2> /dev/null ||
     refuse "a Pulsar gateway needs the pulsar extra: run $corfu/bin/pip install 'WHEEL[pulsar]'"
+[ ! -e services/corfu-console@.service ] || "$corfu/bin/python" -c 'import starlette, uvicorn' 2> /dev/null ||
+    refuse "the console needs the console extra: run $corfu/bin/pip install 'WHEEL[console]'"
 [ "${RESTORE_S3:-${S3:-false}}" = false ] || "$corfu/bin/python" -c 'import obstore' 2> /dev/null ||
     refuse "S3 needs the s3 extra: run $corfu/bin/pip install 'WHEEL[s3]'"
 
 CORFU_KEY=
-for key in cluster.key gateway.key mirror.key mirror-*.key; do
+for key in cluster.key gateway.key console.key backup.key mirror.key mirror-*.key; do
     [ ! -e "$key" ] || [ ! -e "/etc/corfu/$key" ] || cmp -s "$key" "/etc/corfu/$key" ||
         refuse "/etc/corfu/$key already exists and differs from $PWD/$key: remove the obsolete one"
 done
@@ -86,7 +88,7 @@ for server in $SERVERS; do
     set -- --first-start "first-start/$name" --journal-mb "$JOURNAL_MB"
     case "$replaced " in *" $name "*) set -- "$@" --replace ;; esac
     # The user corfu must be able to reach the folder, whatever root's umask is.
-    if [ "${name%-*}" != archiver ]; then
+    if [ "${name%-*}" = sequencer ] || [ "${name%-*}" = storage ]; then
         format "$@" bootstrap.json "$name" "$folder"
     elif [ -e "first-start/$name" ]; then
         # Only a restore puts files into an archiver's folder before it starts.
@@ -96,9 +98,9 @@ for server in $SERVERS; do
         (umask 022 && mkdir -p "$folder")
     fi
     chmod 750 "$folder"
-    # A running archiver renames and deletes files, which would make a recursive chown fail.
+    # A running archiver or backup renames and deletes files, which would make a recursive chown fail.
     case $name in
-    archiver-*) chown corfu:corfu "$folder" ;;
+    archiver-* | backup-*) chown corfu:corfu "$folder" ;;
     *) chown -R corfu:corfu "$folder" ;;
     esac
 done
@@ -111,7 +113,7 @@ for file in services/*.service services/*.service.d/*.conf; do
     mkdir -p "$(dirname "$target")"
     sed "/^ExecStart=/s|=/opt/corfu/|=$corfu/|" "$file" > "$target"
 done
-for key in cluster.key gateway.key mirror.key mirror-*.key; do
+for key in cluster.key gateway.key console.key backup.key mirror.key mirror-*.key; do
     [ -e "$key" ] || continue
     [ -e "/etc/corfu/$key" ] || install -m 600 "$key" /etc/corfu/
     sync "/etc/corfu/$key" /etc/corfu
@@ -126,13 +128,20 @@ if [ -e s3.env ]; then
     echo "moved s3.env to /etc/corfu"
     has_new_credentials=true
 elif [ "${S3:-false}" = true ] && [ ! -e /etc/corfu/s3.env ]; then
-    echo "the archiver needs credentials for S3: write the AWS_* variables into $PWD/s3.env, and run this script again"
+    case $SERVERS in *backup-1:\ * | *backup-1:) role=backup ;; *) role=archiver ;; esac
+    echo "the $role needs credentials for S3: write the AWS_* variables into $PWD/s3.env, and run this script again"
 fi
-if [ -e pulsar.pem ]; then
-    install -m 640 -g corfu pulsar.pem /etc/corfu/
-    sync /etc/corfu/pulsar.pem /etc/corfu
-    rm pulsar.pem
-    echo "moved pulsar.pem to /etc/corfu: restart a running Pulsar gateway to use it"
+for file in pulsar.pem console.pem; do
+    [ -e $file ] || continue
+    install -m 640 -g corfu $file /etc/corfu/
+    sync /etc/corfu/$file /etc/corfu
+    rm $file
+    echo "moved $file to /etc/corfu"
+done
+if [ -e console-token.env ]; then
+    [ -e /etc/corfu/console-token.env ] || install -m 600 console-token.env /etc/corfu/
+    rm console-token.env
+    echo "the console's token is in /etc/corfu/console-token.env"
 fi
 
 started=
@@ -143,13 +152,15 @@ for server in $SERVERS; do
     cmp -s "etc/$name.env" "/etc/corfu/$name.env" || echo "kept /etc/corfu/$name.env, which differs from etc/$name.env"
     role=${name%%-*} needs_key=false needs_source_key=false
     case $role in kinesis | pulsar) key=gateway ;; *) key=$role ;; esac
-    case $key in gateway | mirror) needs_key=$KEYS ;; esac
+    case $key in gateway | mirror | console | backup) needs_key=$KEYS ;; esac
+    case $key in console) rights=reader ;; backup) rights=admin ;; *) rights=writer ;; esac
+    case $role in pulsar) tls=${PULSAR_TLS:-false} ;; console) tls=${CONSOLE_TLS:-false} ;; *) tls=false ;; esac
     case " ${SOURCE_KEYS:-} " in *" $name.key "*) needs_source_key=true ;; esac
     if [ "$needs_key" = true ] && [ ! -e "/etc/corfu/$key.key" ]; then
-        echo "$name needs a key: once the cluster runs, run corfu key create writer $key --file $key.key,"
+        echo "$name needs a key: once the cluster runs, run corfu key create $rights $key --file $key.key,"
         echo "copy that file into $PWD, and run this script again"
-    elif [ "$role" = pulsar ] && [ "${PULSAR_TLS:-false}" = true ] && [ ! -e /etc/corfu/pulsar.pem ]; then
-        echo "$name needs a TLS certificate and its private key: copy both to $PWD/pulsar.pem, and run this script again"
+    elif [ "$tls" = true ] && [ ! -e "/etc/corfu/$role.pem" ]; then
+        echo "$name needs a TLS certificate and its private key: copy both to $PWD/$role.pem, and run this script again"
     elif [ $needs_source_key = true ] && [ ! -e "/etc/corfu/$name.key" ]; then
         echo "$name needs a reader key of its source: copy it to $PWD/$name.key, and run this script again"
     else
@@ -157,7 +168,7 @@ for server in $SERVERS; do
     fi
 done
 systemctl daemon-reload
-[ $has_new_credentials = false ] || systemctl try-restart 'corfu-archiver@*'
+[ $has_new_credentials = false ] || systemctl try-restart 'corfu-archiver@*' 'corfu-backup@*'
 if [ -n "$started" ]; then
     # shellcheck disable=SC2086 # word splitting is intended
     systemctl enable --now $started

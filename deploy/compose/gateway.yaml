@@ -6,7 +6,7 @@
     secrets: [{source: gateway.key, target: corfu.key}$more_secrets]
     # A gateway starts listening only when it is ready to serve.
     healthcheck:
-      test: [CMD, python, -c, "import socket; socket.create_connection(('$host', $port))"]
+      test: [CMD, python, -c, "$probe"]
       interval: 20s
       timeout: 10s
       retries: 3

@@ -27,13 +27,15 @@ x-server: &server
   # On SIGTERM a server makes accepted requests durable and answers them, in well under a second.
   stop_signal: SIGTERM
   stop_grace_period: 30s
+  # Docker's default never rotates the log.
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}}
   ulimits: {nofile: 65536}
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   secrets: [corfu.key]
   environment: &cluster
-    CORFU_CLUSTER: $cluster
+    CORFU_CLUSTER: "$cluster"
     CREDENTIALS_DIRECTORY: /run/secrets
 
 # Formats a data folder on the server's first start, and later only checks that the folder is still there.

@@ -7,7 +7,7 @@ metadata:
   namespace: $namespace
   labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
 spec:
-  clusterIP: None
+$ip_family  clusterIP: None
   publishNotReadyAddresses: true
   selector: {corfu-log/set: $name-archiver}
   ports:
@@ -37,6 +37,8 @@ spec:
   replicas: $count
   ordinals: {start: 1}
   podManagementPolicy: Parallel
+  # A change takes effect with: corfu deploy restart FILE --for kubernetes
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {corfu-log/set: $name-archiver}
   template:
@@ -66,7 +68,7 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
       containers:
         - name: server
           image: $image
-          command: [corfu, archive, serve, --data, /data/archive, --listen, "0.0.0.0:$port",
+          command: [corfu, archive, serve, --data, /data/archive, --listen, "$wildcard:$port",
                     --advertise, "$$(POD).$name-archiver.$namespace.svc:$port"]
           env:
             - name: POD
@@ -80,15 +82,20 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
             - {name: archive, protocol: UDP, containerPort: $port}
           # Without keys, an archiver listens only once a replica has told it the cluster's id.
           startupProbe:
-            exec: {command: [corfu, alive, "127.0.0.1:$port"]}
+            exec: {command: [corfu, alive, "$loopback:$port"]}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 720
           livenessProbe:
-            exec: {command: [corfu, alive, "127.0.0.1:$port"]}
+            exec: {command: [corfu, alive, "$loopback:$port"]}
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 6
+          # The disruption budget then allows no eviction while a copy of the archive is incomplete.
+          readinessProbe:
+            exec: {command: [corfu, alive, "$loopback:$port", --archive]}
+            periodSeconds: 10
+            timeoutSeconds: 8
           resources:
             requests: {cpu: 500m, memory: 1Gi}
           volumeMounts:

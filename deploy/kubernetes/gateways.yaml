@@ -7,7 +7,7 @@ metadata:
   namespace: $namespace
   labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
 spec:
-  clusterIP: None
+$ip_family  clusterIP: None
   # A gateway is assigned partitions before its readiness probe has run, so its name must already resolve.
   publishNotReadyAddresses: true
   selector: {corfu-log/set: $name-gateway}
@@ -68,7 +68,7 @@ spec:
       containers:
         - name: server
           image: $image
-          command: [corfu, gateway, kafka, --listen, "0.0.0.0:$port",
+          command: [corfu, gateway, kafka, --listen, "$wildcard:$port",
                     --advertise, "$$(POD).$name-gateway.$namespace.svc:$port"]
           env:
             - name: POD
@@ -79,6 +79,13 @@ spec:
             - {name: kafka, containerPort: $port}
           # A gateway starts listening only when it is ready to serve.
           readinessProbe: {tcpSocket: {port: kafka}, periodSeconds: 5}
+          startupProbe: {tcpSocket: {port: kafka}, periodSeconds: 5, failureThreshold: 720}
+          # The kernel accepts connections even for a hung process, so wait until the gateway closes one.
+          livenessProbe:
+            exec: {command: [python, -c, "$probe"]}
+            periodSeconds: 20
+            timeoutSeconds: 10
+            failureThreshold: 6
           resources:
             requests: {cpu: 500m, memory: 512Mi}
           volumeMounts:

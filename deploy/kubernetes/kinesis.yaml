@@ -7,7 +7,7 @@ metadata:
   namespace: $namespace
   labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
 spec:
-  selector: {corfu-log/set: $name-kinesis}
+$ip_family  selector: {corfu-log/set: $name-kinesis}
   ports:
     - {name: kinesis, port: $port}
 ---
@@ -62,7 +62,7 @@ spec:
       containers:
         - name: server
           image: $image
-          command: [corfu, gateway, kinesis, --listen, "0.0.0.0:$port"]
+          command: [corfu, gateway, kinesis, --listen, "$wildcard:$port"]
           env:
             - {name: CORFU_CLUSTER, value: "$cluster"}
             - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
@@ -70,6 +70,13 @@ spec:
             - {name: kinesis, containerPort: $port}
           # A gateway starts listening only when it is ready to serve.
           readinessProbe: {tcpSocket: {port: kinesis}, periodSeconds: 5}
+          startupProbe: {tcpSocket: {port: kinesis}, periodSeconds: 5, failureThreshold: 720}
+          # The kernel accepts connections even for a hung process, so wait until the gateway closes one.
+          livenessProbe:
+            exec: {command: [python, -c, "$probe"]}
+            periodSeconds: 20
+            timeoutSeconds: 10
+            failureThreshold: 6
           resources:
             requests: {cpu: 500m, memory: 768Mi}
           volumeMounts:

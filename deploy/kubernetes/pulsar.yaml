@@ -7,7 +7,7 @@ metadata:
   namespace: $namespace
   labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
 spec:
-  clusterIP: None
+$ip_family  clusterIP: None
   # A gateway is assigned topics before its readiness probe has run, so its name must already resolve.
   publishNotReadyAddresses: true
   selector: {corfu-log/set: $name-pulsar}
@@ -69,7 +69,7 @@ spec:
       containers:
         - name: server
           image: $image
-          command: [corfu, gateway, pulsar, --listen, "0.0.0.0:$port", --http-listen, "0.0.0.0:$http_port",
+          command: [corfu, gateway, pulsar, --listen, "$wildcard:$port", --http-listen, "$wildcard:$http_port",
                     --advertise, "$$(POD).$name-pulsar.$namespace.svc:$port"$options]
           env:
             - name: POD
@@ -81,6 +81,13 @@ spec:
             - {name: admin, containerPort: $http_port}
           # A gateway starts listening only when it is ready to serve.
           readinessProbe: {tcpSocket: {port: pulsar}, periodSeconds: 5}
+          startupProbe: {tcpSocket: {port: pulsar}, periodSeconds: 5, failureThreshold: 720}
+          # The kernel accepts connections even for a hung process, so wait until the gateway closes one.
+          livenessProbe:
+            exec: {command: [python, -c, "$probe"]}
+            periodSeconds: 20
+            timeoutSeconds: 10
+            failureThreshold: 6
           resources:
             requests: {cpu: 500m, memory: 1Gi}
           volumeMounts:

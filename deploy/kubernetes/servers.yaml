@@ -11,8 +11,11 @@ spec:
   replicas: $count
   # A pod's ordinal is the id of its server.
   ordinals: {start: $first}
-  # No pod is ready until all are running. Upgrades still replace one pod at a time.
+  # No pod is ready until all are running.
   podManagementPolicy: Parallel
+  # Kubernetes would roll all StatefulSets at once, whatever the disruption budget says. A change
+  # therefore stops no pod, and takes effect with: corfu deploy restart FILE --for kubernetes
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: $selector
   template:
@@ -78,17 +81,17 @@ $command
             - {name: log, protocol: UDP, containerPort: $port}
           # A server recovers its journal before it responds. An hour is longer than any recovery takes.
           startupProbe:
-            exec: {command: [corfu, alive, "127.0.0.1:$port"]}
+            exec: {command: [corfu, alive, "$loopback:$port"]}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 720
           livenessProbe:
-            exec: {command: [corfu, alive, "127.0.0.1:$port"]}
+            exec: {command: [corfu, alive, "$loopback:$port"]}
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 6
           readinessProbe:
-            exec: {command: [corfu, alive, "127.0.0.1:$port", --whole]}
+            exec: {command: [corfu, alive, "$loopback:$port", --whole]}
             periodSeconds: 10
             timeoutSeconds: 8
           resources:

@@ -12,7 +12,7 @@ metadata:
   namespace: $namespace
   labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
 spec:
-  clusterIP: None
+$ip_family  clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/instance: $name, corfu-log/server: "yes"}
   ports:
@@ -71,9 +71,11 @@ metadata:
   namespace: $namespace
   labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
 spec:
+$ip_family  # /metrics must stay reachable while the cluster has no leader.
+  publishNotReadyAddresses: true
   selector: {app.kubernetes.io/instance: $name, corfu-log/server: "no"}
   ports:
-    - {name: http, port: 9780}
+    - {name: http, port: $console_port}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -102,21 +104,22 @@ spec:
       containers:
         - name: console
           image: $image
-          command: [corfu, console, --listen, "0.0.0.0:9780"]
+          command: [corfu, console, --listen, "$wildcard:$console_port"$console_options]
           env:
             - {name: CORFU_CLUSTER, value: "$cluster"}
             - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
             - name: CORFU_CONSOLE_TOKEN
               valueFrom: {secretKeyRef: {name: $name-console, key: token}}
           ports:
-            - {name: http, containerPort: 9780}
-          livenessProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 10, failureThreshold: 6}
+            - {name: http, containerPort: $console_port}
+          livenessProbe: {httpGet: {path: /livez, port: http, scheme: $console_scheme}, periodSeconds: 10, failureThreshold: 6}
           # Returns 503 while the cluster has no leader.
-          readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 10, timeoutSeconds: 5}
+          readinessProbe: {httpGet: {path: /readyz, port: http, scheme: $console_scheme}, periodSeconds: 10, timeoutSeconds: 5}
           resources:
             requests: {cpu: 50m, memory: 100Mi}
           volumeMounts:
             - {name: key, mountPath: /run/corfu, readOnly: true}
+            - {name: tls, mountPath: /run/tls, readOnly: true}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -125,3 +128,5 @@ spec:
         # Optional, because the console's key can be created only once the cluster is running.
         - name: key
           secret: {secretName: $name-console-key, optional: true, defaultMode: 0440}
+        - name: tls
+          secret: {secretName: $name-console-tls, optional: $is_console_plaintext, defaultMode: 0440}

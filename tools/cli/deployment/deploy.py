@@ -52,6 +52,8 @@ def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> di
         "pulsar": [{"id": id_, "address": str(at)} for id_, at in placement.pulsar.items()],
         "archivers": [{"id": id_, "address": str(at)} for id_, at in placement.archivers.items()],
         "mirrors": [{"name": name, "hosts": plan.hosts_of(name)} for name in plan.mirrors],
+        "consoles": plan.hosts_with("console"),
+        "backup": plan.backup_store,
         "zones": placement.zones,
         "delete": [str(each) for each in files_to_delete(folder)] if folder else [],
     }
@@ -93,8 +95,8 @@ cluster.toml:
   "10.0.0.3" = {replica = true, units = 2, zone = "c"}
 
 Hosts are names or IP addresses that all other machines can reach. Units that are in no chain are
-spares. Zones, Kafka gateways, Kinesis gateways (kinesis = true), Pulsar gateways (pulsar = true)
-and archivers (archiver = true) are optional.
+spares. Zones, Kafka gateways, Kinesis gateways (kinesis = true), Pulsar gateways (pulsar = true),
+archivers (archiver = true), consoles (console = true) and a backup (backup = true) are optional.
 
 \b
 Other settings, above [machines]:
@@ -103,6 +105,8 @@ Other settings, above [machines]:
   together = true       # units of a chain may share a machine
   image = "corfu-log"   # the container image
   archive_store = "s3://bucket/prefix"         # in place of the archivers' folders
+  backup_store = "s3://bucket/backup"          # or a folder; you can also set backup_keep = "7d"
+  ipv6 = true           # the hosts' names, or the pods, have IPv6 addresses
 Above [machines], or for one machine:
   replica_port = 9700   # UDP
   unit_port = 9710      # UDP; a machine's further units use 9711 and up
@@ -110,6 +114,7 @@ Above [machines], or for one machine:
   kinesis_port = 4567   # TCP
   pulsar_port = 6650    # TCP, and pulsar_http_port = 8080 for the admin API
   archiver_port = 9900  # UDP
+  console_port = 9780   # TCP
   data = "/srv/corfu"   # holds a data folder for each server
 For one machine:
   unit_data = ["/mnt/disk1", "/mnt/disk2"]     # in place of data, one for each unit
@@ -175,6 +180,9 @@ def init(
             f"keys = true at the top of {file}, or keys = false if that is intended",
             err=True,
         )
+    if restore_url is not None and restore_url.rstrip("/") == (plan.backup_store or "").rstrip("/"):
+        text = f"{file}: the restored cluster has a new id, so it needs another backup_store"
+        raise CommandError(text, Status.USAGE)
     source = None
     if restore_url is not None:
         source = run(choose_restore(restore_url, restore_end, plan, placement, how))
@@ -215,11 +223,7 @@ def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
         plan = parse_plan(text)
         if how == "kubernetes":
             return plan, pods(plan, name)
-        check_hosts(
-            host
-            for host, each in plan.machines.items()
-            if any((each.replica, each.units, each.has_gateway, each.archiver, each.mirrors))
-        )
+        check_hosts(plan.hosts_with("is_used"), ipv6=plan.ipv6)
         if how == "systemd":
             check_for_systemd(plan)
         return plan, place(plan)

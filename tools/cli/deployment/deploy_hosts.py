@@ -34,12 +34,12 @@ def address_of(host: str, port: int) -> Address:
         raise PlanError(text, ("machines", host)) from None
 
 
-def check_hosts(hosts: Iterable[str]) -> None:
+def check_hosts(hosts: Iterable[str], *, ipv6: bool | None = None) -> None:
     """Check that every machine can send datagrams to every other one. Names are not resolved.
 
     Raises:
         PlanError: A host is not the address of one machine, is listed twice, is loopback while
-            another is not, or has another IP version than the others.
+            another is not, or has another IP version than the others, or than `ipv6` requires.
     """
     addresses = {host: address_of(host, 1) for host in hosts}
     remote = [host for host, address in addresses.items() if not _is_local(address)]
@@ -54,6 +54,9 @@ def check_hosts(hosts: Iterable[str]) -> None:
         if remote and host not in remote:
             text = f"{host} is a loopback address, which {remote[0]} cannot reach: {_FIX}"
             raise PlanError(text, path)
+        if host in numeric and ipv6 not in (None, ":" in host):
+            text = f"{host} is {_version(host)}: remove the setting ipv6, or change the address"
+            raise PlanError(text, ("ipv6",))
         if host in numeric and _version(host) != _version(numeric[0]):
             raise PlanError(
                 f"{host} is {_version(host)}, but {numeric[0]} is {_version(numeric[0])}, and a "

@@ -16,9 +16,10 @@ from corfu.errors import UsageError
 from corfu.sequencer.state.model import encode_bootstrap
 from corfu.types import Address, ClusterId
 
-from .deploy_machines import create_cluster, template
+from .deploy_machines import create_cluster, tcp_probe, template
 from .deploy_plan import ClusterPlan, Placement, place
 from .deploy_restore import RestoreSource, with_restore
+from .deploy_toml import PlanError
 
 _RESTORE_ENV = "          envFrom: [{{secretRef: {{name: {}-s3, optional: true}}}}]\n"
 """Gives the containers that format data folders the credentials for the backup."""
@@ -41,7 +42,9 @@ _UNUSED = (
     "pulsar_http_port",
     "archiver_port",
     "archiver_data",
+    "console_port",
 )
+_TLS_OPTIONS = ", --tls-cert, /run/tls/tls.crt, --tls-key, /run/tls/tls.key"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +76,9 @@ def pods(plan: ClusterPlan, name: str) -> Placement:
             f"{name!r} is not a valid Kubernetes name (up to 40 of a-z, 0-9 and -): "
             "choose another with -o"
         )
+    if plan.backup_folder:
+        text = "Kubernetes can restore only from S3: set backup_store to s3://BUCKET/PREFIX"
+        raise PlanError(text, ("backup_store",))
     found: dict[str, dict[int, Address]] = {"sequencer": {}, "storage": {}}
     zones: dict[str, str] = {}
     for group in _stateful_sets(plan, name):
@@ -148,18 +154,27 @@ def write_for_kubernetes(
         "is_open": json.dumps(not plan.keys),
         "restore_env": _RESTORE_ENV.format(folder.name) if source else "",
         "keys_flag": "--require-keys, " if plan.keys else "",
+        "wildcard": _wildcard(plan),
+        "loopback": "[::1]" if plan.is_ipv6 else "127.0.0.1",
+        "ip_family": "  ipFamilies: [IPv6]\n" if plan.is_ipv6 else "",
     }
-    text = template("kubernetes/shared").substitute(values)
+    text = template("kubernetes/shared").substitute(values | _console_values(plan))
     for group in _stateful_sets(plan, folder.name):
         own = _template_values(plan, placement, group, _domain(plan, folder.name))
         text += template("kubernetes/servers").substitute(values | own)
     if placement.gateways:
         text += template("kubernetes/gateways").substitute(
-            values, count=len(placement.gateways), port=plan.gateway_port
+            values,
+            count=len(placement.gateways),
+            port=plan.gateway_port,
+            probe=_probe(plan, plan.gateway_port),
         )
     if placement.kinesis:
         text += template("kubernetes/kinesis").substitute(
-            values, count=len(placement.kinesis), port=plan.kinesis_port
+            values,
+            count=len(placement.kinesis),
+            port=plan.kinesis_port,
+            probe=_probe(plan, plan.kinesis_port),
         )
     if placement.pulsar:
         text += template("kubernetes/pulsar").substitute(values | _pulsar_values(plan, placement))
@@ -173,19 +188,40 @@ def write_for_kubernetes(
             command=json.dumps(["corfu", "mirror", "run", *mirror.arguments(name)]),
             is_source_open=json.dumps(not plan.needs_source_key(name)),
         )
+    if plan.backup_store:
+        command = ["corfu", "backup", "create", plan.backup_store, *plan.backup_options]
+        text += template("kubernetes/backup").substitute(values, command=json.dumps(command))
     (folder / "kubernetes.yaml").write_text(text)
     return bootstrap.cluster
+
+
+def _wildcard(plan: ClusterPlan) -> str:
+    return "[::]" if plan.is_ipv6 else "0.0.0.0"  # noqa: S104
+
+
+def _probe(plan: ClusterPlan, port: int) -> str:
+    return tcp_probe(Address("::1" if plan.is_ipv6 else "127.0.0.1", port))
+
+
+def _console_values(plan: ClusterPlan) -> dict[str, object]:
+    return {
+        "console_port": plan.console_port,
+        "console_options": _TLS_OPTIONS if plan.console_tls else "",
+        "console_scheme": "HTTPS" if plan.console_tls else "HTTP",
+        "is_console_plaintext": json.dumps(not plan.console_tls),
+    }
 
 
 def _pulsar_values(plan: ClusterPlan, placement: Placement) -> dict[str, object]:
     options = ", --plaintext-tokens" if plan.keys else ""
     if plan.has_pulsar_tls:
-        options = ", --tls-cert, /run/tls/tls.crt, --tls-key, /run/tls/tls.key"
+        options = _TLS_OPTIONS
     return {
         "count": len(placement.pulsar),
         "port": plan.pulsar_port,
         "http_port": plan.pulsar_http_port,
         "options": options,
+        "probe": _probe(plan, plan.pulsar_port),
         "is_plaintext": "false" if plan.has_pulsar_tls else "true",
     }
 
@@ -219,7 +255,7 @@ def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[_StatefulSet]:
     for number, chain in enumerate(machines.chains):
         about = f"The storage units of chain {number} in the initial layout."
         groups.append((f"chain-{number}", about, [machines.units[id_] for id_ in chain]))
-    about = "Spares, which replace failed units. To add more: kubectl scale --replicas"
+    about = "Spares, which replace failed units. To add more, raise replicas here and apply."
     groups.append(("spare", about, [machines.units[id_] for id_ in machines.spares]))
     next_id = {"sequencer": 1, "storage": 1}
     for group, about, addresses in groups:
@@ -256,7 +292,13 @@ def _template_values(
     """Return the template values that differ between StatefulSets."""
     is_unit = group.role == "storage"
     port = _port(plan, group.role)
-    command = [f"corfu-{group.role}", "start", "/data/server", "--listen", f"0.0.0.0:{port}"]
+    command = [
+        f"corfu-{group.role}",
+        "start",
+        "/data/server",
+        "--listen",
+        f"{_wildcard(plan)}:{port}",
+    ]
     command += ["--advertise", f"$(POD).{domain}:{port}"]
     if is_unit:
         command += ["--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb)]

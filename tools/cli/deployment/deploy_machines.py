@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from importlib import resources
 from importlib.resources.abc import Traversable
 from pathlib import Path, PurePosixPath
+from secrets import token_urlsafe
 from string import Template
 from typing import NamedTuple
 
@@ -31,6 +32,8 @@ S3_ENVIRONMENT_FILE = "s3.env"
 """Holds the credentials for S3. The operator writes it; no generated file has them."""
 PULSAR_TLS_FILE = "pulsar.pem"
 """Holds the certificate chain and the private key of a Pulsar gateway. The operator writes it."""
+CONSOLE_TLS_FILE = "console.pem"
+CONSOLE_TOKEN_FILE = "console-token.env"  # noqa: S105 - a file name
 FIRST_START_FOLDER = "first-start"
 """Holds an empty file for each server that has not been formatted. Formatting deletes the file."""
 
@@ -48,8 +51,9 @@ class _Server(NamedTuple):
 
     Attributes:
         options: The options of the command that starts it.
-        local: The address at which its own machine reaches it. None for a mirror.
+        local: The address at which its own machine reaches it. None for a mirror or a backup.
         data: The parent of its data folder. None for the platform's default, or if it has none.
+            For a backup, the folder itself.
     """
 
     role: str
@@ -61,26 +65,32 @@ class _Server(NamedTuple):
     @property
     def has_folder(self) -> bool:
         """Whether it has a data folder. Gateways and mirrors keep their state in the log."""
-        return self.role not in (*_GATEWAY_COMMANDS, "mirror")
+        return self.role in ("sequencer", "storage", "archiver") or self.data is not None
 
     @property
     def command(self) -> tuple[str, ...]:
         """The command that starts a server with a data folder, up to the path of that folder."""
+        if self.role == "backup":
+            return "corfu", "backup", "create"
         if self.role == "archiver":
             return "corfu", "archive", "serve", "--data"
         return f"corfu-{self.role}", "start"
 
-    def needs_tls(self, plan: ClusterPlan) -> bool:
-        """Return True if it needs `PULSAR_TLS_FILE`."""
-        return self.role == "pulsar" and plan.has_pulsar_tls
+    def tls_file(self, plan: ClusterPlan) -> str | None:
+        """Return the name of the file with its certificate, if it uses TLS."""
+        if self.role == "pulsar" and plan.has_pulsar_tls:
+            return PULSAR_TLS_FILE
+        return CONSOLE_TLS_FILE if self.role == "console" and plan.console_tls else None
 
     def options_with_tls(self, plan: ClusterPlan, folder: str) -> tuple[str, ...]:
-        """Return its options, given the folder in which the platform puts `PULSAR_TLS_FILE`."""
-        tls = ("--tls-cert", f"{folder}/{PULSAR_TLS_FILE}") if self.needs_tls(plan) else ()
-        return *self.options, *tls
+        """Return its options, given the folder in which the platform puts its `tls_file`."""
+        file = self.tls_file(plan)
+        return *self.options, *(("--tls-cert", f"{folder}/{file}") if file else ())
 
     def folder(self, default: str) -> str:
         """Return the path of its data folder."""
+        if self.role == "backup" and self.data:
+            return self.data
         return f"{(self.data or default).rstrip('/')}/{self.name}"
 
 
@@ -92,6 +102,7 @@ def source_key_file(mirror: str) -> str:
 def check_for_systemd(plan: ClusterPlan) -> None:
     """Raise PlanError for a data folder that the services could not access."""
     folders: list[tuple[KeyPath, str | None]] = [(("data",), plan.data)]
+    folders.append((("backup_store",), plan.backup_folder))
     for host, machine in plan.machines.items():
         folders.append((("machines", host, "data"), machine.data))
         folders.append((("machines", host, "archiver_data"), machine.archiver_data))
@@ -127,7 +138,7 @@ def write_for_systemd(
         for server in servers:
             _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", services)
             options = f"CORFU_OPTIONS={' '.join(server.options_with_tls(plan, '/etc/corfu'))}\n"
-            if server.role in (*_GATEWAY_COMMANDS, "archiver", "mirror"):
+            if server.role not in ("sequencer", "storage"):
                 options = f"CORFU_CLUSTER={placement.cluster}\n{options}"
             (machine / "etc" / f"{server.name}.env").write_text(options)
             data = server.folder(_SYSTEMD_DATA) if server.has_folder else ""
@@ -139,6 +150,7 @@ def write_for_systemd(
                 command = " ".join(server.command)
                 (drop_in / "data.conf").write_text(text.substitute(command=command, folder=data))
         uses_s3 = bool(plan.archive_store) and any(each.role == "archiver" for each in servers)
+        uses_s3 |= any(each.role == "backup" and not each.data for each in servers)
         source_keys = [
             source_key_file(name)
             for name in plan.machines[machine.name].mirrors
@@ -151,7 +163,7 @@ def write_for_systemd(
             f"KEYS={json.dumps(bool(plan.keys))}\n"
             f"S3={json.dumps(uses_s3)}\n"
             + (f"SOURCE_KEYS='{' '.join(source_keys)}'\n" if source_keys else "")
-            + ("PULSAR_TLS=true\n" if any(each.needs_tls(plan) for each in servers) else "")
+            + "".join(f"{each.role.upper()}_TLS=true\n" for each in servers if each.tls_file(plan))
             + ("RESTORE_S3=true\n" if source and source.is_from_s3 else "")
         )
     return cluster
@@ -172,19 +184,24 @@ def write_for_compose(
         secrets = {"corfu.key": CLUSTER_KEY_FILE}
         if any(server.role in _GATEWAY_COMMANDS for server in servers):
             secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
-        if any(server.needs_tls(plan) for server in servers):
-            secrets[PULSAR_TLS_FILE] = PULSAR_TLS_FILE
+        for server in servers:
+            key = f"{server.role}.key" if server.role in ("console", "backup") else None
+            secrets |= {name: name for name in (key, server.tls_file(plan)) if name}
         for mirror in plan.machines[machine.name].mirrors:
             secrets |= {name: name for name in (MIRROR_KEY_FILE, source_key_file(mirror))}
         for name in secrets.values():
             (machine / name).touch(0o600)
-        if source or any(server.role == "archiver" for server in servers):
+        if source or any(server.role in ("archiver", "backup") for server in servers):
             (machine / S3_ENVIRONMENT_FILE).touch(0o600)
         stateful = [server for server in servers if server.has_folder]
         owned = [f"./{name}:/owned/{name}" for name in secrets.values()]
         owned += [f"{server.folder('./data')}:/owned/{server.name}" for server in stateful]
         formatted = {"condition": "service_completed_successfully"}
-        formats = [f"format-{server.name}" for server in stateful if server.role != "archiver"]
+        formats = [
+            f"format-{server.name}"
+            for server in stateful
+            if server.role in ("sequencer", "storage")
+        ]
         text = template("compose/machine").substitute(
             image=plan.image,
             cluster=placement.cluster,
@@ -203,18 +220,36 @@ def template(name: str) -> Template:
     return Template((_FILES / f"{name}.yaml").read_text())
 
 
+def tcp_probe(address: Address) -> str:
+    """Return a Python program that succeeds if a TCP server, with or without TLS, is running.
+
+    The kernel accepts connections even for a hung process, so it waits for the server to close one.
+    """
+    connect = f"socket.create_connection(('{address.host}', {address.port}), 5)"
+    return f"import socket; s = {connect}; s.shutdown(1); s.recv(1)"
+
+
 def _compose_service(plan: ClusterPlan, server: _Server) -> str:
+    if server.role == "backup":
+        folder = ["/data"] if server.data else []
+        return template("compose/backup").substitute(
+            server=server.name,
+            command=json.dumps([*server.command, *folder, *server.options]),
+            volumes=json.dumps([f"{server.data}:{each}" for each in folder]),
+        )
     if server.local is None:
         command = json.dumps(["corfu", "mirror", "run", *server.options])
         return template("compose/mirror").substitute(server=server.name, command=command)
-    if server.role in _GATEWAY_COMMANDS:
-        options = server.options_with_tls(plan, "/run/secrets")
-        return template("compose/gateway").substitute(
+    if not server.has_folder:
+        kind, words = "console", []
+        if server.role in _GATEWAY_COMMANDS:
+            kind, words = "gateway", [_GATEWAY_COMMANDS[server.role]]
+        words += server.options_with_tls(plan, "/run/secrets")
+        return template(f"compose/{kind}").substitute(
             server=server.name,
-            command=json.dumps(["corfu", "gateway", _GATEWAY_COMMANDS[server.role], *options]),
-            more_secrets=f", {PULSAR_TLS_FILE}" if server.needs_tls(plan) else "",
-            host=server.local.host,
-            port=server.local.port,
+            command=json.dumps(["corfu", kind, *words]),
+            more_secrets=f", {file}" if (file := server.tls_file(plan)) else "",
+            probe=tcp_probe(server.local),
         )
     return template(
         "compose/archiver" if server.role == "archiver" else "compose/server"
@@ -256,15 +291,20 @@ def _write_common(
     key, bootstrap = create_cluster(plan, placement, folder)
     text = with_restore(encode_bootstrap(structs.replace(bootstrap, keys=key is not None)), source)
     found: dict[Path, list[_Server]] = {}
+    token = token_urlsafe(24)
     for host in plan.machines:
         machine, stateful = folder / host, list(_replicas_and_units(plan, placement, host))
         archivers = list(_archivers(plan, placement, host))
         servers = [*stateful, *archivers, *_gateways(plan, placement, host), *_mirrors(plan, host)]
+        servers += _console_and_backup(plan, host)
         if not servers:
             continue
         machine.mkdir()
         found[machine] = servers
-        # A machine with only gateways and mirrors gets neither the bootstrap nor the cluster key.
+        if plan.machines[host].console:
+            (machine / CONSOLE_TOKEN_FILE).touch(0o600)
+            (machine / CONSOLE_TOKEN_FILE).write_text(f"CORFU_CONSOLE_TOKEN={token}\n")
+        # A machine with only clients of the log gets neither the bootstrap nor the cluster key.
         if formatted := stateful + (archivers if source and source.fills_archivers else []):
             (machine / "bootstrap.json").write_text(f"{text}\n")
             (machine / FIRST_START_FOLDER).mkdir()
@@ -322,6 +362,21 @@ def _mirrors(plan: ClusterPlan, host: str) -> Iterator[_Server]:
         yield _Server("mirror", f"mirror-{name}", plan.mirrors[name].arguments(name), None)
 
 
+def console_address(plan: ClusterPlan, host: str) -> Address:
+    """Return the address of a machine's console."""
+    return address_of(host, plan.machines[host].console_port or plan.console_port)
+
+
+def _console_and_backup(plan: ClusterPlan, host: str) -> Iterator[_Server]:
+    if host in (hosts := plan.hosts_with("console")):
+        address = console_address(plan, host)
+        options, local = _listen(plan, address, address)
+        yield _Server("console", f"console-{hosts.index(host) + 1}", options[:2], local)
+    if plan.machines[host].backup and plan.backup_store:
+        url = () if plan.backup_folder else (plan.backup_store,)
+        yield _Server("backup", "backup-1", (*url, *plan.backup_options), None, plan.backup_folder)
+
+
 def _listen(
     plan: ClusterPlan, address: Address, advertised: Address
 ) -> tuple[tuple[str, ...], Address]:
@@ -330,7 +385,6 @@ def _listen(
         return ("--listen", str(address)), address
     # A name may later resolve to another address, and an advertised address may belong to another
     # interface, so listen on all addresses of the cluster's IP version.
-    is_ipv6 = any(":" in host for host in plan.machines)
-    wildcard, loopback = ("::", "::1") if is_ipv6 else ("0.0.0.0", "127.0.0.1")  # noqa: S104
+    wildcard, loopback = ("::", "::1") if plan.is_ipv6 else ("0.0.0.0", "127.0.0.1")  # noqa: S104
     options = ("--listen", str(Address(wildcard, address.port)), "--advertise", str(advertised))
     return options, Address(loopback, address.port)

@@ -16,7 +16,7 @@ from .deploy_hosts import address_of
 from .deploy_settings import PORT_MAX, check_settings
 from .deploy_toml import KeyPath, PlanError, load_toml
 
-_GATEWAY_PORTS = ("gateway_port", "kinesis_port", "pulsar_port", "pulsar_http_port")
+_TCP_PORTS = ("gateway_port", "kinesis_port", "pulsar_port", "pulsar_http_port", "console_port")
 
 
 class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -48,6 +48,15 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pulsar: bool = False
     pulsar_port: int | None = None
     pulsar_http_port: int | None = None
+    console: bool = False
+    console_port: int | None = None
+    backup: bool = False
+
+    @property
+    def is_used(self) -> bool:
+        """Whether it runs anything."""
+        servers = self.replica, self.units, self.archiver
+        return any((*servers, self.has_gateway, self.mirrors, self.console, self.backup))
 
     @property
     def has_gateway(self) -> bool:
@@ -123,6 +132,8 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         unit_port: The port of a machine's first unit. Further units use the next ports.
         data: The parent of the servers' data folders. None means the platform's default.
         archive_store: The URL of the archive in S3. None means the archivers' folders.
+        backup_store: The folder or the URL in S3 that the backup service writes to.
+        ipv6: Whether the servers use IPv6. None means yes if a host is an IPv6 address.
     """
 
     machines: dict[str, Machine]
@@ -145,6 +156,30 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pulsar_port: int = 6650
     pulsar_http_port: int = 8080
     pulsar_tls: bool | None = None
+    console_port: int = 9780
+    console_tls: bool = False
+    backup_store: str | None = None
+    backup_keep: str | None = None
+    ipv6: bool | None = None
+
+    @property
+    def is_ipv6(self) -> bool:
+        """Whether the servers listen on IPv6 addresses."""
+        return any(":" in host for host in self.machines) if self.ipv6 is None else self.ipv6
+
+    @property
+    def backup_folder(self) -> str | None:
+        """The `backup_store`, if it is a folder."""
+        return self.backup_store if (self.backup_store or "").startswith("/") else None
+
+    @property
+    def backup_options(self) -> tuple[str, ...]:
+        """The options of `corfu backup create`."""
+        return "--follow", *([f"--keep={self.backup_keep}"] if self.backup_keep else [])
+
+    def hosts_with(self, role: str) -> list[str]:
+        """Return the machines on which a setting such as `console` is true."""
+        return [host for host, machine in self.machines.items() if getattr(machine, role)]
 
     @property
     def has_pulsar_tls(self) -> bool:
@@ -217,7 +252,24 @@ def parse_plan(text: str) -> ClusterPlan:
             ("archive_store",),
         )
     _check_mirrors(plan)
+    _check_backup(plan)
     return plan
+
+
+def _check_backup(plan: ClusterPlan) -> None:
+    hosts, store = plan.hosts_with("backup"), plan.backup_store
+    if len(hosts) > 1:
+        text = f"only one process may write to a backup: remove backup = true from {hosts[1]}"
+        raise PlanError(text, ("machines", hosts[1], "backup"))
+    if hosts and not store:
+        text = f"{hosts[0]} runs the backup: set backup_store to a folder or an S3 URL, at the top"
+        raise PlanError(text, ("machines", hosts[0], "backup"))
+    if not hosts and (store or plan.backup_keep):
+        text = "no machine runs the backup: set backup = true on one"
+        raise PlanError(text, ("backup_store" if store else "backup_keep",))
+    if store and store.rstrip("/") == (plan.archive_store or "").rstrip("/"):
+        text = "backup_store is the same as archive_store: give the backup its own URL"
+        raise PlanError(text, ("backup_store",))
 
 
 def _check_mirrors(plan: ClusterPlan) -> None:
@@ -268,15 +320,16 @@ def _check_ports(plan: ClusterPlan, host: str) -> None:
             "archiver_port",
             ("machines", host, "archiver_port"),
         )
-    _check_gateway_ports(plan, host)
+    _check_tcp_ports(plan, host)
 
 
-def _check_gateway_ports(plan: ClusterPlan, host: str) -> None:
+def _check_tcp_ports(plan: ClusterPlan, host: str) -> None:
     machine, used = plan.machines[host], set()
-    for name in _GATEWAY_PORTS:
+    for name in _TCP_PORTS:
         if getattr(machine, name.partition("_")[0]):
             if (port := getattr(machine, name) or getattr(plan, name)) in used:
-                text = f"two gateway listeners of {host} would use port {port}: change {name}"
+                who = "the console and a gateway" if "console" in name else "two gateway listeners"
+                text = f"{who} of {host} would use port {port}: change {name}"
                 raise PlanError(text, ("machines", host, name))
             used.add(port)
 
@@ -290,7 +343,7 @@ def _check_machine(plan: ClusterPlan, host: str) -> None:
             f"{counted(len(machine.unit_data), 'folder')}: list one folder for each unit",
             (*path, "unit_data"),
         )
-    for name in (*_GATEWAY_PORTS, "gateway_advertise", "archiver_port", "archiver_data"):
+    for name in (*_TCP_PORTS, "gateway_advertise", "archiver_port", "archiver_data"):
         role = name.partition("_")[0]
         if getattr(machine, name) and not getattr(machine, role):
             text = f"{host} has {name} but no {role}: add {role} = true, or remove {name}"

@@ -84,6 +84,7 @@ _FOLDER = _text(
     r"(/(?!\.\.?(/|$))[A-Za-z0-9_.+-]+)+/?",
     'an absolute path of letters, digits and _ . + -, such as "/mnt/disk1/corfu"',
 )
+_WORD = _text(r"[A-Za-z0-9_.+:/=-]+", "letters, digits and _ . + : / = -")
 
 _QUANTITY = _text(
     r"\d+(\.\d+)?([KMGTPE]i|[kMGTPE]|[eE]\d+)?", 'a Kubernetes quantity, such as "100Gi"'
@@ -97,6 +98,7 @@ _DEFAULTS = {
     "pulsar_port": _PORT,
     "pulsar_http_port": _PORT,
     "archiver_port": _PORT,
+    "console_port": _PORT,
     "data": _FOLDER,
 }
 """Settings of the whole cluster that a machine can override."""
@@ -105,12 +107,19 @@ _CLUSTER = {
     "chains": _integer(1),
     "copies": _integer(1),
     "pulsar_tls": _BOOLEAN,
+    "console_tls": _BOOLEAN,
+    "ipv6": _BOOLEAN,
     "keys": _BOOLEAN,
     "sync": _one_of(*(mode.value for mode in SyncMode)),
     "journal_mb": _one_of(*JOURNAL_MB),
     "together": _BOOLEAN,
     "image": _text(r"\S+", 'the name of a container image, such as "corfu-log:1"'),
     "archive_store": _Rule(_is_store, 'a URL without credentials, such as "s3://bucket/prefix"'),
+    "backup_store": _Rule(
+        lambda value: _FOLDER.accepts(value) or (_is_store(value) and _WORD.accepts(value)),
+        f'a URL without credentials, such as "s3://bucket/backup", or {_FOLDER.expected}',
+    ),
+    "backup_keep": _text(r"[1-9][0-9]{0,4}[mhd]", 'minutes, hours or days, such as "12h" or "7d"'),
     **_DEFAULTS,
     "machines": _Rule(
         lambda value: isinstance(value, dict),
@@ -132,6 +141,8 @@ _MACHINE = {
     "kinesis": _BOOLEAN,
     "pulsar": _BOOLEAN,
     "archiver": _BOOLEAN,
+    "console": _BOOLEAN,
+    "backup": _BOOLEAN,
     "zone": _text(
         r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?",
         'a name of up to 63 letters, digits and _ . -, such as "eu-west-1a"',
@@ -148,7 +159,7 @@ _MACHINE = {
     "mirrors": _Rule(_are_names, 'a list of the names of mirrors, such as ["east"]'),
 }
 
-_SERVERS = {"replica", "units", "gateway", "kinesis", "pulsar", "archiver"}
+_SERVERS = {"replica", "units", "gateway", "kinesis", "pulsar", "archiver", "console", "backup"}
 
 _MIRROR = {
     "from": _Rule(
@@ -297,7 +308,7 @@ def _unknown(name: str, value: object, rules: Mapping[str, _Rule]) -> str:
 
 def _invalid(name: str, value: object, rule: _Rule) -> str:
     # An invalid URL is not repeated, because it may contain a password.
-    if name in ("machines", "kubernetes", "archive_store"):
+    if name in ("machines", "kubernetes", "archive_store", "backup_store"):
         return f"{name} must be {rule.expected}"
     text = f"{name} must be {rule.expected}, not {json.dumps(value, default=str)}"
     if isinstance(value, str) and re.fullmatch("true|false|[1-9][0-9]{0,9}", value):

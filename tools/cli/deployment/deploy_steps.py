@@ -10,17 +10,21 @@ from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
 
 from .deploy_kubernetes import FIRST_START_HOURS
 from .deploy_machines import (
+    CONSOLE_TLS_FILE,
+    CONSOLE_TOKEN_FILE,
     FIRST_START_FOLDER,
     GATEWAY_KEY_FILE,
     MIRROR_KEY_FILE,
     PULSAR_TLS_FILE,
     S3_ENVIRONMENT_FILE,
+    console_address,
     source_key_file,
 )
 from .deploy_plan import ClusterPlan, Placement
 from .deploy_restore import RestoreSource, restore_steps
 
 _START = {"systemd": "sh install.sh", "compose": "docker compose up --detach"}
+_KEY_ROLES = {"console": "reader", "backup": "admin"}
 _FORBID_FIRST_START = "once all servers run, make sure that none is formatted as new again:"
 
 
@@ -45,20 +49,84 @@ def next_steps(
         archive = archive[:-2] if source.archivers else archive
         archive += restore_steps(source, how, folder, plan.kubernetes.namespace)
     mirrors = _mirror_steps(plan, placement, how, folder.name)
-    return [*lines, *archive, *mirrors, f"export CORFU_CLUSTER={placement.cluster}"]
+    lines += [*archive, *mirrors, *_console_steps(plan, placement, how, folder)]
+    lines += _backup_steps(plan, placement, how, folder.name)
+    return [*lines, f"export CORFU_CLUSTER={shlex.quote(placement.cluster)}"]
+
+
+def _console_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
+    hosts, name = plan.hosts_with("console"), f"{folder.name}-console"
+    if how == "kubernetes":
+        lines = [f"the console and /metrics are at the service {name}; its secret has the token"]
+        tls = f"kubectl -n {plan.kubernetes.namespace} create secret tls {name}-tls"
+        tls += " --cert=FILE --key=FILE"
+    elif hosts:
+        scheme = "https" if plan.console_tls else "http"
+        urls = ", ".join(f"{scheme}://{console_address(plan, host)}" for host in hosts)
+        token = folder / hosts[0] / CONSOLE_TOKEN_FILE
+        lines = [f"the console and /metrics are at {urls}; the token is in {token}"]
+        tls = f"copy both, as {CONSOLE_TLS_FILE}, into its folder, and run {_START[how]} again"
+    else:
+        return []
+    if plan.console_tls:
+        lines += ["the console needs a TLS certificate and its private key:", f"  {tls}"]
+    return lines + _service_key_steps(plan, placement, how, folder.name, "console")
+
+
+def _backup_steps(plan: ClusterPlan, placement: Placement, how: str, cluster: str) -> list[str]:
+    if not plan.backup_store:
+        return []
+    lines = _service_key_steps(plan, placement, how, cluster, "backup")
+    if plan.backup_folder:
+        return lines
+    if how == "kubernetes" and plan.archive_store:
+        return [*lines, f"the credentials in {cluster}-s3 must also cover {plan.backup_store}"]
+    return lines + _s3_steps(plan, how, cluster, "backup", plan.hosts_with("backup"))
+
+
+def _service_key_steps(
+    plan: ClusterPlan, placement: Placement, how: str, cluster: str, name: str
+) -> list[str]:
+    if not plan.keys:
+        return []
+    file, secret = f"{name}.key", f"{cluster}-{name}-key"
+    return [
+        f"once the cluster runs, give the {name} a key:",
+        _create_key(plan, placement, how, name, file, _KEY_ROLES[name]),
+        _deliver_key(plan, how, file, plan.hosts_with(name), secret, "corfu.key"),
+    ]
+
+
+def _deliver_key(
+    plan: ClusterPlan, how: str, file: str, hosts: Iterable[str], secret: str, credential: str
+) -> str:
+    if how == "kubernetes":
+        create = f"kubectl -n {plan.kubernetes.namespace} create secret generic {secret}"
+        return f"  {create} --from-file={credential}={file} && rm {file}"
+    where = ", ".join(hosts)
+    return f"  copy it into the folder on {where}, run {_START[how]} again, and delete your copy"
+
+
+def _s3_steps(plan: ClusterPlan, how: str, cluster: str, user: str, hosts: list[str]) -> list[str]:
+    file = S3_ENVIRONMENT_FILE
+    deliver = f"copy it into the folder on {', '.join(hosts)} before you run {_START.get(how)}"
+    if how == "kubernetes":
+        create = f"kubectl -n {plan.kubernetes.namespace} create secret generic {cluster}-s3"
+        deliver = f"{create} --from-env-file={file} && rm {file}"
+    return [
+        f"give the {user} credentials for S3, in a file {file} that only you can read:",
+        "  write AWS_ACCESS_KEY_ID=..., AWS_SECRET_ACCESS_KEY=... and AWS_REGION=... on "
+        "separate lines, and AWS_ENDPOINT_URL=... unless the store is Amazon's",
+        f"  {deliver}",
+    ]
 
 
 def _mirror_steps(plan: ClusterPlan, placement: Placement, how: str, cluster: str) -> list[str]:
-    kubectl, lines = f"kubectl -n {plan.kubernetes.namespace}", []
+    lines = []
 
     def deliver(file: str, mirrors: Iterable[str], secret: str, credential: str) -> str:
-        if how == "kubernetes":
-            create = f"{kubectl} create secret generic {cluster}-{secret}"
-            return f"  {create} --from-file={credential}={file} && rm {file}"
-        hosts = ", ".join(dict.fromkeys(host for each in mirrors for host in plan.hosts_of(each)))
-        return (
-            f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy"
-        )
+        hosts = dict.fromkeys(host for each in mirrors for host in plan.hosts_of(each))
+        return _deliver_key(plan, how, file, hosts, f"{cluster}-{secret}", credential)
 
     if plan.keys and plan.mirrors:
         deletes = any(each.policies or each.deletions for each in plan.mirrors.values())
@@ -106,21 +174,11 @@ def _gateway_key_steps(plan: ClusterPlan, placement: Placement, how: str) -> lis
 
 
 def _archive_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
-    kubectl, file = f"kubectl -n {plan.kubernetes.namespace}", S3_ENVIRONMENT_FILE
+    kubectl = f"kubectl -n {plan.kubernetes.namespace}"
     command, lines = f"corfu archive on --copies {len(placement.archivers)}", []
     if plan.archive_store:
         command += f" --store {plan.archive_store}"
-        lines = [
-            f"give the archivers credentials for S3, in a file {file} that only you can read:",
-            "  write AWS_ACCESS_KEY_ID=..., AWS_SECRET_ACCESS_KEY=... and AWS_REGION=... on "
-            "separate lines, and AWS_ENDPOINT_URL=... unless the store is Amazon's",
-        ]
-        if how == "kubernetes":
-            secret = f"{kubectl} create secret generic {folder.name}-s3 --from-env-file={file}"
-            lines.append(f"  {secret} && rm {file}")
-        else:
-            hosts = ", ".join(host for host, machine in plan.machines.items() if machine.archiver)
-            lines.append(f"  copy it into the folder on {hosts} before you run {_START[how]}")
+        lines = _s3_steps(plan, how, folder.name, "archivers", plan.hosts_with("archiver"))
     if how == "kubernetes":
         command = f"{kubectl} exec {folder.name}-archiver-1 -c server -- {command} --yes"
     return [
