@@ -153,7 +153,7 @@ for server in $SERVERS; do
     role=${name%%-*} needs_key=false needs_source_key=false
     case $role in kinesis | pulsar) key=gateway ;; *) key=$role ;; esac
     case $key in gateway | mirror | console | backup) needs_key=$KEYS ;; esac
-    case $key in console) rights=reader ;; backup) rights=admin ;; *) rights=writer ;; esac
+    case $key in console) rights="reader" ;; backup) rights="admin" ;; *) rights="writer" ;; esac
     case $role in pulsar) tls=${PULSAR_TLS:-false} ;; console) tls=${CONSOLE_TLS:-false} ;; *) tls=false ;; esac
     case " ${SOURCE_KEYS:-} " in *" $name.key "*) needs_source_key=true ;; esac
     if [ "$needs_key" = true ] && [ ! -e "/etc/corfu/$key.key" ]; then

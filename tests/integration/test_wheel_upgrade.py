@@ -230,7 +230,7 @@ def upgrade(site, load, wheel):
     for machine in site.servers:
         site.shell(machine, install.replace("WHEEL[kafka]", f"{wheel}{EXTRAS}"))
         assert site.shell(machine, "corfu --version") == f"corfu-log {version}\n"
-    roles = {"units": "storage", "replicas": "sequencer", "gateways": "gateway"}
+    roles = {"replicas": "sequencer", "units": "storage", "gateways": "gateway"}
     for role, count in zip(roles, (3, 3, 2), strict=True):
         site.wait_for_version(OLD_VERSION, role, count)
     for role, program in roles.items():

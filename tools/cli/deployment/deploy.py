@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 
-from corfu.errors import UsageError
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units.settings import JOURNAL_MB, JOURNAL_MB_DEFAULT
 from corfu.tools.cli.common.arguments import POINT_IN_TIME
@@ -19,22 +18,20 @@ from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE
 from corfu.tools.cli.local.restoring import RestoreEnd, check_restore_options, restore_options
 
+from .deploy_file import PLATFORMS, load_cluster_file
 from .deploy_format import EmptyFolder, format_server, remove_durably
-from .deploy_hosts import check_hosts
-from .deploy_kubernetes import kubernetes_warnings, pods, write_for_kubernetes
-from .deploy_machines import check_for_systemd, write_for_compose, write_for_systemd
+from .deploy_kubernetes import kubernetes_warnings, write_for_kubernetes
+from .deploy_machines import write_for_compose, write_for_systemd
 from .deploy_plan import (
     ClusterPlan,
     Placement,
     archive_warnings,
-    parse_plan,
-    place,
     placement_lines,
     zone_warnings,
 )
 from .deploy_restore import choose_restore, restore_in, restore_store
 from .deploy_steps import files_to_delete, next_steps
-from .deploy_toml import PlanError, decode_text, line_of
+from .restart import restart
 
 
 def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> dict[str, object]:
@@ -62,15 +59,16 @@ def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> di
 @click.group(
     epilog="""\
 \b
-Example:
+Examples:
   corfu deploy init cluster.toml
+  corfu deploy restart cluster.toml
 """
 )
 def deploy() -> None:
-    """Set up a cluster on your own machines."""
+    """Set up, restart or upgrade a cluster on your own machines."""
 
 
-PLATFORMS = ("systemd", "compose", "kubernetes")
+deploy.add_command(restart)
 
 
 @deploy.command(
@@ -167,7 +165,7 @@ def init(
     """Validate a cluster description and write the files that each machine needs."""
     check_restore_options(restore_url, restore_end)
     folder = output or file.with_suffix("")
-    plan, placement = _load(file, how, folder.name)
+    plan, placement = load_cluster_file(file, how, folder.name)
     for text in (
         zone_warnings(placement)
         + archive_warnings(plan, placement)
@@ -213,28 +211,6 @@ def _mirror_lines(plan: ClusterPlan, how: str) -> list[str]:
         hosts = "" if how == "kubernetes" else f" on {', '.join(plan.hosts_of(name))}"
         lines.append(f"mirror {name}{hosts}: {mirror.subject} from {mirror.source}")
     return lines
-
-
-def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
-    """Read a cluster file and place its servers. Raises CommandError, naming the invalid line."""
-    text = ""
-    try:
-        text = decode_text(file.read_bytes())
-        plan = parse_plan(text)
-        if how == "kubernetes":
-            return plan, pods(plan, name)
-        check_hosts(plan.hosts_with("is_used"), ipv6=plan.ipv6)
-        if how == "systemd":
-            check_for_systemd(plan)
-        return plan, place(plan)
-    except OSError as error:
-        raise CommandError(f"{file}: {error.strerror}", Status.LOCAL) from error
-    except PlanError as error:
-        line = error.line or line_of(text, error.path)
-        where = f"{file}, line {line}" if line else file
-        raise CommandError(f"{where}: {error}", Status.USAGE) from error
-    except UsageError as error:
-        raise CommandError(f"{file}: {error}", Status.USAGE) from error
 
 
 _WRITERS = {

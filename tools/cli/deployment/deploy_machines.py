@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from importlib import resources
 from importlib.resources.abc import Traversable
@@ -14,6 +15,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from corfu.addresses import is_name
+from corfu.errors import UsageError
 from corfu.keys import ClusterKey
 from corfu.runtime.key_files import write_key_file
 from corfu.sequencer.state.model import Bootstrap, encode_bootstrap
@@ -218,6 +220,15 @@ def write_for_compose(
 def template(name: str) -> Template:
     """Load a YAML template from the deploy package."""
     return Template((_FILES / f"{name}.yaml").read_text())
+
+
+def with_image(text: str, image: str) -> str:
+    """Return generated YAML with another image. Those of added containers are kept."""
+    names = re.findall(r"^ +image: (\S+)$", text, re.MULTILINE)
+    if not names:
+        raise UsageError("the deployment file has no line 'image: NAME': change the image yourself")
+    own = max(names, key=names.count)
+    return text.replace(f" image: {own}\n", f" image: {image}\n")
 
 
 def tcp_probe(address: Address) -> str:

@@ -1,0 +1,38 @@
+"""Reads a cluster file, and validates it for a platform."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from corfu.errors import UsageError
+from corfu.tools.cli.common.failure import CommandError, Status
+
+from .deploy_hosts import check_hosts
+from .deploy_kubernetes import pods
+from .deploy_machines import check_for_systemd
+from .deploy_plan import ClusterPlan, Placement, parse_plan, place
+from .deploy_toml import PlanError, decode_text, line_of
+
+PLATFORMS = ("systemd", "compose", "kubernetes")
+
+
+def load_cluster_file(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
+    """Read a cluster file and place its servers. Raises CommandError, naming the invalid line."""
+    text = ""
+    try:
+        text = decode_text(file.read_bytes())
+        plan = parse_plan(text)
+        if how == "kubernetes":
+            return plan, pods(plan, name)
+        check_hosts(plan.hosts_with("is_used"), ipv6=plan.ipv6)
+        if how == "systemd":
+            check_for_systemd(plan)
+        return plan, place(plan)
+    except OSError as error:
+        raise CommandError(f"{file}: {error.strerror}", Status.LOCAL) from error
+    except PlanError as error:
+        line = error.line or line_of(text, error.path)
+        where = f"{file}, line {line}" if line else file
+        raise CommandError(f"{where}: {error}", Status.USAGE) from error
+    except UsageError as error:
+        raise CommandError(f"{file}: {error}", Status.USAGE) from error

@@ -1,0 +1,154 @@
+"""`corfu deploy restart`: a rolling restart or upgrade of a whole cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import time
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from corfu.keys import Role
+from corfu.tools.cli.common.arguments import TIME, ParsedType
+from corfu.tools.cli.common.options import key_option, output_option, require_role
+from corfu.tools.cli.common.runner import exit_on_sigterm
+from corfu.tools.cli.common.tables import counted
+
+from .deploy_file import PLATFORMS, load_cluster_file
+from .restart_kubernetes import KubernetesPlatform
+from .restart_machines import ComposePlatform, SystemdPlatform, parse_wheel
+from .rolling_restart import Platform, RollingRestart
+
+
+def _parse_command(text: str) -> list[str]:
+    if not (words := shlex.split(text)):
+        raise ValueError("the command is empty: use a value like 'ssh -l root'")
+    return words
+
+
+@click.command(
+    epilog="""\
+\b
+Examples:
+  corfu deploy restart clicks.toml --dry-run                 print the order of the restarts
+  corfu deploy restart clicks.toml                           restart all systemd services
+  corfu deploy restart clicks.toml --wheel 'WHEEL[kafka]'    upgrade them
+  corfu deploy restart clicks.toml --ssh 'ssh -l ada' --sudo
+  corfu deploy restart clicks.toml --for compose --image corfu-log:2
+  corfu deploy restart clicks.toml --for kubernetes --image corfu-log:2
+
+FILE is the cluster file. The replicas are restarted first, then the units, the archivers, the
+gateways and the other services. Each step waits until corfu status reports no problem. A unit is in
+maintenance while it restarts, so it copies only the entries that it has missed.
+
+systemd and Compose need ssh access to the machines in FILE, and an admin key if the cluster has
+keys. Kubernetes needs only kubectl, with the cluster's context selected.
+
+If a step fails, the command stops. Running it again is safe, and first starts the servers that have
+failed. To roll back, give it the previous wheel or image. Run only one at a time for a cluster.
+"""
+)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
+@click.option(
+    "--for",
+    "how",
+    type=click.Choice(PLATFORMS),
+    default=PLATFORMS[0],
+    show_default=True,
+    help="Restart the services of this platform.",
+)
+@click.option("--wheel", metavar="FILE[EXTRAS]", help="Install this wheel first (systemd).")
+@click.option("--image", metavar="IMAGE", help="Change to this image (Compose and Kubernetes).")
+@click.option(
+    "--ssh",
+    type=ParsedType("command", _parse_command),
+    default="ssh -l root",
+    show_default=True,
+    help="Reach a machine with this command, followed by the host and a shell command.",
+)
+@click.option("--sudo", is_flag=True, help="Run the commands on the machines with sudo.")
+@click.option(
+    "--folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Use the Kubernetes cluster that deploy init wrote into this folder.  "
+    "[default: FILE without its extension]",
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=TIME,
+    default="30m",
+    show_default=True,
+    help="Stop if a server or the cluster takes longer than this to recover.",
+)
+@click.option(
+    "--skip", multiple=True, metavar="NAME", help="Leave out this service; may be repeated."
+)
+@click.option(
+    "--ignore",
+    multiple=True,
+    metavar="TEXT",
+    help="Continue despite the problems that contain this text; may be repeated.",
+)
+@click.option("--dry-run", is_flag=True, help="Print the services in order, and change nothing.")
+@key_option
+@output_option
+def restart(
+    file: Path,
+    how: str,
+    wheel: str | None,
+    image: str | None,
+    ssh: list[str],
+    sudo: bool,
+    folder: Path | None,
+    wait_s: int,
+    skip: tuple[str, ...],
+    ignore: tuple[str, ...],
+    dry_run: bool,
+    output: str,
+) -> None:
+    """Restart or upgrade a cluster, one server at a time."""
+    _check_options(how, wheel, image, ignore)
+    folder = (folder or file.with_suffix("")).absolute()
+    plan, placement = load_cluster_file(file, how, folder.name)
+    platform: Platform
+    if how == "kubernetes":
+        platform = KubernetesPlatform(folder, plan.kubernetes.namespace, wait_s)
+    else:
+        require_role(Role.ADMIN, "a rolling restart")
+        kind = SystemdPlatform if how == "systemd" else ComposePlatform
+        # CORFU_CLUSTER is not used, because it may name another cluster than these machines'.
+        platform = kind(plan.hosts_with("is_used"), placement.cluster, ssh, wait_s, sudo=sudo)
+    rolling = RollingRestart(
+        platform=platform,
+        wait_s=wait_s,
+        ignored=ignore,
+        now=time.monotonic,
+        sleep=time.sleep,
+        report=lambda line: click.echo(f"{time.strftime('%H:%M:%S')} {line}", err=True),
+    )
+    with exit_on_sigterm():
+        services = rolling.plan(skip)
+        if not dry_run:
+            rolling.run(services, wheel or image)
+    if output == "json":
+        click.echo(json.dumps({"restarted": not dry_run, "services": list(map(asdict, services))}))
+    elif dry_run:
+        click.echo("\n".join(f"plan: restart {each}" for each in services))
+    else:
+        click.echo(f"restarted {counted(len(services), 'service')}")
+
+
+def _check_options(how: str, wheel: str | None, image: str | None, ignore: tuple[str, ...]) -> None:
+    if (image if how == "systemd" else wheel) is not None:
+        raise click.UsageError("use --wheel with systemd, and --image with the other platforms")
+    if wheel is not None:
+        parse_wheel(wheel)
+    if image is not None and not re.fullmatch(r"\w[\w.:/@-]*\w", image):
+        raise click.UsageError(f"{image!r} is not the name of an image, such as corfu-log:2")
+    if not all(map(str.strip, ignore)):
+        raise click.UsageError("--ignore needs a part of a problem that corfu status prints")

@@ -1,0 +1,286 @@
+"""The order of a rolling restart, and the conditions between its steps. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from corfu.display import duration_text
+from corfu.health import SILENT_MS
+from corfu.tools.cli.common.failure import CommandError, Status
+
+SERVERS = ("sequencer", "storage", "archiver")
+_CLIENTS = ("mirror", "backup", "console")
+ROLES = (*SERVERS, "gateway", "kinesis", "pulsar", *_CLIENTS)
+"""In the order of their restarts. Maintenance needs a new leader, but works for older units."""
+
+_STABLE_S = SILENT_MS / 1000 + 1
+"""How long the cluster must stay healthy. The status shows a failed unit only after a delay."""
+_POLL_S = 1.5
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """What a platform restarts in one step.
+
+    Attributes:
+        name: Its role and its id, such as `storage-3`.
+        location: Its host, or its object in Kubernetes.
+        is_running: Whether it was running when it was listed.
+    """
+
+    role: str
+    name: str
+    location: str
+    is_running: bool
+
+    @property
+    def id(self) -> int | None:
+        """The id in its name, if there is one."""
+        found = re.fullmatch(rf"{self.role}-([0-9]+)", self.name)
+        return None if found is None else int(found[1])
+
+    def __str__(self) -> str:
+        """Return its name and its location."""
+        return f"{self.name} ({self.location})"
+
+
+class Output(NamedTuple):
+    """The result of a program: its exit status, its stdout, and the end of its stderr."""
+
+    status: int
+    text: str
+    error: str
+
+
+class Platform(Protocol):
+    """The supervisor of a cluster's processes. A method raises CommandError if it fails."""
+
+    def services(self) -> list[Service]:
+        """Return the services that are meant to run. Call this first."""
+
+    def install(self, release: str) -> None:
+        """Make later restarts use a wheel or an image. No process is stopped."""
+
+    def restart(self, service: Service) -> None:
+        """Restart a service. When this returns, `process` no longer reports the old one."""
+
+    def process(self, service: Service) -> str | None:
+        """Return a text that identifies a restarted service's process, once that has started."""
+
+    def corfu(self, *arguments: str) -> Output:
+        """Run a `corfu` command against the cluster, with admin rights."""
+
+
+class _Member(msgspec.Struct, frozen=True):
+    id: int
+    up: bool = False
+    votes: bool = False
+    applied: int | None = None
+
+
+class _Replicas(msgspec.Struct, frozen=True):
+    """The fields of `corfu sequencer status -o json` that are used here."""
+
+    replicas: list[_Member]
+
+
+class _Status(_Replicas, frozen=True):
+    """The fields of `corfu status -o json` that are used here. Every release prints them."""
+
+    problems: list[str]
+    leader: int | None
+    epoch: int
+    units: list[_Member]
+    drained: list[int]
+
+    @property
+    def servers(self) -> dict[str, _Member]:
+        """The replicas and units by name, except drained units that have been stopped."""
+        units = [each for each in self.units if each.up or each.id not in self.drained]
+        replicas = {f"sequencer-{each.id}": each for each in self.replicas}
+        return replicas | {f"storage-{each.id}": each for each in units}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RollingRestart:
+    """Restarts services one at a time, and only while the cluster has full redundancy.
+
+    Attributes:
+        wait_s: The time limit of each wait.
+        ignored: Problems that contain one of these texts are not waited for.
+    """
+
+    platform: Platform
+    wait_s: int
+    ignored: Sequence[str]
+    now: Callable[[], float]
+    sleep: Callable[[float], None]
+    report: Callable[[str], None]
+
+    def plan(self, skipped: Sequence[str]) -> list[Service]:
+        """Return the services in the order of their restarts.
+
+        Raises:
+            CommandError: A replica or unit has no service, or the cluster does not respond.
+        """
+        services = self.platform.services()
+        status = self._query(_Status, "status")
+        names, servers = {each.name for each in services}, status.servers
+        if unknown := sorted({*skipped} - names - {*servers}):
+            text = f"cannot skip {unknown[0]}: the services are {', '.join(sorted(names))}"
+            raise CommandError(text, Status.USAGE)
+        if missing := sorted({*servers} - names - {*skipped}):
+            raise CommandError(
+                f"found no started service for {', '.join(missing)}: start it, add its machine to "
+                "the cluster file, or leave it out with --skip. Nothing was restarted",
+                Status.NO,
+            )
+
+        def was_removed(service: Service) -> bool:
+            is_member = service.role not in ("sequencer", "storage") or service.name in servers
+            return not is_member and not service.is_running
+
+        def order(service: Service) -> tuple[int, ...]:
+            leads = service.name == f"sequencer-{status.leader}"
+            return not _has_failed(service), ROLES.index(service.role), leads, service.id or 0
+
+        wanted = (each for each in services if each.name not in skipped and not was_removed(each))
+        return sorted(wanted, key=order)
+
+    def run(self, services: Sequence[Service], release: str | None) -> None:
+        """Install a release, if one is given, and restart the services of a `plan`.
+
+        Failed services are restarted first, and while the cluster is degraded. That removes no
+        redundancy, and lets the same command roll back a release that does not start.
+
+        Raises:
+            CommandError: A step has failed, or a wait has timed out. No later step was begun.
+        """
+        if release is not None:
+            self.report(f"installing {release}")
+            self.platform.install(release)
+        failed = [each for each in services if _has_failed(each)]
+        for service in failed:
+            self.report(f"starting {service}, which is not running")
+            self.platform.restart(service)
+        for service in failed:
+            self._wait_until_started(service)
+            if service.role == "storage":
+                self._maintenance("end", service, "--wait")
+        status = self._wait_until_healthy()
+        for number, service in enumerate(services[len(failed) :], len(failed) + 1):
+            self.report(f"[{number}/{len(services)}] restarting {service}")
+            if service.name == f"sequencer-{status.leader}":
+                self._transfer_leadership(status)
+            if service.role == "storage" and service.name in status.servers:
+                self._restart_unit(service)
+            else:
+                self.platform.restart(service)
+            if service.is_running:
+                status = self._wait_until_healthy(service)
+            else:
+                self.report(f"warning: {service} was not running before either: read its log")
+
+    def _transfer_leadership(self, status: _Status) -> None:
+        """Avoid an election timeout. A leader of an earlier release does not do this by itself."""
+        others = [each.id for each in status.replicas if each.up and each.id != status.leader]
+        if others:
+            done = self.platform.corfu("sequencer", "transfer", str(others[0]))
+            if done.status:
+                self.report(f"warning: appends will pause for an election: {done.error}")
+            self._wait_until_healthy()
+
+    def _restart_unit(self, unit: Service) -> None:
+        may_be_in_maintenance = True
+        try:
+            if may_be_in_maintenance := self._maintenance("start", unit, "--for"):
+                self.platform.restart(unit)
+                self._wait_until_started(unit)
+                self._maintenance("end", unit, "--wait")
+            else:
+                # The reason for the refusal may be that another unit has just failed.
+                self._wait_until_healthy()
+                self.platform.restart(unit)
+        except BaseException:
+            if may_be_in_maintenance:
+                self.report(f"once {unit.name} runs, run: corfu maintenance end {unit.id}")
+            raise
+
+    def _maintenance(self, verb: str, unit: Service, time_option: str) -> bool:
+        """Start or end maintenance. Return False if the cluster refuses it, or is too old."""
+        arguments = "maintenance", verb, str(unit.id), time_option, f"{self.wait_s}s"
+        done = self.platform.corfu(*arguments)
+        if done.status == Status.NO or "no such command" in done.error.lower():
+            self.report(f"warning: cannot {verb} the maintenance of {unit.name}: {done.error}")
+        elif done.status:
+            raise CommandError(f"corfu {' '.join(arguments)} failed: {done.error}", Status.UNKNOWN)
+        return done.status == Status.OK
+
+    def _wait_until_started(self, service: Service) -> None:
+        self._wait(lambda: self._process(service))
+
+    def _process(self, service: Service) -> str:
+        if (process := self.platform.process(service)) is None:
+            raise CommandError(f"{service} has not started", Status.NO)
+        return process
+
+    def _wait_until_healthy(self, restarted: Service | None = None) -> _Status:
+        def check() -> _Status:
+            process, first = restarted and self._process(restarted), self._healthy_status()
+            self.sleep(_STABLE_S)
+            if restarted and self._process(restarted) != process:
+                raise CommandError(f"{restarted} has exited after its start", Status.NO)
+            # A replica responds while it catches up, but cannot yet stand in for another.
+            applied = max(each.applied or 0 for each in first.replicas)
+            for each in self._query(_Replicas, "sequencer", "status").replicas:
+                if each.applied is not None and (each.applied < applied or not each.votes):
+                    raise CommandError(f"replica {each.id} is catching up", Status.NO)
+            if (last := self._healthy_status()).epoch != first.epoch:
+                raise CommandError("the layout is still changing", Status.NO)
+            return last
+
+        return self._wait(check)
+
+    def _healthy_status(self) -> _Status:
+        status = self._query(_Status, "status")
+        for problem in status.problems:
+            # Lost offsets do not come back, and are reported until they are trimmed.
+            if not problem.startswith("lost") and not any(e in problem for e in self.ignored):
+                raise CommandError(problem, Status.NO)
+        return status
+
+    def _query(self, kind: type[T], *command: str) -> T:
+        done = self.platform.corfu(*command, "-o", "json")
+        try:
+            return msgspec.json.decode(done.text, type=kind)
+        except msgspec.DecodeError as error:
+            status = Status.USAGE if done.status == Status.USAGE else Status.UNAVAILABLE
+            text = f"corfu {' '.join(command)} failed: {done.error or error}"
+            raise CommandError(text, status) from error
+
+    def _wait(self, check: Callable[[], T]) -> T:
+        """Repeat a check until it raises no CommandError, and report each new reason."""
+        deadline, reason = self.now() + self.wait_s, ""
+        while True:
+            try:
+                return check()
+            except CommandError as error:
+                if self.now() >= deadline:
+                    text = f"stopped after waiting for {duration_text(self.wait_s)}: {error}"
+                    raise CommandError(text, Status.NO) from error
+                if str(error) != reason:
+                    reason = str(error)
+                    self.report(f"  waiting: {reason}")
+            self.sleep(_POLL_S)
+
+
+def _has_failed(service: Service) -> bool:
+    """Return True if a service is down but needed. A promoted mirror, for example, is not."""
+    return not service.is_running and service.role not in _CLIENTS
