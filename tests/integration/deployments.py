@@ -12,7 +12,10 @@ from typing import Any
 import pytest
 import yaml
 
+from tests.integration.manual import blocks
 from tests.integration.running import DEADLINE_S, background
+
+ROLLOUT_CLIENT = Path(__file__).with_name("rollout_client.py")
 
 NETWORK = f"127.{1 + secrets.randbelow(250)}.{secrets.randbelow(250)}."
 """A loopback network that differs in each run, so that the default ports are free."""
@@ -31,7 +34,7 @@ def server(argv, log, env):
         assert process.wait(DEADLINE_S) == 0, log.read_text()
 
 
-def _on_host(service: dict[str, Any], key: str, machine: Path) -> list[str]:
+def command_on_host(service: dict[str, Any], key: str, machine: Path) -> list[str]:
     """Return a Compose service's command, with its volumes replaced by their paths on the host."""
     mounts = {
         target: machine / source
@@ -49,12 +52,12 @@ def format_folders(machine):
     """Run the services of a machine's Compose file that format. Return all its services."""
     services = yaml.safe_load((machine / "compose.yaml").read_text())["services"]
     for name in services["owner"]["depends_on"]:
-        subprocess.run(_on_host(services[name], "entrypoint", machine), check=True)
+        subprocess.run(command_on_host(services[name], "entrypoint", machine), check=True)
     return services
 
 
 def compose_service(machine, services, name):
-    argv = _on_host(services[name], "command", machine)
+    argv = command_on_host(services[name], "command", machine)
     return server(argv, machine / f"{name}.log", services[name]["environment"])
 
 
@@ -77,3 +80,22 @@ def install_in_private_mounts(folder, script, env=None):
     done = subprocess.run(argv, cwd=folder, env=env, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr
     return done
+
+
+def restart_runbook(marker):
+    """Return the runbook's script with `corfu deploy restart` that contains a text."""
+    scripts = blocks("reference/runbooks.md", "sh")
+    (script,) = (each for each in scripts if "deploy restart" in each and marker in each)
+    return script
+
+
+@contextlib.contextmanager
+def appending(argv, **options):
+    """Run rollout_client.py during a block. Every append must succeed, and be read back."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with background([*argv, "append"], **pipes, **options) as process:
+        assert process.stdout.readline() == "appending\n"
+        yield
+        summary, _ = process.communicate(timeout=5 * DEADLINE_S)
+        assert process.returncode == 0
+        print(summary)  # noqa: T201

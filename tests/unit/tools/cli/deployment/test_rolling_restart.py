@@ -1,0 +1,157 @@
+"""The order of a rolling restart and its waits, on a fake platform."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.deployment.deploy_machines import with_image
+from corfu.tools.cli.deployment.restart import restart
+from corfu.tools.cli.deployment.rolling_restart import Output, RollingRestart, Service
+
+REPLICAS = "sequencer-2", "sequencer-3", "sequencer-1"
+FOREVER = float("inf")
+
+
+class FakePlatform:
+    """A service needs 10 s to start. The status shows that it is down only after 2 s."""
+
+    def __init__(self):
+        self.names = ["console-1", "gateway-1", "storage-2", "storage-1", *sorted(REPLICAS)]
+        self.now, self.leader, self.release = 0, 1, None
+        self.events, self.lines, self.problems, self.outages = [], [], [], {}
+        self.on_maintenance = lambda: Output(0, "", "")
+        self.replica_2 = {}
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+    def down(self, delay_s=0):
+        return {name for name, (a, b) in self.outages.items() if a + delay_s <= self.now < b}
+
+    def services(self):
+        return [Service(e.split("-")[0], e, "host", e not in self.down()) for e in self.names]
+
+    def install(self, release):
+        self.release = release
+
+    def restart(self, service):
+        assert self.down() <= {service.name}
+        self.events.append(service.name)
+        self.outages[service.name] = self.now, FOREVER if self.release == "bad" else self.now + 10
+
+    def process(self, service):
+        if service.name in self.down():
+            return None
+        return str(self.now) if self.release == "crashing" else "running"
+
+    def corfu(self, *words):
+        if "status" not in words:
+            self.events.append(" ".join(words[1:3]))
+            if words[0] == "maintenance":
+                return self.on_maintenance()
+            self.leader = int(words[2])
+        members = [{"id": id_, "up": True, "votes": True, "applied": 9} for id_ in (1, 2, 3)]
+        members[1] |= self.replica_2
+        status = {"leader": self.leader, "epoch": 1, "replicas": members, "drained": [7]}
+        status |= {"units": [*members[:2], {"id": 7}], "problems": [*self.problems, *self.down(2)]}
+        return Output(0, json.dumps(status), "")
+
+    def roll(self, release=None, skipped=(), ignored=()):
+        clock = {"now": lambda: self.now, "sleep": self.sleep}
+        rolling = RollingRestart(
+            platform=self, wait_s=60, ignored=ignored, report=self.lines.append, **clock
+        )
+        rolling.run(rolling.plan(skipped), release)
+
+
+@pytest.fixture
+def platform():
+    return FakePlatform()
+
+
+def test_replicas_come_first_with_the_leader_last_and_units_are_in_maintenance(platform):
+    platform.roll()
+    assert ", ".join(platform.events) == (
+        "sequencer-2, sequencer-3, transfer 2, sequencer-1, start 1, storage-1, end 1, "
+        "start 2, storage-2, end 2, gateway-1, console-1"
+    )
+    assert not platform.down()
+
+
+@pytest.mark.parametrize(("release", "error"), [("bad", "not started"), ("crashing", "exited")])
+def test_broken_release_stops_after_one_server_and_can_be_rolled_back(platform, release, error):
+    for _ in range(2):
+        with pytest.raises(CommandError, match=error):
+            platform.roll(release)
+    assert set(platform.events) == {"sequencer-2"}
+    platform.roll("good")
+    assert set(platform.events) > set(platform.names)
+
+
+def test_problem_prevents_every_restart_unless_it_is_ignored_or_permanent(platform):
+    platform.problems = ["lost: offset 3", "the archive is 2 h behind"]
+    with pytest.raises(CommandError, match="after waiting for 1 min: the archive"):
+        platform.roll()
+    assert platform.events == []
+    platform.roll(ignored=["behind"])
+
+
+@pytest.mark.parametrize("state", [{"votes": False}, {"applied": 8}])
+def test_replica_that_responds_but_is_catching_up_prevents_a_restart(platform, state):
+    platform.replica_2 = state
+    with pytest.raises(CommandError, match="replica 2 is catching up"):
+        platform.roll()
+    assert platform.events == []
+
+
+def test_server_without_a_service_is_an_error_unless_it_is_skipped(platform):
+    platform.names.remove("storage-2")
+    with pytest.raises(CommandError, match="no started service for storage-2:"):
+        platform.roll("new")
+    with pytest.raises(CommandError, match="cannot skip storage2"):
+        platform.roll("new", ["storage2"])
+    assert (platform.events, platform.release) == ([], None)
+    platform.roll("new", ["storage-2"])
+
+
+@pytest.mark.parametrize("refusal", [(1, "", "too few units"), (2, "", "No such command")])
+def test_unit_restarts_without_maintenance_only_while_the_others_are_up(platform, refusal):
+    def refuse():
+        platform.outages["storage-9"] = platform.now, platform.now + 20
+        return Output(*refusal)
+
+    platform.on_maintenance = refuse
+    platform.roll(skipped=REPLICAS)
+    assert platform.events[:4] == ["start 1", "storage-1", "start 2", "storage-2"]
+    assert sum(refusal[2] in line for line in platform.lines) == 2
+
+
+def test_maintenance_with_an_unknown_result_stops_and_names_the_remedy(platform):
+    platform.on_maintenance = lambda: Output(4, "", "timed out")
+    with pytest.raises(CommandError, match="timed out"):
+        platform.roll(skipped=REPLICAS)
+    assert platform.events == ["start 1"]
+    assert "corfu maintenance end 1" in platform.lines[-1]
+
+
+def test_new_image_leaves_that_of_an_added_container():
+    text = "  image: a:1-proxy\n  image: a:1\n    image: a:1\n"
+    assert with_image(text, "b") == "  image: a:1-proxy\n  image: b\n    image: b\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ("--image a", "use --wheel with systemd"),
+        ("--for compose --image a;b", "not the name of an image"),
+        ("--wheel other-1.whl", "not a wheel of corfu-log"),
+        ("--wheel corfu_log-1.whl[kafka]", "corfu_log-1.whl does not exist"),
+        ("--ignore=", "--ignore needs"),
+        ("--ssh=", "the command is empty"),
+    ],
+)
+def test_invalid_options_are_refused_before_the_file_is_read(options, error):
+    result = CliRunner().invoke(restart, ["missing.toml", *options.split()])
+    assert error in f"{result.output}{result.exception}"
