@@ -28,6 +28,8 @@ _IDLE_MS = 75_000
 """Longer than SDKs keep an idle connection, so that they do not send on one that is closing."""
 _PING_MS = 60_000
 
+_Target = Callable[..., Awaitable[None]]
+
 
 class HttpServer(Server):
     """Granian on this process's event loop. It has HTTP/1.1 and HTTP/2 on one port."""
@@ -81,7 +83,7 @@ class HttpServer(Server):
             self.reload()  # type: ignore[no-untyped-call]
 
     async def _respawn_workers(
-        self, workers: object, spawn_target: object, target_loader: object, delay: float = 0
+        self, workers: object, spawn_target: _Target, target_loader: object, delay: float = 0
     ) -> None:
         """Replace the worker, because a worker cannot change its certificate.
 
@@ -91,23 +93,26 @@ class HttpServer(Server):
         del workers, delay
         old, holder = self.wrks[-1], self._shd
         # A worker closes its descriptor when it stops.
-        descriptor, *options = holder.__getstate__()
-        self._shd = type(holder)(os.dup(descriptor), *options)
+        state: tuple[int, ...] = holder.__getstate__()  # type: ignore[assignment]
+        self._shd = type(holder)(os.dup(state[0]), *state[1:])  # type: ignore[call-arg]
         self.wrks.append(self._spawn_worker(0, spawn_target, target_loader))
-        self.wrks[-1].start()
-        old.terminate()
+        self.wrks[-1].start()  # type: ignore[no-untyped-call]
+        old.terminate()  # type: ignore[no-untyped-call]
 
-    def _spawn_worker(self, idx: int, target: object, callback_loader: object) -> AsyncWorker:
+    def _spawn_worker(self, idx: int, target: _Target, callback_loader: object) -> AsyncWorker:  # type: ignore[override]
         if self._pem is None:
             return super()._spawn_worker(idx, target, callback_loader)
         # Granian aborts the process if the files are unusable when it reads them, so it gets a
         # validated copy that no renewal can change.
         copy = ExitStack()
         path = copy.enter_context(_private_file(self._pem))
-        self.ssl_ctx = (True, path, path, None, str(SSLProtocols.tls12), None, [], False)
-        worker = super()._spawn_worker(idx, target, callback_loader)
-        worker._task.add_done_callback(lambda _: copy.close())
-        return worker
+        self.ssl_ctx = (True, path, path, None, str(SSLProtocols.tls12), None, [], False)  # type: ignore[assignment]
+
+        async def work(*arguments: object) -> None:
+            with copy:
+                await target(*arguments)
+
+        return super()._spawn_worker(idx, work, callback_loader)
 
     def _init_shared_socket(self) -> None:
         # On Linux, Granian would bind later in another thread, and nobody would learn when.
