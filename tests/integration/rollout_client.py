@@ -11,7 +11,6 @@ import time
 
 import corfu
 from corfu.addresses import parse_addresses
-from corfu.tools.cli.clients.admin_client import connect_admin
 
 CLUSTER = os.environ["CORFU_CLUSTER"]
 
@@ -49,6 +48,8 @@ async def fill(megabytes):
 
 async def copied():
     """Print the bytes that rebuilds copy. A replica's counter is reset by its restart."""
+    from corfu.tools.cli.clients.admin_client import connect_admin
+
     replicas, total, last = parse_addresses(CLUSTER), 0, {}
     async with connect_admin(replicas) as client:
         await client.health(CLUSTER, 10)

@@ -111,7 +111,8 @@ def roll(operator, servers, script):
     """Run a rolling restart under the load of an old client, and check what it has copied."""
     before, pipes = main_pids(servers), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     client = operator.enter('environment/bin/python rollout_client.py "$@"')
-    with appending(client), background([*client, "copied"], **pipes) as meter:
+    counter = operator.enter("python rollout_client.py copied")
+    with appending(client), background(counter, **pipes) as meter:
         output = operator.shell(f"exec 2>&1\n{script}")
         copied_mb = int(meter.communicate(timeout=DEADLINE_S)[0]) / 1e6
         print(f"{output}copied {copied_mb:.2f} MB of {STORED_MB} MB")  # noqa: T201
