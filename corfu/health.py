@@ -9,6 +9,7 @@ from statistics import median
 
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
+from corfu.maintenance import RELEASED_COUNTER, detached_units
 from corfu.messages import VACANCY_COUNTER, RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.placement import UnitLocation
 from corfu.types import Address, Offset, Range, ReplicaId, SyncMode, UnitId
@@ -82,6 +83,8 @@ def leader_of(answers: Sequence[StatusIs]) -> StatusIs | None:
 
 def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
     """Assess a cluster from the status replies of its replicas. There must be at least one."""
+    # A replica may have been asked at several of its addresses.
+    answers = list({(each.replica, each.incarnation): each for each in answers}.values())
     leader = leader_of(answers)
     best = leader or max(answers, key=lambda answer: answer.applied)
     replicas = _replicas(answers, best)
@@ -93,6 +96,7 @@ def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
             for replica in replicas
             if replica.answer is None
         ),
+        *_nonvoting_replicas(replicas, leader),
         *_unreachable_chains(best, granting=leader is not None),
         *(problem for unit in best.units for problem in _unit_problems(best, unit)),
         *([] if best.pending_epoch is None else [f"epoch {best.pending_epoch} is being made"]),
@@ -103,6 +107,33 @@ def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
     lost = lost_texts(best, best.trim_mark)
     remarks = _stale_addresses(asked, best)
     return Health(best, leader, replicas, (*problems, *lost), remarks, lost)
+
+
+def _nonvoting_replicas(
+    replicas: Sequence[ReplicaHealth], leader: StatusIs | None
+) -> Iterator[str]:
+    """Describe each replica that answers the caller, but would not count towards a majority."""
+    heard_ms = {} if leader is None else {each.replica: each.heard_ms for each in leader.replicas}
+    for replica in replicas:
+        name = f"replica {replica.id} at {replica.address}"
+        if replica.answer is None:
+            continue
+        if not replica.answer.votes:
+            yield f"{name} does not vote yet: its log says what it waits for"
+        elif (silent_ms := heard_ms.get(replica.id) or 0) > SILENT_MS:
+            yield (
+                f"{name} runs, but has not answered the leader for "
+                f"{duration_text(silent_ms / 1000)}: check its disk, and the network between them"
+            )
+
+
+def released_problems(leader_counters: Mapping[str, int]) -> list[str]:
+    """Describe the units that are about to be spares again. The next restart needs them."""
+    return [
+        f"unit {name.removeprefix(RELEASED_COUNTER)} is a spare again in some seconds"
+        for name in leader_counters
+        if name.startswith(RELEASED_COUNTER)
+    ]
 
 
 def _rebuild_text(rebuild: RebuildStatus) -> str:
@@ -338,10 +369,19 @@ def is_retired(best: StatusIs, unit: UnitStatus) -> bool:
     return unit.unit in best.drained and all(each.id != unit.unit for each in best.layout.units)
 
 
+def is_detached(best: StatusIs, unit: UnitStatus) -> bool:
+    """Return True if the unit has left its chains for maintenance."""
+    key = (unit.unit, unit.incarnation)
+    return any((each.id, each.incarnation) == key for each in detached_units(best.layout))
+
+
 def _unit_problems(best: StatusIs, unit: UnitStatus) -> list[str]:
     if is_retired(best, unit):
         return []
     name = f"storage unit {unit.unit} at {unit.address}"
+    if is_detached(best, unit):
+        remedy = f"run corfu maintenance end {unit.unit}" if is_up(unit) else "start it again"
+        return [f"{name} is in maintenance (see corfu maintenance ls): when that is done, {remedy}"]
     if unit.heard_ms is None:
         # A running unit is also silent if it belongs to another cluster or has another folder.
         return [

@@ -11,10 +11,13 @@ from msgspec import Struct
 from corfu.effects import Effect, Notify, Persist, Send
 from corfu.layout import Replica
 from corfu.messages import (
+    AnnounceStop,
+    GetMaintenance,
     GetRetention,
     Message,
     SetArchive,
     SetGoal,
+    SetMaintenance,
     SetRetention,
     Trim,
 )
@@ -51,6 +54,17 @@ class GoalRequested(Struct, frozen=True):
 
     request: SetGoal
     sender: Address
+
+
+class MaintenanceRequested(Struct, frozen=True):
+    """A request about maintenance has arrived. Emitted only while this replica leads."""
+
+    request: AnnounceStop | SetMaintenance | GetMaintenance
+    sender: Address
+
+
+class MaintenanceChanged(Struct, frozen=True):
+    """The maintenance windows have changed, and should be stored."""
 
 
 class RetentionRequested(Struct, frozen=True):
@@ -98,6 +112,10 @@ class BackupChanged(Struct, frozen=True):
     """A newer backup was reported, and the report should be stored."""
 
 
+class DiskCheckDue(Struct, frozen=True):
+    """The process must run a test write, and pass its result to the core's `DiskCheck`."""
+
+
 class ReplicaRemoved(Struct, frozen=True):
     """This replica has been replaced by another, so its process must exit."""
 
@@ -113,6 +131,8 @@ TermEvent = (
     | UnitsChanged
     | TrimRequested
     | GoalRequested
+    | MaintenanceRequested
+    | MaintenanceChanged
     | RetentionRequested
     | ArchiveRequested
     | GroupScanRequested
@@ -127,6 +147,7 @@ ReplicaEvent = (
     | KeysRequested
     | OrderReceived
     | BackupChanged
+    | DiskCheckDue
     | ReplicaRemoved
     | Alarm
 )

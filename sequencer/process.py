@@ -18,16 +18,21 @@ from corfu.ports import Datagrams, Disk, DiskOperation, DiskWorker
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import KeyManager
+from corfu.runtime.resolver import Resolver
 from corfu.types import Address, Epoch, Incarnation, ReplicaId, Slot
 
 from .address_updater import AddressUpdater
+from .disk_check import CHECK_OPERATIONS
 from .events import (
     Alarm,
     ArchiveRequested,
     BackupChanged,
+    DiskCheckDue,
     GoalRequested,
     GroupScanRequested,
     KeysRequested,
+    MaintenanceChanged,
+    MaintenanceRequested,
     OrderReceived,
     ReplicaEvent,
     ReplicaMoveReported,
@@ -60,6 +65,7 @@ from .settings import SequencerSettings
 from .state.credentials import rules_of
 from .state.directory import Directory
 from .state.model import Bootstrap, ReplicaState, first_state
+from .units.tracker import known_units
 
 _SNAPSHOT_GATHER_S = 0.05
 """Delay before a snapshot, so that slots applied shortly afterwards are included."""
@@ -67,6 +73,9 @@ _SNAPSHOT_GATHER_S = 0.05
 _SNAPSHOT_RETRY_S = 1.0
 _HAND_OVER_S = 0.5
 _HAND_OVER_POLL_S = 0.02
+
+_REDIRECT_S = 0.5
+"""How long a stopping replica tells clients about its successor, which saves them a timeout."""
 
 _DOUBT_TEXTS = {
     AcceptorDoubt.BLANK: "a new folder: it asks the other replicas before it votes",
@@ -154,6 +163,7 @@ class ReplicaProcess:
         advertise: Address | None = None,
         sequencers: tuple[Address, ...] = (),
         native: ModuleType | None = None,
+        resolver: Resolver | None = None,
         source_towards: Callable[[Address], str | None] | None = None,
         wall: Callable[[], float] | None = None,
         keys: tuple[ClusterKey, ...] = (),
@@ -173,9 +183,11 @@ class ReplicaProcess:
             advertise: The address at which others reach it, if that is not the bound one.
             sequencers: Further addresses of other replicas, in case all have moved.
             native: The fast-path module; None selects the Python fallback.
+            resolver: Resolves host names. Defaults to the system resolver.
             source_towards: Returns the local IP address used to reach an address. None if the
                 machine has only one.
-            wall: Returns the Unix time, to store past epochs and the last backup; None for neither.
+            wall: Returns the Unix time, to store past epochs, the last backup and maintenance
+                windows. With None, they are not stored.
             keys: The cluster keys, oldest first.
         """
         self._disk = disk
@@ -189,6 +201,7 @@ class ReplicaProcess:
         self._on_fatal = on_fatal
         self._advertise = advertise
         self._sequencers = sequencers
+        self._resolver = resolver
         self._source_towards = source_towards
         self._native = native
         self._wall = wall
@@ -203,6 +216,7 @@ class ReplicaProcess:
         self._address_updater: AddressUpdater | None = None
         self._applied = asyncio.Event()
         self._backup_changed = asyncio.Event()
+        self._maintenance_changed = asyncio.Event()
         self._epoch_begins = asyncio.Event()
         self._past_epoch: Epoch | None = None
         """The newest epoch that was saved to the epoch history."""
@@ -262,9 +276,12 @@ class ReplicaProcess:
             on_fatal=self._failed,
             native=self._native,
             log=self._log,
+            resolver=self._resolver,
+            servers=self._server_addresses,
             on_event=self._handle_event,
             key=key_manager.policy,
         )
+        core.locator.resolve = self._driver.resolve
         key_manager.attach(self._driver)
         if self._driver.handshaker is not None:
             self._driver.handshaker.set_address(self._advertise or self._datagrams.address)
@@ -285,18 +302,33 @@ class ReplicaProcess:
         )
         self._spawn(self._save_snapshots(), "snapshots")
         if self._wall is not None:
-            core.epoch_times.restore(read_past(self._disk), self._loop.time() - self._wall())
-            self._spawn(self._save_past(self._wall), "past epochs")
-            began = self._loop.time() - self._wall()
-            core.backup_handler.restore(read_last_backup(self._disk), began)
-            self._spawn(self._save_last_backup(self._wall), "last backup")
+            self._keep_dated_files(self._wall)
         self._spawn(self._address_updater.announce(), "announce")
+
+    def _server_addresses(self) -> list[Address]:
+        core = self.core
+        return [
+            *map(core.paxos.address_of, core.state.replicas),
+            *(unit.address for unit in known_units(core.state)),
+            *(each.address for each in core.archive_handler.archivers(self._loop.time())),
+        ]
+
+    def _keep_dated_files(self, wall: Callable[[], float]) -> None:
+        """Load the files that hold Unix times, and start the tasks that update them."""
+        core, began = self.core, self._loop.time() - wall()
+        core.epoch_times.restore(read_past(self._disk), began)
+        self._spawn(self._save_past(wall), "past epochs")
+        core.backup_handler.restore(read_last_backup(self._disk), began)
+        self._spawn(self._save_last_backup(wall), "last backup")
+        if not core.maintenance_handler.windows.load(self._disk, began):
+            self._log("the file with the maintenance windows is damaged, and is ignored")
+        self._spawn(self._save_maintenance(wall), "maintenance windows")
 
     async def drain(self) -> None:
         """Shut down cleanly: transfer leadership, commit pending writes, and stop.
 
         A leader keeps running until its successor has a majority, or a short timeout expires. That
-        saves clients the wait for an election timeout.
+        saves clients the wait for an election timeout. It then redirects them for a moment.
         """
         await self._hand_over()
         self._cancel_tasks()
@@ -309,9 +341,13 @@ class ReplicaProcess:
             return
         core, driver = self._core, self._driver
         ends = driver.now() + _HAND_OVER_S
+        led = core.leads
         while core.leads and driver.now() < ends and len(core.state.replicas) > 1:
             driver.run(core.hand_over(driver.now()))
             await driver.sleep(_HAND_OVER_POLL_S)
+        if led and not core.leads:
+            driver.run(core.step_down(driver.now(), _REDIRECT_S))
+            await driver.sleep(_REDIRECT_S)
 
     def kill(self) -> None:
         """Stop immediately, as in a crash."""
@@ -342,6 +378,8 @@ class ReplicaProcess:
                 | UnitsChanged()
                 | TrimRequested()
                 | GoalRequested()
+                | MaintenanceRequested()
+                | MaintenanceChanged()
                 | RetentionRequested()
                 | ArchiveRequested()
                 | GroupScanRequested()
@@ -349,6 +387,8 @@ class ReplicaProcess:
                 if isinstance(event, StateChanged):
                     self._key_handler.on_applied()
                     self._note_applied()
+                elif isinstance(event, MaintenanceChanged):
+                    self._maintenance_changed.set()
                 if self._term is not None:
                     self._term.handle_event(event)
             case ReplicaMoveReported(member):
@@ -360,6 +400,8 @@ class ReplicaProcess:
                 self._key_handler.handle(request, sender)
             case OrderReceived(order, sender):
                 self._key_handler.log_order(order, sender)
+            case DiskCheckDue():
+                self._spawn(self._check_disk(), "disk check")
             case BackupChanged():
                 self._backup_changed.set()
             case ReplicaRemoved():
@@ -450,6 +492,20 @@ class ReplicaProcess:
             last = self.core.backup_handler.export(self._loop.time() - wall())
             if error := await self._run_disk_operations(last_backup_operations(last)):
                 self._log(f"the time of the last backup could not be written: {error}")
+
+    async def _save_maintenance(self, wall: Callable[[], float]) -> None:
+        """Save the maintenance windows, so that they survive a restart of all replicas."""
+        windows = self.core.maintenance_handler.windows
+        while True:
+            await self._maintenance_changed.wait()
+            self._maintenance_changed.clear()
+            operations = windows.save_operations(self._loop.time() - wall())
+            if error := await self._run_disk_operations(operations):
+                self._log(f"the maintenance windows could not be written: {error}")
+
+    async def _check_disk(self) -> None:
+        error = await self._run_disk_operations(CHECK_OPERATIONS)
+        self.core.disk_check.finish(error, self._loop.time())
 
     async def _run_disk_operations(self, operations: tuple[DiskOperation, ...]) -> OSError | None:
         """Run disk operations alongside the journal's; return the error, or None."""

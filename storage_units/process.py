@@ -17,7 +17,7 @@ from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalError
 from corfu.keys import ClusterKey
 from corfu.layout import Layout, Unit
-from corfu.messages import GetKeyUses, ReadRun, RecoverUnit, SetKeyRules
+from corfu.messages import AnnounceStop, GetKeyUses, ReadRun, RecoverUnit, SetKeyRules
 from corfu.ports import (
     Allocate,
     Datagrams,
@@ -31,8 +31,10 @@ from corfu.ports import (
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager, rules_operations
+from corfu.runtime.resolver import Resolver
 from corfu.types import Address, ClusterId, Incarnation, Offset, SyncMode, UnitId
 
+from .hand_over import HandOver
 from .registrar import Registrar
 from .settings import UnitSettings
 from .storage.identity import (
@@ -154,6 +156,7 @@ class UnitProcess:
         on_fatal: Callable[[Exception], None] | None = None,
         on_new_incarnation: Callable[[], None] | None = None,
         native: ModuleType | None = None,
+        resolver: Resolver | None = None,
         source_towards: Callable[[Address], str | None] | None = None,
         keys: tuple[ClusterKey, ...] = (),
     ) -> None:
@@ -175,6 +178,7 @@ class UnitProcess:
                 `UnitProcess`. Also called after a recovery from a power loss, which keeps the
                 incarnation.
             native: The Rust extension for the fast path, or None to use only Python.
+            resolver: Resolves host names. Defaults to the system resolver.
             source_towards: Returns the IP address from which this machine sends to an address. None
                 if the machine has only one address.
             keys: The cluster keys, oldest first.
@@ -182,6 +186,7 @@ class UnitProcess:
         self._keys = keys
         self._key_manager: KeyManager | None = None
         self._version = FORMAT_VERSION
+        self._resolver = resolver
         self._source_towards = source_towards
         self._disk = disk
         self._worker = worker
@@ -342,6 +347,8 @@ class UnitProcess:
             native=self._native,
             disk_thread=self._disk_thread,
             log=self._log,
+            resolver=self._resolver,
+            servers=self._server_addresses,
             on_event=self._handle_recovery if core is None else self._handle_key_message,
             key=self.key_manager.policy,
         )
@@ -372,7 +379,12 @@ class UnitProcess:
             self._driver.stop()
 
     async def drain(self) -> None:
-        """Shut down cleanly: commit pending records, send their replies, mark the folder clean."""
+        """Shut down cleanly: hand over, commit pending records, and mark the folder clean."""
+        if self.serves and not self._stopped:
+            await self._hand_over()
+            if self._stopped:
+                # The process has failed meanwhile, so its folder must not be marked as clean.
+                return
         self._stop_tasks()
         await self._drain()
         self._upgrade_identity_version()
@@ -382,6 +394,17 @@ class UnitProcess:
                 self._disk.sync(name)
             self._disk.sync_folder()
             write_identity(self._disk, replace(self.identity, clean=True), self._version)
+
+    async def _hand_over(self) -> None:
+        if not (replicas := tuple(dict.fromkeys(self._replicas()))):
+            return
+        if self._registrar is not None:
+            # It must not start a new incarnation while the process stops.
+            self._registrar.cancel()
+        own = self.identity.unit, self.identity.incarnation, self.core.session
+        hand_over = HandOver(self.driver, lambda request: AnnounceStop(request, *own))
+        if (reason := await hand_over.run(replicas)) is not None:
+            self._log(f"stops without a hand-over: {reason}")
 
     async def _drain(self) -> None:
         await self.driver.drain()
@@ -536,6 +559,11 @@ class UnitProcess:
 
     def _layout(self) -> Layout | None:
         return None if self._core is None else self._core.store.unit_state.layout
+
+    def _server_addresses(self) -> tuple[Address, ...]:
+        layout = self._layout()
+        units = () if layout is None else layout.units
+        return (*self._replicas(), *(unit.address for unit in units))
 
     def _replicas(self) -> tuple[Address, ...]:
         layout = self._layout()

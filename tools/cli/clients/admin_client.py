@@ -13,8 +13,9 @@ from corfu.addresses import format_tried, parse_addresses
 from corfu.client.directory import VersionSurvey, replica_names
 from corfu.client.keys import key_status
 from corfu.client.stream_listing import StreamListing
+from corfu.disk_health import is_check_pending, with_replica_disks
 from corfu.errors import OldReplicaError, UsageError
-from corfu.health import Health, assess
+from corfu.health import Health, assess, released_problems
 from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
 from corfu.layout import Layout
 from corfu.messages import (
@@ -61,6 +62,8 @@ KEYS_TIMEOUT_S = 1.5
 LATENCY_PROBE_TIMEOUT_S = 1.0
 _LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
 
+_DISK_POLL_S_MIN = 0.005
+
 COMMIT_US = "commit_us"
 """Name of the server counter with the recent mean commit time, in microseconds."""
 
@@ -76,6 +79,8 @@ class AdminClient:
         self.key = key
         self.denials: dict[Address, DeniedError] = {}
         """The replicas that denied the last status request, with their errors."""
+        self._listed_as: dict[Address, Address] = {}
+        """The listed address of the member that last replied at each address."""
 
     @property
     def driver(self) -> Driver:
@@ -86,6 +91,10 @@ class AdminClient:
     def may_lack_key(self) -> bool:
         """Whether a replica does not recognise the key. A revoked key is recognised."""
         return any(not each.certain for each in self.denials.values())
+
+    def own_address(self, server: Address) -> Address | None:
+        """Return a server's numeric address within the cluster, even if its port is published."""
+        return self._driver.addresses.resolve_unmapped(server)
 
     def new_request(self) -> RequestId:
         """Return the id for the next message."""
@@ -124,6 +133,11 @@ class AdminClient:
                 if answer is not None
             )
             raise UsageError(f"the addresses must all belong to one cluster: {owners}")
+        for to, answer in zip(replicas, answers, strict=True):
+            self._listed_as.pop(to, None)
+            for member in () if answer is None else answer.replicas:
+                if answer is not None and member.replica == answer.replica:
+                    self._listed_as[to] = member.address
         if found:
             self._driver.link.cluster = found[0].layout.cluster
         return found
@@ -279,8 +293,28 @@ class AdminClient:
         member_by_address = {resolve(member) or member: member for member in members}
         asked = tuple(member_by_address.get(resolve(each) or each, each) for each in asked)
         more = tuple(sorted(members - {*asked}))
+        # So does any other address at which it has replied, such as localhost.
+        asked = tuple(
+            each if each in members else self._listed_as.get(each, each) for each in asked
+        )
         health = assess(asked, [*answers, *await self._statuses(more, budget_s)])
+        health = await self._with_replica_counters(health)
         return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
+
+    async def _with_replica_counters(self, health: Health) -> Health:
+        """Wait for the test writes that the status requests began, and add the problems found."""
+        counts: dict[Address, dict[str, int]] = {}
+        pending, pause_s = _live_replicas(health), _DISK_POLL_S_MIN
+        while True:
+            replies = await self.counts(pending)
+            counts |= replies
+            if not (pending := [to for to, each in replies.items() if is_check_pending(each)]):
+                break
+            await self._driver.sleep(pause_s)
+            pause_s = min(2 * pause_s, SERVER_TIMEOUT_S)
+        leader = counts.get(health.leader_address, {}) if health.leader_address else {}
+        health = replace(health, problems=(*health.problems, *released_problems(leader)))
+        return with_replica_disks(health, counts)
 
     async def keys(self, health: Health) -> KeysAre | None:
         """Return the cluster's key status; None if the queried replica is too old to report it."""

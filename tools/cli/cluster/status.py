@@ -15,6 +15,7 @@ import click
 from corfu.addresses import parse_addresses
 from corfu.client.gateway_level import gateway_level
 from corfu.departures import Departure, departure_text
+from corfu.disk_health import with_degraded_units
 from corfu.goals import GoalStatus
 from corfu.health import (
     Health,
@@ -26,6 +27,7 @@ from corfu.health import (
     with_socket_buffers,
     with_vacancies,
 )
+from corfu.maintenance import detached_units
 from corfu.messages import KeysAre, KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
 from corfu.placement import UnitLocation
 from corfu.tools.cli.clients.admin_client import COMMIT_US, AdminClient, with_any_key
@@ -156,8 +158,9 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
         client.with_outdated_replicas(health),
     )
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
+    health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
-    health = with_socket_buffers(with_placement(health, counts, client.driver.resolve), counts)
+    health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
     gateways = await read_gateways(client, health, counts)
     health = with_certificates(with_gateways(health, gateways), counts, time.time())
@@ -381,6 +384,8 @@ def _yes_no(known: bool | None) -> str:
 
 def _role_outside_chains(id_: UnitId, listed: set[UnitId], health: Health) -> str:
     """Return the role of a unit that is in no chain of the open segment."""
+    if any(unit.id == id_ for unit in detached_units(health.best.layout)):
+        return "maintenance"
     if id_ in listed:
         return "old entries"
     return "drained" if id_ in health.best.drained else "spare"

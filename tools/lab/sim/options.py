@@ -57,6 +57,9 @@ then legitimately be lost.
 OUTAGE_KINDS = ("chain_away", "kill", "weather")
 """Fault kinds for runs with chain outages. Kills add new leaders that cannot start an epoch."""
 
+MAINTENANCE_KINDS = ("clean_stop", "maintenance")
+"""Planned work, which some runs have in addition to their other faults."""
+
 STORM_KINDS = ("reader_storm", "reader_storm", "kill", "pause")
 """Fault kinds for runs with storms of readers."""
 
@@ -338,6 +341,12 @@ class Options:
     archive_kinds: tuple[str, ...] = (*ARCHIVER_KINDS, *FOLDER_KINDS)
     archive_fault_share: float = 0.6
     """Fraction of the faults drawn from `archive_kinds`, if there are archivers."""
+
+    backup_gap_s: float = 0.0
+    """Mean time between two restore points; 0 for no backup."""
+
+    wrong_clock_share: float = 0.0
+    """Fraction of the backup's runs whose clock is wrong by a day or a year."""
 
     keys: str = "off"
     """Initial key setup, one of `KEYS`.
