@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 
-from corfu.errors import UsageError
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units.settings import JOURNAL_MB, JOURNAL_MB_DEFAULT
 from corfu.tools.cli.common.arguments import POINT_IN_TIME
@@ -19,22 +18,20 @@ from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE
 from corfu.tools.cli.local.restoring import RestoreEnd, check_restore_options, restore_options
 
+from .deploy_file import PLATFORMS, load_cluster_file
 from .deploy_format import EmptyFolder, format_server, remove_durably
-from .deploy_hosts import check_hosts
-from .deploy_kubernetes import kubernetes_warnings, pods, write_for_kubernetes
-from .deploy_machines import check_for_systemd, write_for_compose, write_for_systemd
+from .deploy_kubernetes import kubernetes_warnings, write_for_kubernetes
+from .deploy_machines import write_for_compose, write_for_systemd
 from .deploy_plan import (
     ClusterPlan,
     Placement,
     archive_warnings,
-    parse_plan,
-    place,
     placement_lines,
     zone_warnings,
 )
 from .deploy_restore import choose_restore, restore_in, restore_store
 from .deploy_steps import files_to_delete, next_steps
-from .deploy_toml import PlanError, decode_text, line_of
+from .restart import restart
 
 
 def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> dict[str, object]:
@@ -52,6 +49,8 @@ def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> di
         "pulsar": [{"id": id_, "address": str(at)} for id_, at in placement.pulsar.items()],
         "archivers": [{"id": id_, "address": str(at)} for id_, at in placement.archivers.items()],
         "mirrors": [{"name": name, "hosts": plan.hosts_of(name)} for name in plan.mirrors],
+        "consoles": plan.hosts_with("console"),
+        "backup": plan.backup_store,
         "zones": placement.zones,
         "delete": [str(each) for each in files_to_delete(folder)] if folder else [],
     }
@@ -60,15 +59,16 @@ def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> di
 @click.group(
     epilog="""\
 \b
-Example:
+Examples:
   corfu deploy init cluster.toml
+  corfu deploy restart cluster.toml
 """
 )
 def deploy() -> None:
-    """Set up a cluster on your own machines."""
+    """Set up, restart or upgrade a cluster on your own machines."""
 
 
-PLATFORMS = ("systemd", "compose", "kubernetes")
+deploy.add_command(restart)
 
 
 @deploy.command(
@@ -93,8 +93,8 @@ cluster.toml:
   "10.0.0.3" = {replica = true, units = 2, zone = "c"}
 
 Hosts are names or IP addresses that all other machines can reach. Units that are in no chain are
-spares. Zones, Kafka gateways, Kinesis gateways (kinesis = true), Pulsar gateways (pulsar = true)
-and archivers (archiver = true) are optional.
+spares. Zones, Kafka gateways, Kinesis gateways (kinesis = true), Pulsar gateways (pulsar = true),
+archivers (archiver = true), consoles (console = true) and a backup (backup = true) are optional.
 
 \b
 Other settings, above [machines]:
@@ -103,6 +103,8 @@ Other settings, above [machines]:
   together = true       # units of a chain may share a machine
   image = "corfu-log"   # the container image
   archive_store = "s3://bucket/prefix"         # in place of the archivers' folders
+  backup_store = "s3://bucket/backup"          # or a folder; you can also set backup_keep = "7d"
+  ipv6 = true           # the hosts' names, or the pods, have IPv6 addresses
 Above [machines], or for one machine:
   replica_port = 9700   # UDP
   unit_port = 9710      # UDP; a machine's further units use 9711 and up
@@ -110,6 +112,7 @@ Above [machines], or for one machine:
   kinesis_port = 4567   # TCP
   pulsar_port = 6650    # TCP, and pulsar_http_port = 8080 for the admin API
   archiver_port = 9900  # UDP
+  console_port = 9780   # TCP
   data = "/srv/corfu"   # holds a data folder for each server
 For one machine:
   unit_data = ["/mnt/disk1", "/mnt/disk2"]     # in place of data, one for each unit
@@ -162,7 +165,7 @@ def init(
     """Validate a cluster description and write the files that each machine needs."""
     check_restore_options(restore_url, restore_end)
     folder = output or file.with_suffix("")
-    plan, placement = _load(file, how, folder.name)
+    plan, placement = load_cluster_file(file, how, folder.name)
     for text in (
         zone_warnings(placement)
         + archive_warnings(plan, placement)
@@ -175,6 +178,9 @@ def init(
             f"keys = true at the top of {file}, or keys = false if that is intended",
             err=True,
         )
+    if restore_url is not None and restore_url.rstrip("/") == (plan.backup_store or "").rstrip("/"):
+        text = f"{file}: the restored cluster has a new id, so it needs another backup_store"
+        raise CommandError(text, Status.USAGE)
     source = None
     if restore_url is not None:
         source = run(choose_restore(restore_url, restore_end, plan, placement, how))
@@ -205,32 +211,6 @@ def _mirror_lines(plan: ClusterPlan, how: str) -> list[str]:
         hosts = "" if how == "kubernetes" else f" on {', '.join(plan.hosts_of(name))}"
         lines.append(f"mirror {name}{hosts}: {mirror.subject} from {mirror.source}")
     return lines
-
-
-def _load(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
-    """Read a cluster file and place its servers. Raises CommandError, naming the invalid line."""
-    text = ""
-    try:
-        text = decode_text(file.read_bytes())
-        plan = parse_plan(text)
-        if how == "kubernetes":
-            return plan, pods(plan, name)
-        check_hosts(
-            host
-            for host, each in plan.machines.items()
-            if any((each.replica, each.units, each.has_gateway, each.archiver, each.mirrors))
-        )
-        if how == "systemd":
-            check_for_systemd(plan)
-        return plan, place(plan)
-    except OSError as error:
-        raise CommandError(f"{file}: {error.strerror}", Status.LOCAL) from error
-    except PlanError as error:
-        line = error.line or line_of(text, error.path)
-        where = f"{file}, line {line}" if line else file
-        raise CommandError(f"{where}: {error}", Status.USAGE) from error
-    except UsageError as error:
-        raise CommandError(f"{file}: {error}", Status.USAGE) from error
 
 
 _WRITERS = {
