@@ -122,10 +122,10 @@ BUGS = (
         *(
             Processor,
             "_until_available",
-            "return await retry(attempt, pause, ends_on=(OldReplicaError,))",
+            "return await retry(attempt, pause, ends_on=LASTING_ERRORS)",
         ),
         "from corfu.errors import ChangedError\n"
-        "        return await retry(attempt, pause, ends_on=(OldReplicaError, ChangedError))\n"
+        "        return await retry(attempt, pause, ends_on=(*LASTING_ERRORS, ChangedError))\n"
         "    except ChangedError:\n"
         "        return planted(_Progress(1))",
     ),
