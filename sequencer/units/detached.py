@@ -7,6 +7,7 @@ Everything is derived from the replicated state, so every leader comes to the sa
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from itertools import pairwise
 
 from corfu.generations import generation_of
@@ -26,15 +27,24 @@ def retained_ranges(state: ReplicaState, unit: Unit) -> list[Rebuilt]:
     Rule `detached-once-closed`: they were all below closed_until then, so the unit has their final
     values, exactly as after a rebuild. Layouts from before a forced recovery prove nothing.
     """
-    key = (unit.id, unit.incarnation)
     return [
         held
-        for before, after in pairwise((*state.history, state.active))
-        if generation_of(before.epoch) == generation_of(state.active.epoch)
-        and any((each.id, each.incarnation) == key for each in detached_units(after))
-        for held in _served_ranges(before, unit)
-        if held.end <= state.closed_until
+        for held in _ranges_at_detachment(state.history, state.active)
+        if (held.unit, held.incarnation) == (unit.id, unit.incarnation)
+        and held.end <= state.closed_until
     ]
+
+
+# Each plan needs this many times, and token requests wait while the leader plans.
+@lru_cache(maxsize=4)
+def _ranges_at_detachment(history: tuple[Layout, ...], active: Layout) -> tuple[Rebuilt, ...]:
+    return tuple(
+        held
+        for before, after in pairwise((*history, active))
+        if generation_of(before.epoch) == generation_of(active.epoch)
+        for unit in detached_units(after)
+        for held in _served_ranges(before, unit)
+    )
 
 
 def unrecorded_ranges(state: ReplicaState) -> list[RecordRebuilt]:
