@@ -23,6 +23,7 @@ from corfu.messages import (
 from corfu.runtime.key_manager import OPEN, RULES_NAME, rules_operations
 from corfu.sequencer.state import credentials
 from corfu.tools.cli.clients.goal_client import set_goal
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.types import GoalId
 from tests.sim.cluster import Keyed, keyed_test
 from tests.size import sized
@@ -328,7 +329,7 @@ async def test_unit_formatted_with_a_key_is_opened_by_a_cluster_that_uses_none_y
 
 @pytest.mark.more
 @pytest.mark.rule("all-have-the-key")
-@keyed_test(spares=1)
+@keyed_test(spares=1, latency=DiskLatency(stall_probability=0))
 async def test_cluster_key_is_rotated(world):
     first, second, spare = world.first, world.second, world.units[2]
     old, admin = first.id.hex(), second.first_admin()
