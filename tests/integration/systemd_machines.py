@@ -104,8 +104,10 @@ def _machine(folder, env):
         try:
             machine = SystemdMachine(folder.name, int(eventually(first_process)))
             machine.until("systemctl is-active ssh")
-            yield machine
-            machine.shell(f"journalctl -u 'corfu-*' > {folder.name}.journal")
+            try:
+                yield machine
+            finally:
+                machine.attempt(f"journalctl > {folder.name}.journal")
         finally:
             nspawn.terminate()
             nspawn.wait(3 * DEADLINE_S)
