@@ -11,6 +11,7 @@ from collections.abc import Collection, Coroutine, Iterable
 from contextlib import aclosing
 from copy import copy
 from functools import partial
+from typing import Any, TypeVar
 
 from corfu.backend import TombstoneCheck
 from corfu.errors import (
@@ -37,8 +38,17 @@ from corfu.table_reader import (
 )
 from corfu.types import Offset
 
+_T = TypeVar("_T")
+
 _FILE_RETRY_S = 0.5
 """The pause before a table is loaded again that needs a missing archive file."""
+
+
+def _start(work: Coroutine[object, object, _T]) -> asyncio.Task[_T]:
+    task = background_task(asyncio.get_running_loop(), work)
+    # The call that started the work may have ended. The next call then repeats it.
+    task.add_done_callback(retrieve_error)
+    return task
 
 
 class ReadSet:
@@ -81,6 +91,8 @@ class TableFollower:
         self.losses: dict[str, TrimmedError | LostError] = {}
         """Why each loaded table that may lack rows does so. Only `on_lost="skip"` accepts it."""
         self._step: asyncio.Task[None] | None = None
+        self._preloads: dict[str, asyncio.Task[tuple[TableReader, Rows]]] = {}
+        """The first read of each new table. In a step, a slow file would delay all tables."""
 
     def has(self, tables: Iterable[TableSource]) -> bool:
         """Return True if the tables are loaded, and all rows are a state that really existed."""
@@ -113,17 +125,13 @@ class TableFollower:
         log = self._log
         missing_file: ArchiveFileError | None = None
         self._wanted = max(self._wanted, until)
+        if self._preloads:
+            self._drop_failed_preloads(tables)
         while not (self.offset >= until and self.has(tables)):
             log.enter()
             for loss in filter(None, map(self._loss, tables)):
                 raise copy(loss)
-            is_own = self._step is None or self._step.done()
-            if is_own:
-                missing = [each for each in tables if each.stream.name not in self.rows]
-                loads = missing and self.offset >= until and self._is_snapshot
-                self._start(self._load(missing[0]) if loads else self._advance())
-            step = self._step
-            assert step is not None
+            step, is_own = self._next_work(until, tables)
             if not await wait_until_done(step, max(0.0, deadline - log.now())):
                 raise missing_file or UnavailableError(
                     "the tables were still loading or catching up: try again"
@@ -138,10 +146,29 @@ class TableFollower:
                 missing_file = error
                 await asyncio.sleep(_FILE_RETRY_S)
 
-    def _start(self, work: Coroutine[object, object, None]) -> None:
-        self._step = background_task(asyncio.get_running_loop(), work)
-        # The call that started a step may have ended. The next call then repeats the step.
-        self._step.add_done_callback(retrieve_error)
+    def _drop_failed_preloads(self, tables: Iterable[TableSource]) -> None:
+        """Forget the errors that ended a preload after its caller had left."""
+        for name in (each.stream.name for each in tables):
+            task = self._preloads.get(name)
+            if task is not None and task.done() and (task.cancelled() or task.exception()):
+                del self._preloads[name]
+
+    def _next_work(
+        self, until: Offset, tables: Iterable[TableSource]
+    ) -> tuple[asyncio.Task[Any], bool]:
+        """Return the task to wait for, and whether its error is for the caller to raise."""
+        if self._step is not None and not self._step.done():
+            return self._step, False
+        table = next((each for each in tables if each.stream.name not in self.rows), None)
+        if table is None or self.offset < until or not self._is_snapshot:
+            self._step = _start(self._advance())
+            return self._step, True
+        if (name := table.stream.name) not in self._preloads:
+            self._preloads[name] = _start(self._read_from_start(table.stream, "raise"))
+        if not self._preloads[name].done():
+            return self._preloads[name], False
+        self._step = _start(self._load(table))
+        return self._step, True
 
     async def _load(self, table: TableSource) -> None:
         stream = table.stream
@@ -156,18 +183,29 @@ class TableFollower:
             if stream.name in self.rows:
                 self.losses[stream.name] = error.with_traceback(None)
 
-    async def _read_rows(self, stream: GuardedInfo, on_lost: OnLost) -> None:
+    async def _read_from_start(
+        self, stream: GuardedInfo, on_lost: OnLost
+    ) -> tuple[TableReader, Rows]:
         tombstones = TombstoneCheck.SINCE_FIRST_PAGE
         reader = TableReader(
             self._scanner, (stream,), stream.start, tombstones, on_lost, waits_for_files=False
         )
         rows: Rows = {}
+        await reader.read(self.offset, partial(apply_records, rows))
+        return reader, rows
+
+    async def _read_rows(self, stream: GuardedInfo, on_lost: OnLost) -> None:
+        preload = self._preloads.pop(stream.name, None)
         try:
-            await reader.read(self.offset, partial(apply_records, rows))
+            reader, rows = await (preload or self._read_from_start(stream, on_lost))
+            is_snapshot = reader.is_snapshot
+            if reader.offset < self.offset:
+                # The other tables have advanced during the preload.
+                await reader.read(self.offset, partial(apply_records, rows))
         except MissedTombstoneError:
             return
         self.rows[stream.name] = rows
-        self._is_snapshot = reader.is_snapshot
+        self._is_snapshot = is_snapshot and reader.is_snapshot
 
     async def _advance(self) -> None:
         if not self._is_snapshot:

@@ -123,6 +123,24 @@ async def test_table_names_its_missing_file_and_blocks_no_other_table(scenario):
     assert await follower.table("users").get("ada", timeout=4)
 
 
+@bucket_test()
+async def test_table_that_loads_from_a_slow_file_delays_no_other_table(scenario):
+    log = await scenario.bucket_on()
+    await log.table("prices").put("mug", "5")
+    await scenario.archived(log, "jobs", b"job")
+    await log.table("users").put("ada", "lovelace" * 10)
+    await scenario.run_archive(log)
+    await break_file(scenario, b"lovelace", "slow")
+    client = await scenario.log()
+    loading = asyncio.create_task(client.table("users").items(timeout=200))
+    await asyncio.sleep(0.5)
+    await log.table("users").put("bob", "written during the load")
+    assert await client.table("prices").get("mug", timeout=1) == b"5"
+    assert not loading.done()
+    scenario.bucket.faults.clear()
+    assert sorted(dict(await loading)) == [b"ada", b"bob"]
+
+
 @bucket_test(gateways=1, archiver=NO_INLINE)
 async def test_fetches_that_need_a_missing_file_do_not_delay_another_topic(scenario):
     log = await scenario.bucket_on()
