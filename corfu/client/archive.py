@@ -151,10 +151,15 @@ class ArchiveClient:
 
     async def status(self, deadline: float) -> ArchiveStatus:
         """Return the archive's current state. Raises UsageError if the archive is off."""
-        status = (await self.report(deadline)).status if await self.is_on() else None
-        if status is None:
-            # Silent replicas prove nothing, so make sure that the cluster is there.
+        if not await self.is_on():
+            is_silent = (self._cluster.layout.epoch, self._endpoint.now()) < self._silent
+            # Silent replicas prove nothing, so ask again once the cluster is known to be there.
             await self._cluster.confirmed_tail(deadline)
+            if is_silent:
+                await self._survey()
+            if not self._is_on:
+                raise UsageError(ARCHIVE_IS_OFF)
+        if (status := (await self.report(deadline)).status) is None:
             raise UsageError(ARCHIVE_IS_OFF)
         return status
 

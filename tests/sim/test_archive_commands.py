@@ -81,3 +81,13 @@ async def test_cut_leaves_out_the_records_of_a_deleted_stream(scenario):
     await asyncio.sleep(5)
     assert 0 < scenario.archivers[0].process.archive.publisher.bytes_written < 5000
     assert [each.data async for each in small.scan()] == [b"kept"]
+
+
+@archive_test()
+async def test_archive_is_not_reported_as_off_after_an_outage_of_all_replicas(scenario):
+    log = await scenario.log()
+    await scenario.archive_on()
+    for host in scenario.replicas:
+        host.kill()
+        scenario.loop.call_later(10, host.start)
+    assert (await log.archive.status(scenario.deadline())).config.revision == 1
