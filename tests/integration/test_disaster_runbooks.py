@@ -86,6 +86,8 @@ async def test_lost_majority_is_recovered_from_a_survivor_that_is_behind(tmp_pat
             assert "no acknowledged entry is lost" in output
             await follow(block_with("/data/sequencer-4", places), cluster, stack, tmp_path)
             assert b"was removed by a recovery" in (await attempt(cluster, "status")).stdout
+            whole = await attempt(cluster, "alive", places["10.0.0.1:9700"], "--whole")
+            assert (whole.returncode, b"by a recovery" in whole.stdout + whole.stderr) == (1, True)
             with background(
                 ["corfu-sequencer", "start", data / "sequencer-2"], env=environment(None)
             ) as old:

@@ -25,7 +25,6 @@ from corfu.health import (
     with_refused,
     with_slow,
     with_socket_buffers,
-    with_vacancies,
 )
 from corfu.maintenance import detached_units
 from corfu.messages import KeysAre, KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
@@ -168,7 +167,6 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     cells = await read_cells(client, health, counts)
     level = None if cells is None else gateway_level(cells)
     versions = find_versions(counts, gateways, cells or ())
-    health = with_vacancies(health, counts)
     health = await client.with_trim_holds(with_level(health, level), counts)
     archive = await read_loss(client, await read_archive(client, health, counts))
     health, sizes = with_archive(health, archive), await read_sizes(client, health, archive)

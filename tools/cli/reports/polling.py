@@ -22,7 +22,6 @@ from corfu.health import (
     with_overload,
     with_refused,
     with_socket_buffers,
-    with_vacancies,
 )
 from corfu.keys import AccessKey
 from corfu.messages import (
@@ -318,7 +317,7 @@ async def _take_snapshot(
     health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
-    health = await client.with_trim_holds(with_vacancies(health, counts), counts)
+    health = await client.with_trim_holds(health, counts)
     archive = await read_archive(client, health, counts)
     archive = await read_loss(client, archive, None if before is None else before.archive)
     health = with_certificates(with_archive(health, archive), counts, time.time())
