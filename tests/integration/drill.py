@@ -306,7 +306,9 @@ class KinesisApplication:
         return {
             "records": read_shards(self.client, "visits"),
             # A closed shard is listed only as long as it may have records.
-            "record metadata": [(each["ShardId"], each.get("ParentShardId")) for each in stream["Shards"]],
+            "record metadata": [
+                (each["ShardId"], each.get("ParentShardId")) for each in stream["Shards"]
+            ],
             "shape": [
                 (each["ShardId"], each["HashKeyRange"])
                 for each in stream["Shards"]

@@ -245,3 +245,21 @@ def test_records_that_expire_between_two_points_are_a_gap_of_their_stream():
         assert (await source.back_up()).gaps == ()
 
     Source().play(write)
+
+
+def test_records_that_retention_bytes_deletes_from_one_partition_are_a_gap():
+    async def write(source):
+        log = await source.archive_on(hot_s=3600)
+        await source.create("t", 2, {"retention.bytes": "5000"})
+        # The quiet partition keeps the stream's start below the first point.
+        await produce(source, (None, b"quiet", 0), partition=1)
+        first = await source.back_up()
+        for _ in range(40):
+            await produce(source, (None, bytes(1000), 0))
+        await source.run_archive(log)
+        kept = await read(log, "t")
+        (gap,) = (await source.back_up()).gaps
+        assert (kept[0].data, gap.stream, gap.start) == (b"quiet", "t", first.end)
+        assert first.end < gap.end <= kept[1].position.offset
+
+    Source(1).play(write)
