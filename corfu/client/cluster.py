@@ -46,6 +46,9 @@ _SECOND_ASK_S = 0.05
 _SUCCESSOR_CHECK_S = 0.02
 """Time to wait for a leader that may have stopped, before asking another replica about it."""
 
+_ACTIVATION_S = 0.05
+"""How long after a seal a planned epoch is usually active, at the latest."""
+
 _LATE_S = 1.0
 """Time for which a replica that missed `_SECOND_ASK_S` is skipped."""
 
@@ -366,6 +369,13 @@ class Cluster:
                 to = self._next_replica()
                 await self.endpoint.sleep(backoff.next_s())
         raise UnavailableError(f"{doing}: no leader answered in time: {last_error}")
+
+    async def wait_for_epoch(self, epoch: Epoch) -> None:
+        """Poll the leader briefly for an epoch that a unit is sealed for: it is about to begin."""
+        until = self.endpoint.now() + _ACTIVATION_S
+        while self.layout.epoch < epoch and self.endpoint.now() < until:
+            if not await self.refresh(self.leader):
+                await self.endpoint.sleep(_ACTIVATION_S / 10)
 
     async def ask_unless_replaced(self, to: Address, message: Message, budget_s: float) -> Message:
         """Ask the presumed leader. If it is late, and a new layout has another, return NotLeader.

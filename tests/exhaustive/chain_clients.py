@@ -129,6 +129,12 @@ class World:
         before, self._looked_at = self._looked_at, self.layout.epoch
         return self.layout.epoch > before
 
+    async def wait_for_epoch(self, epoch) -> None:
+        """Do nothing: the search also delivers the layout before the reply that starts a wait."""
+
+    def path_hint(self) -> str:
+        return ""
+
     def saw(self, offset: Offset) -> None:
         """Do nothing: all offsets in the model are known to be granted."""
 

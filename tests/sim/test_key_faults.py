@@ -8,7 +8,7 @@ import pytest
 
 from corfu.storage_units.handlers import writes
 from corfu.tools.lab.sim.draw import draw, draw_without_keys
-from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS
+from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS, MAINTENANCE_KINDS
 from corfu.tools.lab.sim.seed import simulate
 from tests.planted.bug import LOSSY
 from tests.planted.keys import key_options
@@ -22,7 +22,8 @@ def test_draw_covers_every_initial_state_and_step_and_leaves_other_seeds_unchang
     assert {options.keys for options in drawn} == set(KEYS)
     assert {step for options in drawn for step in options.key_steps} == set(KEY_STEPS)
     for seed, options in enumerate(drawn):
-        if not (options.large_writers or options.machines or options.unit.parallel_bytes_min):
+        has_extras = options.large_writers or options.machines or options.unit.parallel_bytes_min
+        if not has_extras and set(MAINTENANCE_KINDS).isdisjoint(options.kinds):
             assert (options == draw_without_keys(seed)) == (options.keys == "off")
 
 

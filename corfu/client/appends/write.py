@@ -54,9 +54,6 @@ _BUDGET_FACTOR = 8.0
 
 _USUAL_S_MAX = 0.25
 
-_ACTIVATION_S = 0.05
-"""How long after a seal a planned epoch is usually active, at the latest."""
-
 _IS_FULL = "is full"
 
 _REFRESH_INTERVAL_S = 0.1
@@ -347,19 +344,12 @@ class Writer:
             entry.last_error = describe_reply(reply, head.id, after=len(chain) > 1)
             if not _is_retryable(reply, token.epoch):
                 if isinstance(reply, WrongEpoch):
-                    await self._wait_for_epoch(reply.epoch)
+                    await self._cluster.wait_for_epoch(reply.epoch)
                 return None
             # The unit is busy or has not received the layout yet. Repeat the same request.
             await self._endpoint.sleep(backoff.next_s())
             budget -= self._endpoint.now() - asked_at
         return None
-
-    async def _wait_for_epoch(self, epoch: Epoch) -> None:
-        """Poll the leader briefly for an epoch that a unit is sealed for: it is about to begin."""
-        cluster, until = self._cluster, self._endpoint.now() + _ACTIVATION_S
-        while cluster.layout.epoch < epoch and self._endpoint.now() < until:
-            if not await cluster.refresh(cluster.leader):
-                await self._endpoint.sleep(_ACTIVATION_S / 10)
 
     async def _ask_head(
         self, head: Unit, message: Write, refresh_after_s: float, budget_s: float

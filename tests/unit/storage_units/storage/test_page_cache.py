@@ -149,7 +149,7 @@ def test_os_mode_waiting_unit_that_is_never_dropped_alarms_once() -> None:
     machine = Machine(stopped_uncleanly(), "boot-2")
     run_waiting(machine, 300.0)
     assert [line for line in machine.lines if "ALARM" in line] == [machine.lines[-1]]
-    assert "corfu chain abandon" in machine.lines[-1]
+    assert "corfu recover chains" in machine.lines[-1]
     assert machine.new_identities == []
 
 

@@ -22,7 +22,8 @@ from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateway
 from corfu.sequencer.state.retention import RecordTailSample, samples_of
 from corfu.tools.backup.directory import adapt_to_new_cluster, drop_keys, gateway_era, merge_later
 from corfu.tools.cli.common.position_json import time_text
-from corfu.tools.cli.deployment.deploy import _WRITERS, _load
+from corfu.tools.cli.deployment.deploy import _WRITERS
+from corfu.tools.cli.deployment.deploy_file import load_cluster_file
 from corfu.tools.cli.deployment.deploy_restore import RestoreSource, restore_in
 from corfu.tools.cli.local.restoring import parse_end
 from corfu.trim_holds import POINTER_CELL
@@ -108,7 +109,7 @@ def test_position_within_an_entry_is_refused_with_both_neighbours():
 
 def written(tmp_path: Path, how: str) -> Path:
     (file := tmp_path / "new.toml").write_text(PLAN)
-    _WRITERS[how](*_load(file, how, "new"), tmp_path / "new", SOURCE)
+    _WRITERS[how](*load_cluster_file(file, how, "new"), tmp_path / "new", SOURCE)
     return tmp_path / "new"
 
 
