@@ -8,6 +8,7 @@ import pytest
 
 from corfu.client.settings import ClientSettings
 from corfu.errors import LostError, UsageError
+from corfu.gateway.kafka import messages as m
 from tests.sim.archive import fill, read, whole
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source, select
@@ -261,5 +262,22 @@ def test_records_that_retention_bytes_deletes_from_one_partition_are_a_gap():
         (gap,) = (await source.back_up()).gaps
         assert (kept[0].data, gap.stream, gap.start) == (b"quiet", "t", first.end)
         assert first.end < gap.end <= kept[1].position.offset
+
+    Source(1).play(write)
+
+
+def test_deleted_topic_is_told_apart_from_one_whose_records_have_expired():
+    async def write(source):
+        log = await source.archive_on(hot_s=3600)
+        await source.back_up()
+        for name in ("deleted", "expired"):
+            await source.create(name, 1)
+            await produce(source, (None, b"missed", 0), topic=name)
+        await source.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic("deleted")]))
+        await log.directory.set_retention(1, 0, source.deadline())
+        await asyncio.sleep(60)
+        await source.run_archive(log)
+        gaps = {gap.stream: gap.is_deleted for gap in (await source.back_up()).gaps}
+        assert gaps == {"deleted": True, "expired": False}
 
     Source(1).play(write)
