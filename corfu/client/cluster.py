@@ -174,6 +174,7 @@ class Cluster:
         self._seeds = sequencers
         self._has_reply = False
         self._turn = rng.randrange(len(sequencers))
+        self._failed_searches = 0
         self._leader: Address | None = None
         # The replica that last timed out. It is avoided for one more budget, while the others elect
         # a leader. It is not avoided longer, because it may only be slow and still lead.
@@ -368,6 +369,9 @@ class Cluster:
                 redirects = 0
                 to = self._next_replica()
                 await self.endpoint.sleep(backoff.next_s())
+        if self._silent is not None:
+            # Searches of equal length could otherwise spend their time on the same dead replicas.
+            self._turn = self._failed_searches = self._failed_searches + 1
         raise UnavailableError(f"{doing}: no leader answered in time: {last_error}")
 
     async def wait_for_epoch(self, epoch: Epoch) -> None:

@@ -21,6 +21,7 @@ from corfu.tools.lab.sim.disasters import RecoveryOperator
 from corfu.tools.lab.sim.disk import Crashed
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.recovery import wait_for_redundancy
+from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.recovery.archive import find_archive
 from corfu.tools.recovery.directory import DirectoryHints
 from corfu.tools.recovery.salvage import Salvage
@@ -576,3 +577,8 @@ async def test_power_loss_reuses_no_kafka_offset(world):
 def test_random_run_with_a_disaster_violates_no_rule(seed):
     faults = passing_run(seed, draw_with_features(seed, {"disasters"})).faults
     assert faults.keys() & {"lost majority", "chain without power"}
+
+
+def test_idle_client_finds_the_survivor_among_replicas_that_are_gone():
+    seed = 592006
+    assert simulate(seed, draw_with_features(seed, {"disasters"})).problem is None
