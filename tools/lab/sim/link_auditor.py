@@ -159,6 +159,10 @@ class LinkAuditor:
             and (source, target) != (original.source, original.target)
         ):
             self._translated.add((target, source))
+            if original.source not in self._world.host_at and target != original.target:
+                # A client accepts the reply to its hello from any address, so this hello may
+                # complete a redirected handshake without a rewritten reply.
+                self._translated.add((original.source, original.target))
         receive(data, source)
         if _frames_in(driver) == frames:
             return
