@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from corfu.display import size_text
 from corfu.goals import GoalKind
 from corfu.health import FREE_BYTES_MIN
-from corfu.layout import Unit
 from corfu.maintenance import detached_units
 from corfu.messages import CountsAre, GetCounts
 from corfu.placement import (
@@ -55,32 +54,37 @@ class LocationTracker:
 
     def __init__(self, context: TermContext) -> None:
         self._context = context
-        self._sessions: dict[UnitId, Incarnation] = {}
+        self._processes: dict[UnitId, tuple[Incarnation, Address]] = {}
+        """Each unit's session and address. Until a move is accepted, another unit may be there."""
         self.locations: dict[UnitId, UnitLocation] = {}
         """The location of each unit, unless it has restarted since it reported one."""
 
     def refresh(self) -> None:
-        """Start to query the units that are new or have restarted."""
+        """Start to query the units that are new, or have restarted or moved."""
         context = self._context
         # If an old incarnation is still in the layout, the registered one replaces it here.
         units = {unit.id: unit for unit in known_units(context.state)}
         replies = {id_: context.core.tracker.last_reply(unit) for id_, unit in units.items()}
-        sessions = {id_: each.probed.session for id_, each in replies.items() if each is not None}
-        for id_, session in sessions.items():
-            if self._sessions.get(id_) != session:
+        processes = {
+            id_: (each.probed.session, context.locate(units[id_]).address)
+            for id_, each in replies.items()
+            if each is not None
+        }
+        for id_, process in processes.items():
+            if self._processes.get(id_) != process:
                 self.locations.pop(id_, None)
-                context.spawn(self._query(units[id_], session), f"locate unit {id_}")
-        self._sessions = sessions
+                context.spawn(self._query(id_, *process), f"locate unit {id_}")
+        self._processes = processes
 
-    async def _query(self, unit: Unit, session: Incarnation) -> None:
+    async def _query(self, id_: UnitId, session: Incarnation, address: Address) -> None:
         context = self._context
         backoff = RetryBackoff(context)
         while True:
-            counters = await server_counters(context, context.locate(unit).address)
-            if self._sessions.get(unit.id) != session:
+            counters = await server_counters(context, address)
+            if self._processes.get(id_) != (session, address):
                 return
             if counters is not None:
-                self.locations[unit.id] = location_of(context.locate(unit).address, counters)
+                self.locations[id_] = location_of(address, counters)
                 return
             await backoff.wait()
 

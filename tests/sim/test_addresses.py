@@ -14,6 +14,7 @@ from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.client_path import with_client_path
 from corfu.tools.lab.sim.address_faults import rotate_addresses
 from corfu.tools.lab.sim.recovery import newest_state, wait_for_redundancy
+from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.simulate_command import SeedChoices
 from tests.sim.cluster import ClusterScenario
 from tests.sim.harness import passing_run
@@ -187,3 +188,15 @@ def test_default_seeds_include_reused_addresses():
         if options.host_names and "addresses_reused" in passing_run(seed, options).faults:
             return
     pytest.fail("no seed has reused an address")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(590044, id="location asked at a reused address"),
+        pytest.param(590045, id="redirected hello of a client"),
+    ],
+)
+def test_seed_that_once_failed_breaks_no_rule(seed):
+    assert simulate(seed, SeedChoices("both", ()).options(seed)).problem is None
