@@ -31,7 +31,7 @@ def decode_empty_ranges(cell: Cell | None) -> dict[StreamId, Range]:
 
 
 async def empty_ranges(directory: DirectoryClient, deadline: float) -> dict[StreamId, Range]:
-    """Return offsets at which a stream never had a record, for the last 204 trimmed streams."""
+    """Return offsets at which a trim has deleted no record, for the last 204 trimmed streams."""
     return decode_empty_ranges((await directory.cells(deadline)).get(EMPTY_RANGES_CELL))
 
 

@@ -22,6 +22,7 @@ from corfu.storage_units.repair.scrub import Scrubber
 from corfu.timers import Timer
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.draw import draw, draw_base, draw_without_streams
+from corfu.tools.lab.sim.features import draw_with_features, with_backup, with_low_cost
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
@@ -303,3 +304,10 @@ def test_simulate_same_seeds_in_other_processes_give_same_traces(first: int) -> 
     ]
     assert len(set(traces[0])) == 3
     assert traces[0] == traces[1]
+
+
+@pytest.mark.more
+def test_record_that_is_compacted_before_a_trim_is_no_gap_of_a_backup() -> None:
+    seed = 581047
+    options = with_backup(draw_with_features(seed, {"archive"}), seed)
+    assert simulate(seed, with_low_cost(options, seed)).problem is None

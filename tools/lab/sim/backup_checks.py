@@ -103,6 +103,7 @@ class BackupChecker:
 
     def _check_gaps(self, catalog: Catalog) -> None:
         coverage, began = catalog.coverage(), {p: at for p, at, _ in self._backups.added}
+        compacted = {} if self._model is None else self._model.compacted()
         for last, point in pairwise(catalog.points()):
             for at, known in self._known.items():
                 offset = at.offset
@@ -112,6 +113,8 @@ class BackupChecker:
                     is_missed = point.missed_from is None
                 else:
                     is_deleted = offset < self._start_of(known, began.get(point, 0.0))
+                    # A record that compaction removed before the deletion is no gap.
+                    is_deleted &= at not in compacted
                     is_missed = is_deleted and not _is_named(point.gaps, offset, known)
                 if is_missed:
                     raise RuleBroken(f"backup-gap: the point at {point.end} does not name {at}")
