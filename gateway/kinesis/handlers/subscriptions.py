@@ -72,7 +72,8 @@ async def _events(
                 heartbeat_at = log.internals.now() + _HEARTBEAT_S
             wait_s = max(0.0, min(heartbeat_at, ends_at) - log.internals.now())
             if delay_s:
-                await log.endpoint.sleep(min(delay_s, wait_s))
+                # A remainder below the resolution of the clock would never pass.
+                await log.endpoint.sleep(max(0.001, min(delay_s, wait_s)))
             elif iterator.offset >= tail:
                 await follower.wait_beyond(tail, wait_s)
                 if follower.end <= tail:
