@@ -307,7 +307,14 @@ def test_simulate_same_seeds_in_other_processes_give_same_traces(first: int) -> 
 
 
 @pytest.mark.more
-def test_record_that_is_compacted_before_a_trim_is_no_gap_of_a_backup() -> None:
-    seed = 581047
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(581047, id="record compacted before a trim"),
+        pytest.param(581160, id="archived record that the units have lost"),
+        pytest.param(581168, id="trim after a point with a wrong clock"),
+    ],
+)
+def test_seed_with_backups_that_once_failed_breaks_no_rule(seed) -> None:
     options = with_backup(draw_with_features(seed, {"archive"}), seed)
     assert simulate(seed, with_low_cost(options, seed)).problem is None

@@ -161,9 +161,15 @@ class Planner:
             return self._plan(number, end)
         if not self._can_bridge(number) or end > (later := self._points[number + 1]).end:
             return None
-        # With gateways, the archive is used as far as it goes, because it has the Kafka offsets.
-        limit = later.trim_mark if later.gateway_era == NO_GATEWAYS else later.archived
-        return self._plan(number, end, Range(reach, min(end, limit)))
+        return self._plan(number, end, Range(reach, min(end, self._archive_end(later))))
+
+    def _archive_end(self, point: RestorePoint) -> Offset:
+        """Return the offset below which a plan takes a point's archive instead of its entries."""
+        start, end = point.trim_mark, point.archived
+        lost = (each for file in self._coverage.files(start, end) for each in file.lost)
+        # Only the archive has Kafka offsets, and the records that the units have lost since.
+        has_lost = any(max(start, each.start) < min(end, each.end) for each in lost)
+        return end if has_lost or point.gateway_era != NO_GATEWAYS else start
 
     def _can_bridge(self, number: int) -> bool:
         """Return True if the next point's archive has the offsets that follow a point's entries."""
@@ -179,7 +185,7 @@ class Planner:
         if end < point.earliest:
             if end < point.log_start or not self._can_rewind_archive(point):
                 return None
-            evicted = Range(point.log_start, min(end, point.trim_mark))
+            evicted = Range(point.log_start, min(end, self._archive_end(point)))
         return self._plan(number, end, evicted, is_rewound=True)
 
     @staticmethod

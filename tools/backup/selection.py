@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from corfu.archiver.store import ArchiveStore
@@ -77,6 +78,8 @@ class Selector:
         else:
             end = points[number].end if stop is None else stop.offset
             found, notes = await self._before_point(number, end, target), []
+            if stop is None and await self._is_dated_too_late(number):
+                found = await self._with_next_gaps(found, number)
             if await self._search.has_earlier(points[number], end, time_us - _SKEW_US):
                 notes.append(
                     f"entries with earlier times follow offset {end}, and are not restored: "
@@ -123,6 +126,28 @@ class Selector:
                 return found.time_us
             start = point.end
         return None
+
+    async def _is_dated_too_late(self, number: int) -> bool:
+        """Return True if the next entry, or a later point, has an earlier time than a point."""
+        later_us = [1000 * each.time_ms for each in self._points[number + 1 :]]
+        limit_us = 1000 * self._points[number].time_ms - _SKEW_US
+        return any(
+            each and each < limit_us for each in [*later_us, await self._next_time_us(number)]
+        )
+
+    async def _with_next_gaps(self, found: Selection, number: int) -> Selection:
+        """Add the records between a point and the backup's next entry. They may be early enough."""
+        for last, point in pairwise(self._points[number:]):
+            first = await self._search.first_after(point, last.end)
+            rest = Range(last.end, point.end if first is None else first.offset)
+            if rest.start < rest.end:
+                compacted = await self._compacted(point, rest)
+                more = await self._with_gaps(found.plan, point, rest, compacted)
+                warnings = dict.fromkeys([*found.warnings, *more.warnings])
+                found = Selection(found.plan, [*found.gaps, *more.gaps], [*warnings])
+            if first is not None:
+                break
+        return found
 
     async def _before_point(self, number: int, end: Offset, target: str) -> Selection:
         """Select a restore to `end`, for a time between a point and its predecessor."""
