@@ -47,7 +47,7 @@ class GuardedStream(Stream):
 
     async def append(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,
@@ -72,7 +72,7 @@ class GuardedStream(Stream):
 
     async def append_many(
         self,
-        records: Sequence[bytes | NewRecord],
+        records: Sequence[bytes | str | NewRecord],
         *,
         unchanged_since: int | None = None,
         timeout: float | None = None,

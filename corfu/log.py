@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Literal, Self, TypeVar, TypeVarTuple, overload
 
 from corfu.client.appends.packing import Submitted
 from corfu.client.directory import checked_name, checked_streams
@@ -54,7 +54,7 @@ from corfu.stats import AppendStats, LogStats, stats_of
 from corfu.stream_records import record_in_batch
 from corfu.streams import Stream, StreamRecord
 from corfu.tables import Table
-from corfu.transactions import Caller, run_transaction
+from corfu.transactions import Caller, Transaction, run_transaction
 from corfu.types import Offset, Position, Record, State
 
 if TYPE_CHECKING:
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from pyarrow import Table as ArrowTable
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 
 class Log(abc.ABC):
@@ -123,16 +124,22 @@ class Log(abc.ABC):
 
     @overload
     async def transact(
-        self, function: Callable[..., Awaitable[T]], *args: object, timeout: float | None = ...
+        self,
+        function: Callable[[Transaction, *Ts], Awaitable[T]],
+        *args: *Ts,
+        timeout: float | None = ...,
     ) -> T: ...
 
     @overload
     async def transact(
-        self, function: Callable[..., T], *args: object, timeout: float | None = ...
+        self, function: Callable[[Transaction, *Ts], T], *args: *Ts, timeout: float | None = ...
     ) -> T: ...
 
     async def transact(
-        self, function: Callable[..., T], *args: object, timeout: float | None = None
+        self,
+        function: Callable[[Transaction, *Ts], object],
+        *args: *Ts,
+        timeout: float | None = None,
     ) -> object:
         """Call `function(tx, *args)` with a `Transaction`, commit that, and return the result.
 
@@ -155,8 +162,10 @@ class Log(abc.ABC):
         hidden = await self.internals.backend.hidden_streams(deadline) if names else ()
         return sorted(name for id_, name in names.items() if id_ not in hidden)
 
-    async def append(self, data: bytes, *, timeout: float | None = None) -> Position:
+    async def append(self, data: bytes | str, *, timeout: float | None = None) -> Position:
         """Append one record, and return its position once it is durable on its whole chain.
+
+        A str is encoded as UTF-8, and readers get the bytes.
 
         Cancelling the call stops the wait, but does not always stop the append. A record that has
         not yet been packed into an entry is withdrawn. Any other record may still be appended.
@@ -170,7 +179,7 @@ class Log(abc.ABC):
         return (await self.internals.backend.append(records, self.internals.deadline(timeout)))[0]
 
     async def append_many(
-        self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
+        self, records: Sequence[bytes | str | NewRecord], *, timeout: float | None = None
     ) -> list[Position]:
         """Append records in order, and return their positions.
 
@@ -178,7 +187,7 @@ class Log(abc.ABC):
         atomically. A larger call is appended entry by entry, in order. If it fails, the error's
         `appended` attribute holds the positions of the records before the entry that failed.
 
-        Each record is either bytes or a value returned by `Stream.record`. A call with records of
+        Each record is bytes, a str or a value returned by `Stream.record`. A call with records of
         several streams is always atomic, so it must fit in one entry or, if the log was opened with
         `large=True`, in 16 MiB and 4,096 records.
 
@@ -191,7 +200,7 @@ class Log(abc.ABC):
         # Validate all records before packing any, so that an invalid one fails only this call.
         return await self.internals.append_all(checked_records(records), deadline)
 
-    def submit(self, data: bytes, *, timeout: float | None = None) -> Submitted:
+    def submit(self, data: bytes | str, *, timeout: float | None = None) -> Submitted:
         """Queue one record for appending, and return immediately.
 
         This is the fastest way to append many records. Await the result, now or later, to get the

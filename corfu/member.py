@@ -37,7 +37,7 @@ from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
 from corfu.streams import Stream, StreamRecord
 from corfu.tables import Table
-from corfu.transactions import Caller
+from corfu.transactions import Caller, Transaction
 from corfu.types import Position
 
 RecordHandler = Callable[[StreamRecord], object]
@@ -251,7 +251,13 @@ class Member:
         """
         await self._run(handle, 1, tries, dead, BatchOptions.checked(size, wait))
 
-    async def process(self, handle: Handler, *, tries: int = 1, dead: str | None = None) -> None:
+    async def process(
+        self,
+        handle: Callable[[Transaction, StreamRecord], object],
+        *,
+        tries: int = 1,
+        dead: str | None = None,
+    ) -> None:
         """Call `handle(tx, record)` for each record until `stop`, and commit it exactly once.
 
         `tx` is a `Transaction`. Its writes are appended in one entry with the fact that the record

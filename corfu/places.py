@@ -113,17 +113,27 @@ def check_on_lost(on_lost: OnLost) -> None:
         raise UsageError(f'on_lost must be "raise" or "skip", not {on_lost!r}')
 
 
-def checked_data(data: bytes) -> bytes:
-    """Return a record's data as bytes. Raises UsageError if it is not bytes-like."""
+def encode_text(text: str, what: str) -> bytes:
+    """Return `text` in UTF-8. Raises UsageError, whose text begins with `what`."""
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise UsageError(f"{what} is not valid Unicode: {text!r:.60}") from None
+
+
+def checked_data(data: bytes | str) -> bytes:
+    """Return a record's data as bytes. Raises UsageError unless it is bytes-like or a str."""
     if not isinstance(data, bytes):
+        if isinstance(data, str):
+            return encode_text(data, "a record")
         # bytes() would also accept a list of integers, which is never what the caller means.
         if not isinstance(data, bytearray | memoryview):
-            raise UsageError(f"a record must be bytes, not {type(data).__name__}")
+            raise UsageError(f"a record must be bytes or str, not {type(data).__name__}")
         data = bytes(data)
     return data
 
 
-def checked_record(data: bytes) -> bytes:
+def checked_record(data: bytes | str) -> bytes:
     """Return a record of no stream as bytes. Raises UsageError if it is invalid or too large."""
     if not isinstance(data, bytes):
         data = checked_data(data)
@@ -136,7 +146,8 @@ def checked_record(data: bytes) -> bytes:
 
 
 def checked_records(
-    records: Iterable[bytes | NewRecord], check: Callable[[bytes], bytes] = checked_record
+    records: Iterable[bytes | str | NewRecord],
+    check: Callable[[bytes | str], bytes] = checked_record,
 ) -> tuple[bytes | NewRecord, ...]:
     """Apply `check` to each record of no stream. Raises UsageError if given a single record."""
     if isinstance(records, str | bytes | bytearray | memoryview) or not isinstance(

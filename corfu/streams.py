@@ -30,6 +30,7 @@ from corfu.places import (
     checked_data,
     checked_place,
     checked_records,
+    encode_text,
     time_us,
 )
 from corfu.policy_arguments import Duration, checked_delay, checked_policy
@@ -143,7 +144,7 @@ class Stream:
 
     def record(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,
@@ -153,9 +154,10 @@ class Stream:
         """Build a record of this stream for `append_many`, without appending it.
 
         Args:
-            data: The record's value. None is a null record, which differs from an empty one.
+            data: The record's value. A str is encoded as UTF-8, and readers get the bytes. None is
+                a null record, which differs from an empty one.
             key: The record key. A consumer group delivers all records of a key to one member, in
-                order. A str is encoded as UTF-8, and readers get the bytes.
+                order. A str is encoded as UTF-8.
             headers: Names (str) with values (bytes, str or None). The key and headers together may
                 have about 64 KB, or 1 MiB if the log was opened with `large=True`.
             time: The event time, as Unix seconds or a timezone-aware datetime. The default is the
@@ -182,7 +184,7 @@ class Stream:
 
     def _converted(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         key: bytes | str | None,
         headers: GivenHeaders,
         time_us: int | None,
@@ -197,7 +199,7 @@ class Stream:
 
     async def append(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,
@@ -213,13 +215,13 @@ class Stream:
         return (await self._log.backend.append(records, self._log.deadline(timeout)))[0]
 
     async def append_many(
-        self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
+        self, records: Sequence[bytes | str | NewRecord], *, timeout: float | None = None
     ) -> list[Position]:
-        """Append bytes or results of `record` to this stream. See `Log.append_many`."""
+        """Append bytes, strings or results of `record` to this stream. See `Log.append_many`."""
         deadline = self._log.deadline(timeout)
         return await self._log.append_all(self._own_records(records), deadline)
 
-    def _own_records(self, records: Sequence[bytes | NewRecord]) -> tuple[NewRecord, ...]:
+    def _own_records(self, records: Sequence[bytes | str | NewRecord]) -> tuple[NewRecord, ...]:
         own = [
             each if isinstance(each, NewRecord) else self.record(each)
             for each in checked_records(records, checked_data)
@@ -233,7 +235,7 @@ class Stream:
 
     def submit(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,
@@ -357,10 +359,7 @@ def checked_bytes(value: bytes | str | None, what: str) -> bytes | None:
     if value is None:
         return None
     if isinstance(value, str):
-        try:
-            return value.encode()
-        except UnicodeEncodeError:
-            raise UsageError(f"{what} is not valid Unicode: {value!r:.60}") from None
+        return encode_text(value, what)
     if not isinstance(value, bytes | bytearray | memoryview):
         raise UsageError(f"{what} must be bytes, str or None, not {type(value).__name__}")
     return bytes(value)

@@ -22,6 +22,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.guarded import GuardedStream
 from corfu.log import Log
+from corfu.places import checked_data
 from corfu.runtime.event_loop import background_task
 from corfu.streams import Stream
 from corfu.types import Position, Record, State
@@ -152,7 +153,9 @@ class _Spans:
         """Wrap `submit` so that all records of one event loop iteration share one span."""
 
         @wraps(submit)
-        def traced(data: bytes | None, **options: object) -> _Submitted:
+        def traced(data: bytes | str | None, **options: object) -> _Submitted:
+            if isinstance(data, str):
+                data = checked_data(data)
             submitted = submit(data, **options)
             batch, now = self._batch, context.get_current()
             if batch is None or batch.context is not now:

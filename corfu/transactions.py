@@ -103,7 +103,7 @@ class Transaction:
     def append(
         self,
         stream: Stream | str,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,

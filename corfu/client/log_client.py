@@ -234,7 +234,7 @@ class LogClient(Log):
         client = self._client
         return super()._new_stream(name) if client is None else _FastPathStream(self, name, client)
 
-    async def append(self, data: bytes, *, timeout: float | None = None) -> Position:
+    async def append(self, data: bytes | str, *, timeout: float | None = None) -> Position:
         """See `Log`."""
         client = self._client
         if (
@@ -367,7 +367,7 @@ class _FastPathStream(Stream):
 
     async def append(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,

@@ -9,7 +9,7 @@ import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, TypeVarTuple, overload
 
 from corfu.errors import UsageError
 from corfu.fastpath import native
@@ -28,7 +28,7 @@ from corfu.sync.futures import SubmittedBatch
 from corfu.sync.iterators import blocking
 from corfu.sync.member import SyncMember
 from corfu.sync.submitter import Submitter
-from corfu.sync.tables import BlockingCaller, SyncTable
+from corfu.sync.tables import BlockingCaller, SyncTable, SyncTransaction
 from corfu.sync.thread import LogThread, run_blocking
 from corfu.sync.work_queue import SyncWorkQueue
 from corfu.transactions import run_transaction
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from pyarrow import RecordBatch, Table
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 _STOP_S = 1.0
 """Time to wait for a log's thread at program exit, after the log has been closed."""
@@ -95,7 +96,10 @@ class SyncLog:
         return SyncTable(self._thread, self._log.table(name, on_lost=on_lost))
 
     def transact(
-        self, function: Callable[..., T], *args: object, timeout: float | None = None
+        self,
+        function: Callable[[SyncTransaction, *Ts], T],
+        *args: *Ts,
+        timeout: float | None = None,
     ) -> T:
         """See `Log.transact`. Calls `function` in this thread, with a `SyncTransaction`."""
         caller = BlockingCaller(self._thread)
@@ -108,18 +112,18 @@ class SyncLog:
         """See `Log.streams`."""
         return self._thread.call(self._log.streams(timeout=timeout))
 
-    def append(self, data: bytes, *, timeout: float | None = None) -> Position:
+    def append(self, data: bytes | str, *, timeout: float | None = None) -> Position:
         """See `Log.append`."""
         return self._thread.call(self._log.append(data, timeout=timeout))
 
     def append_many(
-        self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
+        self, records: Sequence[bytes | str | NewRecord], *, timeout: float | None = None
     ) -> list[Position]:
         """See `Log.append_many`."""
         return self._thread.call(self._log.append_many(records, timeout=timeout))
 
     def submit(
-        self, data: bytes, *, timeout: float | None = None
+        self, data: bytes | str, *, timeout: float | None = None
     ) -> concurrent.futures.Future[Position]:
         """Start appending one record, and return a future of its position.
 
@@ -569,7 +573,7 @@ class SyncStream:
 
     def record(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,
@@ -581,7 +585,7 @@ class SyncStream:
 
     def append(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,
@@ -597,14 +601,14 @@ class SyncStream:
         )
 
     def append_many(
-        self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
+        self, records: Sequence[bytes | str | NewRecord], *, timeout: float | None = None
     ) -> list[Position]:
         """See `Stream.append_many`."""
         return self._log._thread.call(self._stream.append_many(records, timeout=timeout))
 
     def submit(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,
@@ -726,7 +730,7 @@ class SyncGuardedStream(SyncStream):
 
     def append(
         self,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,
@@ -741,7 +745,7 @@ class SyncGuardedStream(SyncStream):
 
     def append_many(
         self,
-        records: Sequence[bytes | NewRecord],
+        records: Sequence[bytes | str | NewRecord],
         *,
         unchanged_since: int | None = None,
         timeout: float | None = None,

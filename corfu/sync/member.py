@@ -7,7 +7,7 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Self
@@ -15,9 +15,8 @@ from typing import Self
 from corfu.errors import NotAwaitedError
 from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions
 from corfu.member import BatchHandler, Member, RecordHandler, Worker
-from corfu.processing import Handler
 from corfu.streams import StreamRecord
-from corfu.sync.tables import BlockingCaller
+from corfu.sync.tables import BlockingCaller, SyncTransaction
 from corfu.sync.thread import LogThread, run_blocking
 from corfu.types import Position
 
@@ -88,7 +87,13 @@ class SyncMember:
         """See `Member.run_batches`. Calls `handle` in this thread."""
         self._run(handle, 1, tries, dead, BatchOptions.checked(size, wait))
 
-    def process(self, handle: Handler, *, tries: int = 1, dead: str | None = None) -> None:
+    def process(
+        self,
+        handle: Callable[[SyncTransaction, StreamRecord], object],
+        *,
+        tries: int = 1,
+        dead: str | None = None,
+    ) -> None:
         """See `Member.process`. Calls `handle` in this thread, with a `SyncTransaction`."""
         job = self._member._begin_process(handle, tries, dead, self._worker)
         self._thread.run_here(job.workers[0].process(job, BlockingCaller(self._thread)))

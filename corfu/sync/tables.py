@@ -128,7 +128,7 @@ class SyncTransaction:
     def append(
         self,
         stream: _StreamHandle | str,
-        data: bytes | None,
+        data: bytes | str | None,
         *,
         key: bytes | str | None = None,
         headers: GivenHeaders = None,

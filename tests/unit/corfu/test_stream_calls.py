@@ -149,6 +149,17 @@ def test_stream_that_is_not_there_is_named_with_the_nearest_one(with_log):
     with_log(test)
 
 
+def test_text_is_stored_as_utf_8_in_call_order(with_log):
+    async def test(log):
+        for handle in (log, *await created(log, "a")):
+            await asyncio.gather(*[handle.submit(each) for each in (b"a", "é", b"b")])
+            await handle.append("a")
+            await handle.append_many(["é", b"b"])
+        assert await data_of(log.scan()) == [b"a", "é".encode(), b"b"] * 4
+
+    with_log(test)
+
+
 def test_close_appends_what_waits_for_its_stream(with_log):
     async def test(log):
         stream = log.stream("new")
@@ -169,7 +180,7 @@ def test_mistakes_are_refused_and_nothing_is_appended():
             ("name", lambda: log.stream(["a"])),
             ("list of names", lambda: log.scan(streams="ab")),
             ("at least one", lambda: log.follow(streams=[])),
-            ("record must be bytes", lambda: a.submit("text")),
+            ("record must be bytes", lambda: a.submit(7)),
             ("key must be bytes", lambda: a.submit(b"", key=7)),
             ("not valid Unicode", lambda: a.submit(b"", key="\ud800")),
             ("value of a header", lambda: a.submit(b"", headers={"a": 7})),

@@ -29,7 +29,11 @@ def test_sync_has_each_method_of_the_async_log_with_its_parameters() -> None:
     asynchronous, blocking = public(corfu.Log), public(corfu.sync.SyncLog)
     assert asynchronous.keys() == blocking.keys()
     for name, signature in asynchronous.items():
-        assert list(signature.parameters.values()) == list(blocking[name].parameters.values())
+        expected = dict(signature.parameters)
+        if name == "transact":
+            function = "Callable[[SyncTransaction, *Ts], T]"
+            expected["function"] = expected["function"].replace(annotation=function)
+        assert list(blocking[name].parameters.values()) == list(expected.values())
     for name in ("connect", "local"):
         signature = inspect.signature(getattr(corfu, name))
         other = inspect.signature(getattr(corfu.sync, name))

@@ -93,7 +93,7 @@ async def test_failed_call_notes_its_error(tmp_path: Path, spans: Spans) -> None
 
 async def test_records_submitted_together_share_a_span(tmp_path: Path, spans: Spans) -> None:
     async with corfu.local(tmp_path, tracing=spans.provider) as log:
-        submitted = [log.submit(b"12") for _ in range(3)]
+        submitted = [log.submit(data) for data in (b"12", "12", "é")]
         with spans.tracer.start_as_current_span("caller") as caller:
             submitted.append(log.submit(b"other caller"))
         assert [await each for each in submitted] == [Position(Offset(0), n) for n in range(4)]

@@ -179,7 +179,7 @@ def test_append_too_large_is_refused_before_packing_and_fails_nobody_else() -> N
         with pytest.raises(UsageError, match="a record of"):
             await log.append(bytes(1 << 20))
         with pytest.raises(UsageError, match="bytes"):
-            await log.append_many([b"fine", "text"])  # type: ignore[list-item]
+            await log.append_many([b"fine", 7])  # type: ignore[list-item]
         await good
         assert records_written(cluster) == [(b"good",)]
 

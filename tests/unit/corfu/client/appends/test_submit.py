@@ -202,7 +202,7 @@ def test_drain_ends_when_the_log_is_closed() -> None:
 def test_submit_checks_its_argument_and_the_log() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         with pytest.raises(UsageError, match="bytes"):
-            log.submit("text")  # type: ignore[arg-type]
+            log.submit(7)  # type: ignore[arg-type]
         await log.close()
         with pytest.raises(UsageError, match="closed"):
             log.submit(b"x")
@@ -231,9 +231,9 @@ def test_blocking_log_gives_futures(tmp_path: Path) -> None:
 def test_unretrieved_failure_of_a_future_is_printed_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    text: Any = "text"
+    number: Any = 7
     with corfu.sync.local(tmp_path / "log") as log:
-        seen = [log.submit(text) for _ in range(2)]
+        seen = [log.submit(number) for _ in range(2)]
         with pytest.raises(UsageError):
             seen[0].result(timeout=10)
         assert isinstance(seen[1].exception(timeout=10), UsageError)
@@ -241,7 +241,7 @@ def test_unretrieved_failure_of_a_future_is_printed_once(
         gc.collect()
         assert capsys.readouterr().err == ""
         for _ in range(2):
-            log.submit(text)
+            log.submit(number)
         log.append(b"behind them")
         gc.collect()
     (line,) = capsys.readouterr().err.splitlines()
