@@ -39,7 +39,8 @@ async def records_json(log: LogClient, query: Mapping[str, str]) -> dict[str, ob
     """
     count = min(RECORDS_MAX, max(1, int(query.get("count", 50))))
     only = RecordFilter(*(query.get(name, "") for name in ("stream", "key", "text")))
-    search = RecordSearch(log, only, raw=query.get("raw") == "true")
+    raw = query.get("raw") == "true"
+    search = RecordSearch(log, only, raw=raw, hides_internal=not (raw or only.stream))
     trim_mark, tail = await log_edges(log)
     first, last = Position(trim_mark, 0), Position(tail, 0)
     if query.get("from"):

@@ -31,6 +31,7 @@ from corfu.formats.value import Value
 from corfu.places import EARLIEST, end_of
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector, StreamRecord
+from corfu.tools.cli.clients.internal_rows import is_internal_table
 from corfu.tools.cli.clients.stream_sample import stream_runs
 from corfu.types import Offset, Position, State, StreamId
 
@@ -124,11 +125,15 @@ def _check_readable(value: Value) -> None:
 class RecordSearch:
     """One search. With `raw`, it returns records as they are stored, and internal entries too."""
 
-    def __init__(self, log: LogClient, only: RecordFilter, *, raw: bool = False) -> None:
+    def __init__(
+        self, log: LogClient, only: RecordFilter, *, raw: bool = False, hides_internal: bool = False
+    ) -> None:
+        """With `hides_internal`, the rows of internal tables are skipped."""
         self._log = log
         self._backend = log.internals.backend
         self._only = only
         self._raw = raw
+        self._hides_internal = hides_internal
         self._unit_filter: Filter | None = None
         self._may_ask_leader = True
         self._cost = 0
@@ -244,9 +249,11 @@ class RecordSearch:
             streams = chain.from_iterable(repeat(names[stream], count) for stream, count in runs)
             return iter([self._stored_records(value, chain(streams, repeat("")))])
         # A transaction's batches are shown once they are committed, as copies.
-        pending = {each.stream for each in batches if each.stream != each.topic}
-        names = {stream: name for stream, name in names.items() if stream not in pending}
-        return self._labelled_records(value, names)
+        hidden = {each.stream for each in batches if each.stream != each.topic}
+        if self._hides_internal:
+            hidden |= {stream for stream, name in names.items() if is_internal_table(name)}
+        names = {stream: name for stream, name in names.items() if stream not in hidden}
+        return self._labelled_records(value, names) if names else iter(())
 
     def _stored_records(self, value: Value, streams: Iterator[str]) -> list[StreamRecord]:
         self._cost += _RECORD_COST * len(value.records)

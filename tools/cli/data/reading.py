@@ -19,6 +19,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError
 from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
 from corfu.scans.scanner import ScanOptions
+from corfu.tools.cli.clients.internal_rows import InternalRowFilter
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.output import Output
@@ -66,6 +67,8 @@ class ReadOptions:
     """Whether a read of the whole log needs the streams, keys, headers and times of records."""
     group: str | None = None
     parquet: ParquetTarget | None = None
+    hides_internal: bool = False
+    """Whether a read of the whole log omits the rows of internal tables."""
 
     def scan_options(self, start: Place | Edge, end: Place | None) -> ScanOptions:
         """Return the options of the scan or follow of a range."""
@@ -108,17 +111,31 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
                 )
 
 
-def _scan(log: corfu.Log, streams: Sequence[str], options: ScanOptions) -> Batches:
-    scanner = log.internals.scanner
-    return scanner.stream_batches(streams, options) if streams else scanner.log_batches(options)
+def _scan(
+    log: corfu.Log,
+    streams: Sequence[str],
+    options: ScanOptions,
+    rows: InternalRowFilter | None = None,
+) -> Batches:
+    if streams:
+        return log.internals.scanner.stream_batches(streams, options)
+    return _scan_log(log, options, rows)
 
 
-async def _start_place(log: corfu.Log, options: ReadOptions) -> Place | Edge:
+def _scan_log(
+    log: corfu.Log, options: ScanOptions, rows: InternalRowFilter | None
+) -> AsyncGenerator[corfu.Batch, None]:
+    batches = log.internals.scanner.log_batches(options)
+    return batches if rows is None else rows.filtered(batches)
+
+
+async def _start_place(log: LogClient, options: ReadOptions) -> Place | Edge:
     if options.since is not None:
         return await log.seek(options.since)
     if options.last is not None:
+        rows = InternalRowFilter(log) if options.hides_internal else None
         return await last_place(
-            log, options.last, options.on_lost, options.streams, raw=options.raw
+            log, options.last, options.on_lost, options.streams, raw=options.raw, rows=rows
         )
     return corfu.EARLIEST if options.start is None else options.start
 
@@ -143,14 +160,20 @@ _BACK_OFFSETS = 64
 
 
 async def last_place(
-    log: corfu.Log, count: int, on_lost: OnLost, streams: Sequence[str] = (), *, raw: bool = False
+    log: corfu.Log,
+    count: int,
+    on_lost: OnLost,
+    streams: Sequence[str] = (),
+    *,
+    raw: bool = False,
+    rows: InternalRowFilter | None = None,
 ) -> Place | Edge:
     """Return the position of the `count`-th last record; EARLIEST if there are fewer."""
     try:
         end = await log.tail(timeout=TAIL_TIMEOUT_S)
     except UnavailableError:
         end = await log.tail(linearizable=False)
-    return await place_before(log, end, count, on_lost, streams, raw=raw)
+    return await place_before(log, end, count, on_lost, streams, raw=raw, rows=rows)
 
 
 async def place_before(
@@ -161,6 +184,7 @@ async def place_before(
     streams: Sequence[str] = (),
     *,
     raw: bool = False,
+    rows: InternalRowFilter | None = None,
 ) -> Place | Edge:
     """Return the position `count` records before `end`; EARLIEST if there are fewer."""
     place, until = end, end_of(end)
@@ -170,7 +194,7 @@ async def place_before(
         places: deque[Position] = deque(maxlen=count)
         options = ScanOptions(start, end, on_lost, raw=raw, accepts_starts=True)
         try:
-            async with aclosing(_scan(log, streams, options)) as batches:
+            async with aclosing(_scan(log, streams, options, rows)) as batches:
                 async for batch in batches:
                     places.extend(record.position for record in batch)
         except TrimmedError as error:
@@ -190,9 +214,10 @@ def _selected(
 ) -> Batches:
     """Scan or follow the records that `options` selects."""
     scan = options.scan_options(start, end)
+    rows = InternalRowFilter(log) if options.hides_internal else None
     if options.streams or not options.labelled:
-        return _scan(log, options.streams, scan)
-    batches = log.internals.scanner.log_batches(scan)
+        return _scan(log, options.streams, scan, rows)
+    batches = _scan_log(log, scan, rows)
     return RecordLabeller(log, warn, waits=options.follow).labelled(batches)
 
 

@@ -66,7 +66,8 @@ Fields (-f): %s data  %S its length  %p position  %o offset  %i index in the ent
              a null value prints as nothing, and its length as -1
 
 On a terminal, control characters other than tab and newline are printed as escapes such as \\x1b.
-A pipe or file gets the exact bytes.
+The binary rows of internal tables, such as those of queues, are hidden there unless you add --raw.
+A pipe or file gets the exact bytes, and those rows too.
 
 If a majority of the replicas is down, everything that the units have is printed. If a whole chain
 is down, the records before its first entry are printed. In both cases, exit status 3 indicates that
@@ -131,7 +132,7 @@ there may be more.
 @click.option(
     "--raw",
     is_flag=True,
-    help="Print entries as stored: with the gateways' internal records, Kafka batches undecoded "
+    help="Print entries as stored: with all internal records, Kafka batches undecoded "
     "(including aborted ones), and large records in parts.",
 )
 @click.option("--skip-lost", is_flag=True, help="Skip lost offsets instead of failing.")
@@ -200,6 +201,7 @@ def read(
         raw,
         until,
         parquet=parquet,
+        hides_internal=sys.stdout.isatty() and parquet is None and not raw,
         labelled=output in ("json", "jsonl") and template is None and not raw,
         group=None if group is None else checked_name(group, "group"),
     )
