@@ -18,7 +18,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from corfu.errors import WireError
-from corfu.messages import GROUP_SLOTS, RangeCursor
+from corfu.messages import GROUP_SLOTS, RangeCursor, SlotRange
 from corfu.queues.rows import PARKED_PREFIX, Row, decode_parked, encode_parked, rows_per_write
 from corfu.queues.state import QueueCursor, QueueState, QueueWrite, Unfinished
 from corfu.types import OFFSET_MAX, Position
@@ -32,6 +32,9 @@ NO_WORKER = 0
 
 UNSET = Position(OFFSET_MAX, 0)
 """The cursor of a removed queue. A claim replaces it with the start of the new group."""
+
+SHARED = 2**64 - 1
+"""The value of `QueueRange.writes` in a range that all workers serve."""
 
 _RANGE = struct.Struct(">QIHQQQQIQ")
 _ROWS_MAX = rows_per_write(b"", 30_000)
@@ -61,6 +64,11 @@ class QueueRange(NamedTuple):
     deaths: int = 0
     dropped: int = 0
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether any worker may claim the jobs of these slots."""
+        return self.writes == SHARED
+
     def encode(self) -> bytes:
         """Return the value of the range's row."""
         return _RANGE.pack(*self.cursor, *self[2:])
@@ -70,6 +78,11 @@ class QueueRange(NamedTuple):
         first, end = max(first, self.first), min(end, self.end)
         dropped = self.dropped if first == self.first else 0
         return [self._replace(first=first, end=end, dropped=dropped)] if first < end else []
+
+
+def slot_bits(ranges: Iterable[QueueRange | RangeCursor | SlotRange]) -> int:
+    """Return the slots of disjoint ranges, as bits."""
+    return sum((1 << each.end) - (1 << each.first) for each in ranges)
 
 
 def position_slot(position: Position) -> int:

@@ -73,13 +73,14 @@ def encode_parked(name: bytes, write: QueueWrite) -> list[Row]:
     return [
         (
             PARKED_PREFIX + _POSITION.pack(*position) + name,
-            None if each is None else _parked_value(generation, each),
+            None if each is None else parked_value(generation, each),
         )
         for position, each in write.rows.items()
     ]
 
 
-def _parked_value(generation: int, record: Unfinished) -> bytes:
+def parked_value(generation: int, record: Unfinished) -> bytes:
+    """Return the value of a parked row."""
     mask = record.mask.to_bytes((record.mask.bit_length() + 7) // 8, "little")
     return _PARKED.pack(generation, record.due, record.deliveries) + mask
 

@@ -13,6 +13,7 @@ from corfu.log_internals import LogInternals
 from corfu.manual_transaction import ManualTransaction
 from corfu.messages import QUEUE_PREFIX, RangeCursor
 from corfu.places import OnLost
+from corfu.queues.change import QueueChange
 from corfu.queues.ranges import (
     FENCE_KEY,
     OwnedRanges,
@@ -26,6 +27,7 @@ from corfu.queues.ranges import (
 )
 from corfu.queues.rows import encode_parked, rows_per_write
 from corfu.queues.state import QueueWrite
+from corfu.queues.view import QueueView
 from corfu.retries import LASTING_ERRORS, ConsumerBackoff, retry
 from corfu.table_reader import Rows
 from corfu.tables import Table, read_rows
@@ -109,6 +111,17 @@ class QueueTable:
                 await tx.commit(large=large)
 
         await until_available(self._log, self._name, attempt)
+
+    async def change(self, function: Callable[[QueueChange], T]) -> T:
+        """Commit what `function` adds to a change, and return its result. It may be repeated."""
+
+        async def attempt(tx: Transaction) -> T:
+            change = QueueChange(QueueView(await self._read(tx)))
+            result = function(change)
+            await self._write(tx, change.build())
+            return result
+
+        return await self._transact(attempt)
 
     async def reset(self, cursor: Position) -> int:
         """Forget all outcomes, and have the queue continue from `cursor`. Return the new fence."""

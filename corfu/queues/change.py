@@ -1,0 +1,142 @@
+"""`QueueChange`: builds one transaction on the rows of a native queue. No I/O."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from corfu.queues.claims import (
+    CLAIM_PREFIX,
+    FINISHED,
+    NO_CLAIM,
+    SPANS_KEY,
+    Claim,
+    Span,
+    encode_claim,
+    encode_spans,
+    job_key,
+    worker_key,
+)
+from corfu.queues.ranges import FENCE_KEY, NO_WORKER, RANGE_KEYS, QueueRange, RangeChange
+from corfu.queues.rows import PARKED_PREFIX, parked_value, rows_per_write
+from corfu.queues.state import Unfinished
+from corfu.queues.view import QueueView
+from corfu.types import Position
+
+JOBS_PER_CHANGE = rows_per_write(b"", 30_000) // 2
+"""A job has up to two rows. This leaves room for 1,024 ranges, and the labels of dead letters."""
+
+
+class QueueChange:
+    """A transaction that depends on the fence, and on the rows of each job that it changes.
+
+    Attributes:
+        view: The state before the change.
+        rows: The new values. None deletes a row.
+        spans: The spans after the change.
+        jobs: The jobs that it changes. Each may be changed only once.
+        dropped: The number of jobs that it finishes because their records were deleted.
+    """
+
+    def __init__(self, view: QueueView) -> None:
+        self.view = view
+        self.rows: dict[bytes, bytes | None] = {}
+        self.spans = list(view.spans)
+        self.jobs: set[Position] = set()
+        self.dropped = 0
+        self._reads = [FENCE_KEY]
+        self._writes_spans = False
+
+    @property
+    def room(self) -> int:
+        """How many more jobs may be changed."""
+        return max(0, JOBS_PER_CHANGE - len(self.jobs))
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is changed."""
+        return not self.rows and self.spans == self.view.spans
+
+    def park(self, position: Position, job: Unfinished, claim: Claim = NO_CLAIM) -> None:
+        """Store a job as unfinished."""
+        self._set(PARKED_PREFIX, position, parked_value(self.view.fence, job))
+        self.set_claim(position, claim)
+
+    def finish(self, position: Position) -> None:
+        """Store a job as finished, wherever it is and whoever holds it."""
+        self._set(PARKED_PREFIX, position, None)
+        is_passed = self.view.is_passed(position, self.spans)
+        self.set_claim(position, NO_CLAIM if is_passed else Claim(FINISHED))
+
+    def set_claim(self, position: Position, claim: Claim) -> None:
+        """Change only the claim of a job."""
+        self.jobs.add(position)
+        self._reads += job_key(PARKED_PREFIX, position), job_key(CLAIM_PREFIX, position)
+        self._set(CLAIM_PREFIX, position, encode_claim(self.view.fence, claim))
+        # The claim of a span reads no rows of its jobs, so it must conflict in another way.
+        self._writes_spans = self._writes_spans or not self.view.is_passed(position, self.spans)
+
+    def replace_span(self, old: Span, *parts: Span) -> None:
+        """Replace a span by some parts of it. The rest must be finished or parked."""
+        at = self.spans.index(old)
+        spans: list[Span] = []
+        for each in (*self.spans[:at], *parts, *self.spans[at + 1 :]):
+            if spans and spans[-1].end == each.start and spans[-1][2:] == each[2:]:
+                spans[-1] = spans[-1]._replace(end=each.end)
+            elif each.start < each.end:
+                spans.append(each)
+        self.spans = spans
+
+    def evict(self, worker: int) -> None:
+        """Release the jobs of a dead worker, as many as fit (rule `queue-blame-alone`)."""
+        view, key = self.view, worker_key(worker)
+        held, span = view.held.get(worker, {}), view.span_of(worker)
+        is_alone = len(held) == 1 and span is None
+        # One remaining job would appear to have been alone.
+        count = self.room - (len(held) == self.room + 1)
+        for position in islice(held, count):
+            job, crashes = view.parked[position], view.claim(position).crashes
+            if is_alone and crashes and view.is_shared(position):
+                job = job._replace(deliveries=job.deliveries + 1)
+                self.park(position, job, Claim(NO_WORKER, crashes + 1))
+            else:
+                self.set_claim(position, Claim(NO_WORKER, crashes + 1))
+        if span is not None:
+            self.replace_span(span, Span(span.start, span.end, is_abandoned=True))
+        self.rows[key] = None if len(held) <= count else view.rows.get(key)
+
+    def delete_obsolete_rows(self) -> None:
+        """Use the remaining room to delete rows that no longer have an effect."""
+        view, end = self.view, self.spans[-1].start
+        marked = (each for each in view.finished if each < end and each not in self.jobs)
+        passed = (each for each in marked if view.is_passed(each, self.spans))
+        for position in islice(passed, self.room):
+            self.set_claim(position, NO_CLAIM)
+        for key in islice(view.obsolete, self.room):
+            self.rows.setdefault(key, None)
+
+    def build(self) -> RangeChange:
+        """Return the transaction."""
+        view, rows = self.view, dict(self.rows)
+        if self._writes_spans or self.dropped or self.spans != view.spans:
+            rows[SPANS_KEY] = encode_spans(view.fence, self.spans) if self.spans[1:] else None
+            rows |= {RANGE_KEYS[each.first]: None for each in view.ranges if each.is_shared}
+            rows |= {RANGE_KEYS[each.first]: each.encode() for each in self._shared_ranges()}
+        return RangeChange(list(dict.fromkeys([*self._reads, *rows])), list(rows.items()), [])
+
+    def _set(self, prefix: bytes, position: Position, value: bytes | None) -> None:
+        if self.view.rows.get(key := job_key(prefix, position)) != value:
+            self.rows[key] = value
+
+    def _shared_ranges(self) -> list[QueueRange]:
+        """Raise the cursors to the first span (rule `queue-merge-at-equal-cursors`)."""
+        shared = [each for each in self.view.ranges if each.is_shared]
+        dropped = self.dropped + sum(each.dropped for each in shared)
+        merged: list[QueueRange] = []
+        for each in shared:
+            cursor = max(each.cursor, self.spans[0].start)
+            if merged and (merged[-1].end, merged[-1].cursor) == (each.first, cursor):
+                fence = max(merged[-1].fence, each.fence)
+                merged[-1] = merged[-1]._replace(end=each.end, fence=fence)
+            else:
+                merged.append(each._replace(cursor=cursor, dropped=0 if merged else dropped))
+        return merged

@@ -1,0 +1,224 @@
+"""`QueueView`: the decoded and indexed rows of a native queue. No I/O."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
+
+from corfu.messages import GROUP_SLOTS
+from corfu.queues.claims import (
+    CLAIM_PREFIX,
+    FINISHED,
+    NO_CLAIM,
+    SPANS_KEY,
+    WORKER_PREFIX,
+    Claim,
+    Span,
+    WorkerRow,
+    decode_claim,
+    decode_spans,
+    decode_worker,
+    fence_of,
+    job_position,
+)
+from corfu.queues.ranges import (
+    NO_WORKER,
+    UNSET,
+    QueueRange,
+    position_slot,
+    slot_bits,
+    stored_ranges,
+)
+from corfu.queues.rows import PARKED_PREFIX, Row, decode_parked
+from corfu.queues.state import Unfinished
+from corfu.types import Position
+
+ALL_SLOTS = (1 << GROUP_SLOTS) - 1
+
+_FIRST = attrgetter("first")
+
+
+class QueueView:
+    """The state of a queue as of one offset. Its methods raise WireError for an invalid row.
+
+    Attributes:
+        fence: The highest fence of a range. New rows are written under it.
+        reset_fence: The rows of lower fences are obsolete.
+        shared: The slots of the shared ranges, as bits.
+        spans: The spans of the shared slots, in log order. The last has no end and no worker.
+        parked: The unfinished jobs that have rows.
+        held: The positions of each worker's claims.
+        finished: The jobs that are marked as finished, because no cursor had passed them.
+        obsolete: The keys of the rows that any worker may delete.
+    """
+
+    def __init__(self, rows: Mapping[bytes, bytes]) -> None:
+        self.rows = dict(rows)
+        self._read_ranges()
+        self._index_all()
+
+    def apply(self, changes: Sequence[Row]) -> None:
+        """Apply the rows of whole entries, in log order."""
+        for key, value in changes:
+            if value is None:
+                self.rows.pop(key, None)
+            else:
+                self.rows[key] = value
+        before = self.reset_fence, self.shared
+        self._read_ranges()
+        if before != (self.reset_fence, self.shared):
+            self._index_all()
+        else:
+            self._index(dict(changes))
+
+    def claim(self, position: Position) -> Claim:
+        """Return the claim of a parked job."""
+        return self._claims.get(position, NO_CLAIM)
+
+    def range_of(self, position: Position) -> QueueRange | None:
+        """Return the range of a record's slot, if that has one."""
+        slot = position_slot(position)
+        index = bisect_right(self.ranges, slot, key=_FIRST) - 1
+        return self.ranges[index] if index >= 0 and slot < self.ranges[index].end else None
+
+    def is_shared(self, position: Position) -> bool:
+        """Return True if a record's slot is shared."""
+        return self.shared == ALL_SLOTS or bool(self.shared >> position_slot(position) & 1)
+
+    def is_passed(self, position: Position, spans: Iterable[Span]) -> bool:
+        """Return True if a record is finished unless it is parked, given these spans."""
+        if (own := self.range_of(position)) is None or own.cursor == UNSET:
+            return False
+        return position < own.cursor or (own.is_shared and span_at(spans, position) is None)
+
+    def is_unread(self, position: Position) -> bool:
+        """Return True if a record of the queue's streams is an unfinished job without a row."""
+        has_row = position in self.parked or position in self.finished
+        return not has_row and not self.is_passed(position, self.spans)
+
+    def is_unfinished(self, position: Position) -> bool:
+        """Return True if a record of the queue's streams is an unfinished job."""
+        return position in self.parked or self.is_unread(position)
+
+    def worker_of(self, position: Position) -> int:
+        """Return the worker that holds a job or owns its whole slot, or `NO_WORKER`."""
+        if (own := self.range_of(position)) is None or not own.is_shared:
+            return NO_WORKER if own is None else own.worker
+        if position in self.parked:
+            return self.claim(position).worker
+        span = span_at(self.spans, position)
+        return span.worker if span and self.is_unread(position) else NO_WORKER
+
+    def span_of(self, worker: int) -> Span | None:
+        """Return the span that a worker holds. It has at most one."""
+        return next((each for each in self.spans if each.worker == worker), None)
+
+    @property
+    def first_unclaimed(self) -> Position:
+        """The start of the first span that no worker holds."""
+        return next(each.start for each in self.spans if each.worker == NO_WORKER)
+
+    def claimable(self) -> Iterator[tuple[float, Position]]:
+        """Yield the due time and position of each parked job that may be claimed, in that order."""
+        heap, last = self._due, None
+        while heap and not self._is_claimable(*heap[0]):
+            heapq.heappop(heap)
+        # A second heap visits the nodes of the first in order, without removing them.
+        frontier = [(heap[0], 0)] if heap else []
+        while frontier:
+            job, index = heapq.heappop(frontier)
+            if job != last and self._is_claimable(*job):
+                yield (last := job)
+            for child in range(2 * index + 1, min(2 * index + 3, len(heap))):
+                heapq.heappush(frontier, (heap[child], child))
+
+    def next_due(self, now: float) -> float:
+        """Return the first due time after `now` of a job that may be claimed, or infinity."""
+        return next((due for due, _ in self.claimable() if due > now), math.inf)
+
+    def _is_claimable(self, due: float, position: Position) -> bool:
+        job = self.parked.get(position)
+        return job is not None and job.due == due and self.claim(position).worker == NO_WORKER
+
+    def _read_ranges(self) -> None:
+        self.ranges = stored_ranges(self.rows)
+        self.fence = max((each.fence for each in self.ranges), default=0)
+        self.reset_fence = max((each.reset_fence for each in self.ranges), default=0)
+        shared = [each for each in self.ranges if each.is_shared]
+        self.shared = slot_bits(shared)
+        value = self.rows.get(SPANS_KEY)
+        if shared and value is not None and fence_of(value) >= self.reset_fence:
+            self.spans = decode_spans(value)
+        else:
+            self.spans = [Span(min((each.cursor for each in shared), default=UNSET), UNSET)]
+
+    def _index_all(self) -> None:
+        self.parked: dict[Position, Unfinished] = {}
+        self.held: dict[int, dict[Position, None]] = {}
+        self.finished: dict[Position, None] = {}
+        self.workers: dict[int, WorkerRow] = {}
+        self.obsolete: dict[bytes, None] = {}
+        self._claims: dict[Position, Claim] = {}
+        self._due: list[tuple[float, Position]] = []
+        """A heap of the jobs that may be claimed. It may also hold others, and duplicates."""
+        self._index(self.rows)
+
+    def _index(self, rows: Mapping[bytes, bytes | None]) -> None:
+        jobs: dict[bytes, None] = {}
+        for key, value in rows.items():
+            if key.startswith((PARKED_PREFIX, CLAIM_PREFIX)):
+                jobs[key[1:]] = None
+            elif key.startswith(WORKER_PREFIX) and value is None:
+                self.workers.pop(int.from_bytes(key[1:]), None)
+            elif key.startswith(WORKER_PREFIX) and value is not None:
+                self.workers[int.from_bytes(key[1:])] = decode_worker(key, value)
+        for suffix in jobs:
+            self._index_job(PARKED_PREFIX + suffix, CLAIM_PREFIX + suffix)
+        if len(self._due) > 2 * len(self.parked) + 1000:
+            self._due = list(self.claimable())
+
+    def _index_job(self, parked_key: bytes, claim_key: bytes) -> None:
+        position = job_position(parked_key)
+        self._forget(position)
+        is_shared = self.is_shared(position)
+        parked, claimed = self._current(parked_key, is_shared), self._current(claim_key, True)
+        claim = NO_CLAIM if claimed is None else decode_claim(claim_key, claimed)
+        if parked is None and claim.worker == FINISHED:
+            self.finished[position] = None
+        elif claimed is not None and (parked is None or claim.worker == FINISHED):
+            # An older worker, which ignores claims, has finished or parked the job.
+            self.obsolete[claim_key], claim = None, NO_CLAIM
+        if parked is None:
+            return
+        job = self.parked[position] = decode_parked(parked_key, parked)[3]
+        if claim != NO_CLAIM:
+            self._claims[position] = claim
+        if claim.worker != NO_WORKER:
+            self.held.setdefault(claim.worker, {})[position] = None
+        elif is_shared:
+            heapq.heappush(self._due, (job.due, position))
+
+    def _forget(self, position: Position) -> None:
+        self.parked.pop(position, None)
+        self.finished.pop(position, None)
+        if (worker := self._claims.pop(position, NO_CLAIM).worker) != NO_WORKER:
+            del self.held[worker][position]
+            if not self.held[worker]:
+                del self.held[worker]
+
+    def _current(self, key: bytes, may_delete: bool) -> bytes | None:
+        """Return a row's value, unless it was written before the last reset."""
+        self.obsolete.pop(key, None)
+        if (value := self.rows.get(key)) is None or fence_of(value) >= self.reset_fence:
+            return value
+        if may_delete:
+            self.obsolete[key] = None
+        return None
+
+
+def span_at(spans: Iterable[Span], position: Position) -> Span | None:
+    """Return the span that contains a position, if any."""
+    return next((each for each in spans if each.start <= position < each.end), None)
