@@ -2,7 +2,18 @@
 
 from __future__ import annotations
 
-from . import chain, consumers, disasters, key_shared, mirrors, paxos, queues, tables, transactions
+from . import (
+    chain,
+    consumers,
+    disasters,
+    key_shared,
+    mirrors,
+    open_tokens,
+    paxos,
+    queues,
+    tables,
+    transactions,
+)
 from .fan_out import model as fan_out
 from .model import Model
 
@@ -16,6 +27,7 @@ def models() -> dict[str, Model]:
         consumers,
         transactions,
         tables,
+        open_tokens,
         mirrors,
         queues,
         key_shared,

@@ -17,6 +17,7 @@ from .key_shared import KEY_SHARED_BUGS
 from .mirrors import MIRROR_BUGS
 from .model import Model, Report
 from .models import models
+from .open_tokens import OPEN_TOKEN_BUGS
 from .planted_chain import CHAIN_BUGS
 from .planted_paxos import PAXOS_BUGS
 from .planting import Patch
@@ -74,6 +75,7 @@ PLANTED = {
         | FAN_OUT_BUGS
         | TRANSACTION_BUGS
         | TABLE_BUGS
+        | OPEN_TOKEN_BUGS
         | MIRROR_BUGS
         | DISASTER_BUGS
         | QUEUE_BUGS
