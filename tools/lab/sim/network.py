@@ -19,7 +19,7 @@ from typing import Protocol
 from corfu.types import Address
 
 from .cpu import SimCpu
-from .loop import VirtualLoop
+from .loop import GROUP, VirtualLoop
 from .nat import SimNat
 
 Receive = Callable[[bytes, Address], None]
@@ -251,7 +251,16 @@ class SimDatagrams:
             return
         self._backlog = backlog + 1.0
         network.counters.delivered += 1
-        self._context.run(receive, data, source)
+        process = self._context.get(GROUP)
+        if process is not None and (process.paused or process.killed):
+            # The fast path replies within this callback, so it must wait for its process too.
+            network.loop.call_soon(self._receive_late, data, source, context=self._context)
+        else:
+            self._context.run(receive, data, source)
+
+    def _receive_late(self, data: bytes, source: Address) -> None:
+        if self._receive is not None:
+            self._receive(data, source)
 
 
 class SimNetwork:
