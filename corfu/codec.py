@@ -58,6 +58,8 @@ from corfu.messages import (
     GetLayout,
     GetState,
     GetStatus,
+    GetStreamTokenIf,
+    GetTokenIf,
     Inspect,
     Inspected,
     Message,
@@ -96,6 +98,7 @@ IN_HEADER = ("request", "epoch", "offset")
 _ORDERS = {
     Forward: ("entry_id", "durable_above", "client", "entry"),
     FillList: ("client", "end", "junk", "held"),
+    GetStreamTokenIf: (*field_names(GetTokenIf)[2:-1], "streams", "hashes"),
 }
 """Messages whose field order on the wire differs from the order in the class."""
 
@@ -407,7 +410,7 @@ def _check_filter(message: ReadFiltered) -> None:
 def _check_entries(message: Entries) -> None:
     data = State.DATA
     for _, state, _, _, entry in message.entries:
-        if entry and state is not data:
+        if entry and state is not data and state is not State.EMPTY:
             raise WireError(f"an entry of {len(entry)} bytes, state {state}")
 
 

@@ -21,6 +21,7 @@ from corfu.layout import Unit
 from corfu.maintenance import COPIED_COUNTER
 from corfu.messages import (
     FEATURE_RELAY,
+    FEATURE_TOKEN_STREAMS,
     VACANCY_COUNTER,
     DeclareLoss,
     FeaturesAre,
@@ -34,10 +35,13 @@ from corfu.messages import (
     GetReasons,
     GetState,
     GetStatus,
+    GetStreamToken,
+    GetStreamTokenIf,
     GetTail,
     GetTimes,
     GetToken,
     GetTokenIf,
+    GetTokenStreams,
     Heartbeat,
     HolesAre,
     ImagePart,
@@ -64,6 +68,8 @@ from corfu.messages import (
     TailIs,
     TailSample,
     TimesAre,
+    TokenRange,
+    TokenStreamsAre,
     Transfer,
     Transferring,
     Trim,
@@ -247,7 +253,10 @@ class ReplicaCore:
         return {
             GetToken: self._on_get_token,
             GetTokenIf: self._on_get_token,
+            GetStreamToken: self._on_get_token,
+            GetStreamTokenIf: self._on_get_token,
             RelayAppend: self._on_get_token,
+            GetTokenStreams: self._on_get_token_streams,
             GetFeatures: self._on_get_features,
             GetTail: self._on_get_tail,
             **dict.fromkeys(get_args(_Query), self._on_query),
@@ -526,6 +535,8 @@ class ReplicaCore:
         )
         self.ages_at(now)
         self._times.forget_below(self.state.closed_until)
+        if handler is not None:
+            handler.grants.forget_below(self.state.closed_until)
         if handler is not None and self.state.active.epoch != handler.epoch:
             # The epoch is over, and the units are sealed against its tokens. Waiting requests are
             # answered when the next epoch starts granting.
@@ -686,8 +697,16 @@ class ReplicaCore:
     # Requests from clients, units and tools.
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
-        features = 0 if self._relay_handler is None else FEATURE_RELAY
+        features = FEATURE_TOKEN_STREAMS | (0 if self._relay_handler is None else FEATURE_RELAY)
         self._out.send(sender, FeaturesAre(message.request, features), ordered=False)
+
+    def _on_get_token_streams(self, message: GetTokenStreams, sender: Address, _now: float) -> None:
+        # A grant never changes, so the reply is correct even if this replica no longer leads.
+        handler, ranges = self._token_handler, tuple[TokenRange, ...]()
+        if handler is not None and handler.epoch == message.epoch:
+            ranges = handler.token_ranges(message.offset)
+        reply = TokenStreamsAre(message.request, message.epoch, message.offset, ranges)
+        self._out.send(sender, reply, ordered=False)
 
     def _on_get_token(self, message: GetToken | RelayAppend, sender: Address, now: float) -> None:
         handler = self._token_handler

@@ -20,6 +20,7 @@ from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
     FEATURE_HEADS,
+    FEATURE_OPEN,
     ArchiveUsed,
     Copy,
     Deliver,
@@ -55,6 +56,7 @@ from corfu.messages import (
     Scrub,
     Seal,
     SetKeyRules,
+    TokenStreamsAre,
     TrimTo,
     UseArchive,
     Write,
@@ -75,6 +77,7 @@ from .handlers.full_chain import FullChainReporter
 from .handlers.loads import RecordLoader
 from .handlers.notices import NoticeHandler
 from .handlers.reads import FilteredReadHandler, ReadHandler
+from .handlers.token_queries import TokenQuerier
 from .handlers.writes import WriteHandler
 from .pings import SuccessorMonitor
 from .repair.damage_repair import DamageRepairer
@@ -150,7 +153,8 @@ class StorageUnit:
         self._writes = WriteHandler(context, self._notices)
         self._fills = FillHandler(context, self._copier, self._notices)
         self._reads = ReadHandler(context, parts.ParkedReads(), timers)
-        self._filtered = FilteredReadHandler(context, parts.ParkedReads(), timers)
+        self._tokens = TokenQuerier(context, self._copier.new_request, timers)
+        self._filtered = FilteredReadHandler(context, parts.ParkedReads(), timers, self._tokens)
         self._fast_path = (
             None
             if native is None
@@ -411,6 +415,7 @@ class StorageUnit:
     def _on_seal(self, now: float) -> None:
         self._copier.cancel_all()
         self._notices.on_seal()
+        self._tokens.on_seal()
         self._reads.expire_below(OFFSET_MAX, now)
         self._filtered.expire_below(OFFSET_MAX, now)
 
@@ -452,6 +457,7 @@ class StorageUnit:
             **dict.fromkeys(control, self._handle_control),
             # Pings between units, and replies to this unit's own requests.
             Entries: self._copier.on_entries,
+            TokenStreamsAre: self._tokens.on_reply,
             Ping: self._ping,
             Pong: self._pong,
             Refused: self._on_refused,
@@ -496,7 +502,7 @@ class StorageUnit:
         return [Send(sender, used, ordered=False)]
 
     def _get_features(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
-        features = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS
+        features = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS | FEATURE_OPEN
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]
 
     def _ping(self, message: Ping, sender: Address, _now: float) -> list[Effect]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import aclosing
 
 from msgspec.structs import replace
@@ -10,7 +11,7 @@ from corfu.errors import UnavailableError
 from corfu.formats.entry import encode_entry
 from corfu.formats.filters import Filter, slot_bits
 from corfu.formats.labels import SLOTS, Label, encode_headers
-from corfu.messages import GetToken, Grant, Write
+from corfu.messages import GetStreamToken, GetToken, Grant, Write
 from corfu.types import State
 
 
@@ -24,9 +25,10 @@ def only(*streams, slots=range(SLOTS)):
     return Filter(frozenset(streams), slot_bits(slots))
 
 
-async def token(log):
+async def token(log, streams=None):
     cluster, request = log.internals.backend.cluster, log.endpoint.new_request()
-    asked = GetToken(request, cluster.layout.epoch, 1, request.sequence, 0, 0, 0)
+    fields = request, cluster.layout.epoch, 1, request.sequence, 0, 0, 0
+    asked = GetToken(*fields) if streams is None else GetStreamToken(*fields, streams)
     grant = await cluster.ask_leader(asked, log.endpoint.now() + 2, "token")
     if isinstance(grant, Grant) and grant.epoch == cluster.layout.epoch:
         return grant
@@ -67,3 +69,12 @@ class Seen:
     @property
     def offsets(self):
         return [value.offset for value in self.values]
+
+
+async def following(log, wanted):
+    seen = Seen()
+    seen.task = asyncio.create_task(seen.read(log, wanted))
+    # It ends when the log is closed. Tests detect an earlier end by the missing records.
+    seen.task.add_done_callback(lambda task: task.cancelled() or task.exception())
+    await asyncio.sleep(0.15)
+    return seen

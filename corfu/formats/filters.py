@@ -7,12 +7,13 @@ records.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from corfu.errors import WireError
 from corfu.formats.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, head_of, headers_of, records_at
 from corfu.formats.labels import SLOTS, summary_of
+from corfu.formats.value import Value
 from corfu.types import StreamId
 
 ALL_SLOTS = 2**64 - 1
@@ -25,18 +26,24 @@ class Filter(NamedTuple):
     """A set of streams and hash slots. An empty `streams` matches every stream.
 
     `slots` has one bit for each 16 adjacent slots. If `whole` is set, only entries of those streams
-    are needed in full, and the head is enough for others.
+    are needed in full, and the head is enough for others. With `lists_open`, a scan may
+    yield an `OpenOffset` and continue, instead of waiting for the writer.
     """
 
     streams: frozenset[StreamId]
     slots: int = ALL_SLOTS
     whole: frozenset[StreamId] | None = None
+    lists_open: bool = False
 
     def overlaps(self, other: Filter) -> bool:
         """Return True if a record could match both filters."""
         if not self.slots & other.slots:
             return False
         return not (self.streams and other.streams and self.streams.isdisjoint(other.streams))
+
+    def wants_token(self, streams: Collection[StreamId]) -> bool:
+        """Return True if a token that names these streams may get a matching record."""
+        return not self.streams.isdisjoint(streams) if self.streams else bool(streams)
 
     def wants(self, headers: bytes) -> bool:
         """Return True if an entry with these headers may contain a matching record."""
@@ -48,6 +55,20 @@ class Filter(NamedTuple):
             return entry
         streams = streams_in(entry).streams
         return head_of(entry) if streams and streams.isdisjoint(self.whole) else entry
+
+
+class OpenOffset(Value, frozen=True, gc=False):
+    """An EMPTY offset that will have records of no other than these streams.
+
+    A scan yields it once, in offset order. Its final value needs another read.
+    """
+
+    streams: frozenset[StreamId] = frozenset()
+
+
+def open_streams(value: Value) -> frozenset[StreamId]:
+    """Return the streams of an open offset's token, or the empty set for a final value."""
+    return value.streams if isinstance(value, OpenOffset) else frozenset()
 
 
 _ANYTHING = Filter(frozenset())

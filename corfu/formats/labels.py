@@ -556,6 +556,11 @@ def columns_of(headers: bytes) -> Compressed:
     return decode_sizes(headers[length], headers, length + 1)
 
 
+def unlisted_runs(columns: bytes) -> tuple[tuple[StreamId, int], ...]:
+    """Decode the runs that did not fit in the summary from their column. May raise WireError."""
+    return _runs(_by_number(columns).get(_Column.RUNS, b""))
+
+
 def decode_labels(summary: Summary, columns: bytes, count: int) -> tuple[Label, ...]:
     """Like `decode_columns`, but return one `Label` per record."""
     runs, slots, keys, headers, times, nulls = decode_columns(summary, columns, count)

@@ -31,6 +31,7 @@ from corfu.formats.labels import (
     encode_main_headers,
     split_main_headers,
 )
+from corfu.formats.token_streams import streams_of_headers
 from corfu.formats.value import Value
 from corfu.types import OFFSET_MAX, Offset, State
 
@@ -72,6 +73,7 @@ class LargeAppend:
 
     Attributes:
         timestamp_us: The timestamp of the main entry and the parts.
+        streams: The streams that the main entry's token names.
         size: The size of the payload, which is the records and their labels.
     """
 
@@ -83,6 +85,7 @@ class LargeAppend:
         assert sum(map(len, records)) <= LARGE_BYTES_MAX
         assert len(headers) <= LARGE_LABEL_BYTES_MAX
         self._counted_headers = counted_headers(headers)
+        self.streams = streams_of_headers(headers)
         lengths = struct.pack(f">{len(records)}I", *map(len, records))
         self._payload = b"".join((_LABELS_LENGTH.pack(len(headers)), headers, lengths, *records))
         self.size = len(self._payload)

@@ -109,6 +109,8 @@ def role_needed(message: messages.Message) -> Role:
 _ACTIONS: dict[type[messages.Message], str] = {
     messages.GetToken: "appending",
     messages.GetTokenIf: "appending",
+    messages.GetStreamToken: "appending",
+    messages.GetStreamTokenIf: "appending",
     messages.CreateGuarded: "creating a guarded stream or table",
     messages.Write: "appending",
     messages.Fill: "filling",

@@ -13,6 +13,7 @@ request id, and a reply has the id of its request. This package re-exports its m
   metadata and access keys.
 - `archive`: the archive, its archivers and the policies of streams.
 - `transactions`: guarded streams and conditional appends.
+- `open_tokens`: the streams of tokens.
 - `recovery`: disaster recovery.
 - `tenants`: rights, quotas and gateway marks.
 - `kinesis`: signing keys and heartbeats of Kinesis gateways.
@@ -32,6 +33,7 @@ from corfu.messages.kinds import Message as Message
 from corfu.messages.kinesis import *
 from corfu.messages.maintenance import *
 from corfu.messages.names import *
+from corfu.messages.open_tokens import *
 from corfu.messages.paxos import *
 from corfu.messages.pulsar import *
 from corfu.messages.recovery import *

@@ -247,12 +247,18 @@ For other entries, the unit may send only `corfu.formats.entry.head_of`, with th
 READ_BURST = 2
 """A `ReadFiltered` flag: the reader can buffer a large entry in one burst, and handles its loss."""
 
+READ_OPEN = 4
+"""A `ReadFiltered` flag: the reply may continue after an EMPTY offset whose token matches.
+
+It lists that offset as EMPTY, with the token's streams in place of an entry.
+"""
+
 
 @numbered(21, Role.READER)
 class ReadFiltered(Read, frozen=True):
     """Client to tail unit: a `Read` that omits junk and entries that fail `corfu.formats.filters`.
 
-    The reply ends before the unit's first undecided offset, so no omitted offset is EMPTY. With
+    The reply ends before the first undecided offset whose token may hold a matching record. With
     `wait_ms`, the unit holds the request while there is nothing to return and `end` has not been
     reached, and then replies once. If `end` is `OFFSET_MAX`, a matching entry after an undecided
     offset also ends the wait: its offset is listed as EMPTY, beyond the end of the reply.
@@ -277,7 +283,7 @@ class Copy(DataMessage, frozen=True):
 
 
 class Entry(NamedTuple):
-    """One offset in `Entries`. `entry` is the value for DATA, and b"" otherwise.
+    """One offset in `Entries`. `entry` is the value for DATA, and b"" except for `READ_OPEN`.
 
     This is a tuple because a reply lists many. A DAMAGED offset has its id and digest if they are
     known, and otherwise `JUNK_ID` and 0.

@@ -365,6 +365,12 @@ FEATURE_FILTERS = 4
 FEATURE_HEADS = 8
 """A `FeaturesAre` bit: the unit supports the flags `READ_HEADS` and `READ_BURST`."""
 
+FEATURE_OPEN = 256
+"""A `FeaturesAre` bit: the unit supports the flag `READ_OPEN`."""
+
+FEATURE_TOKEN_STREAMS = 512
+"""A `FeaturesAre` bit: the replica accepts token requests that name their streams."""
+
 
 @numbered(50, Role.READER)
 class GetFeatures(UnitMessage, frozen=True):

@@ -11,11 +11,15 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from corfu.config import WINDOW_OFFSETS_MAX
+from corfu.formats.token_streams import (
+    TokenStreams,
+)
 from corfu.messages import GetToken, GetTokenIf
 from corfu.sequencer.settings import STEADY_S, SequencerSettings
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
 from .conditions import ConditionBudget, WriteMarks
+from .open_tokens import OpenGrant, OpenTokens
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import FastPathHandler
@@ -221,6 +225,7 @@ class Grants:
         self._times = times
         self._clients: OrderedDict[Incarnation, _Client] = OrderedDict()
         self._rate = _Rate()
+        self._open = OpenTokens()
         self._marks = WriteMarks(first, settings.written_hashes_max)
         self._budget = ConditionBudget()
         self._granted = self._granted_conditionally = 0
@@ -250,18 +255,29 @@ class Grants:
         """Return True if the window has `count` offsets left."""
         return self.next + count <= self.window_end
 
-    def grant(self, request: RequestId, count: int, now: float) -> GrantFields:
+    def grant(
+        self, request: RequestId, count: int, streams: TokenStreams, sender: Address, now: float
+    ) -> GrantFields:
         """Grant the next `count` offsets, which the window must have room for."""
         assert self.has_room(count)
         first = self.next
         self._times.record(first, now)
         self.next = Offset(first + count)
+        self._open.add((first, self.next, streams, request.client, sender, now))
         self._granted += count
         self._rate.count(count, now)
         reports = self._reports
         granted = (first, count, self.window_end, reports.p99_us(now), reports.lost_permille())
         self._keep(request, granted)
         return granted
+
+    def open_tokens(self, start: Offset, most: int) -> list[OpenGrant]:
+        """Return the first `most` remembered grants that end above `start`."""
+        return self._open.from_offset(start, most)
+
+    def forget_below(self, closed_until: Offset) -> None:
+        """Forget the streams and clients of closed offsets."""
+        self._open.forget_below(closed_until)
 
     def admits(self, request: GetTokenIf, now: float) -> bool:
         """Deduct a well-formed request from the budget; return False if it does not fit."""

@@ -10,8 +10,19 @@ only get tokens. A client uses the id of a `RelayAppend` for nothing else.
 
 from __future__ import annotations
 
+from corfu.formats.token_streams import (
+    streams_of_entry,
+)
 from corfu.layout import Layout
-from corfu.messages import RELAY_OFFSETS_MAX, Deliver, GetToken, Grant, RelayAppend, Relayed
+from corfu.messages import (
+    RELAY_OFFSETS_MAX,
+    Deliver,
+    GetStreamToken,
+    GetToken,
+    Grant,
+    RelayAppend,
+    Relayed,
+)
 from corfu.types import Address
 
 from .grants import RelayState
@@ -65,7 +76,8 @@ class RelayHandler:
             # From here on, the entry is relayed with this reply, or never.
             relay_state.record(request, None)
         reports = (message.oldest, message.write_p99_us, message.tokens_lost, message.tokens_used)
-        asked = GetToken(request, message.epoch, 1, *reports)
+        fields, streams = (request, message.epoch, 1, *reports), streams_of_entry(message.entry)
+        asked = GetToken(*fields) if streams is None else GetStreamToken(*fields, streams)
         answers = self._token_handler.handle(asked, sender, now, paused=paused)
         grant = answers[0].message if answers else None
         if not (may_relay and isinstance(grant, Grant)):

@@ -14,8 +14,14 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from corfu.config import WINDOW_OFFSETS_MAX
+from corfu.formats.token_streams import (
+    TokenStreams,
+)
 from corfu.messages import (
+    TOKEN_STREAMS_MAX,
     Deliver,
+    GetStreamToken,
+    GetStreamTokenIf,
     GetToken,
     GetTokenIf,
     Grant,
@@ -23,6 +29,7 @@ from corfu.messages import (
     Rejected,
     Rejection,
     Relayed,
+    TokenRange,
 )
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE
@@ -33,6 +40,15 @@ from .grants import GrantFields, Grants
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import FastPathHandler
+
+_RANGES_MAX = 64
+"""The most grants in a reply to `GetTokenStreams`."""
+
+
+def _streams_of(request: GetToken) -> TokenStreams:
+    if not isinstance(request, GetStreamToken | GetStreamTokenIf):
+        return None
+    return request.streams if len(request.streams) <= TOKEN_STREAMS_MAX else None
 
 
 class TokenReply(Struct, frozen=True):
@@ -201,6 +217,16 @@ class TokenHandler:
         """Return the waiting requests with their senders."""
         return [(request, sender) for request, sender, _ in self._waiting.values()]
 
+    def token_ranges(self, start: Offset) -> tuple[TokenRange, ...]:
+        """Return the streams of the grants from `start`, as many as fit in one reply."""
+        ranges: list[TokenRange] = []
+        room = TOKEN_STREAMS_MAX
+        for first, end, streams, *_ in self.grants.open_tokens(start, _RANGES_MAX):
+            if (room := room - len(streams or ())) < 0:
+                break
+            ranges.append(TokenRange(first, end, streams))
+        return tuple(ranges)
+
     def _has_room(self, count: int) -> bool:
         return self.grants.has_room(self.outage.next_range(self.next, count).end - self.next)
 
@@ -226,7 +252,8 @@ class TokenHandler:
             self.grants.skip(offsets.start - self.next, now)
         # The grant is short if a chain that accepts no appends intervenes. The client then requests
         # the rest.
-        granted = self.grants.grant(request.request, offsets.end - offsets.start, now)
+        count = offsets.end - offsets.start
+        granted = self.grants.grant(request.request, count, _streams_of(request), sender, now)
         return self._answer(request, sender, granted)
 
     def _answer(self, request: GetToken, sender: Address, granted: GrantFields) -> TokenReply:

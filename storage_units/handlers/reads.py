@@ -13,10 +13,16 @@ from msgspec.structs import replace
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect
 from corfu.formats.filters import Filter
+from corfu.formats.token_streams import (
+    encode_streams,
+)
 from corfu.messages import (
     READ_BURST,
     READ_HEADS,
+    READ_OPEN,
+    TOKEN_STREAMS_MAX,
     Copy,
+    Entry,
     Read,
     ReadFiltered,
     Reason,
@@ -25,10 +31,11 @@ from corfu.scheduler import WorkKind
 from corfu.storage_units.storage.parked_reads import ParkedRead, ParkedReads
 from corfu.storage_units.storage.state import ChainPosition
 from corfu.timers import Timers
-from corfu.types import OFFSET_MAX, Address, Offset, State
+from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
 
 from .context import UnitContext
 from .selection import LISTED_MAX, FastSelector, Selection, Selector
+from .token_queries import TokenQuerier
 
 _RECENT_SEARCH_FACTOR = 16
 """A filtered Read searches this many times `read_offsets_max` recent offsets, which is cheap."""
@@ -39,6 +46,9 @@ _PYTHON_SEARCH_MAX = 8192
 
 _SCAN_OFFSETS_MIN = 64
 """A Read is a scan if it starts more than this many offsets of the chain below the local tail."""
+
+_OPEN_MAX = 32
+"""The most open offsets that one reply lists."""
 
 
 def _follows(message: Read) -> bool:
@@ -262,8 +272,11 @@ class ReadHandler(BaseReadHandler):
 class FilteredReadHandler(BaseReadHandler):
     """Handler of ReadFiltered. A parked one sleeps until `RecentStreams` wakes it."""
 
-    def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
+    def __init__(
+        self, context: UnitContext, parked: ParkedReads, timers: Timers, tokens: TokenQuerier
+    ) -> None:
         super().__init__(context, parked, timers)
+        self._tokens = tokens
         self._streams = context.store.streams
 
     def read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
@@ -273,12 +286,14 @@ class FilteredReadHandler(BaseReadHandler):
         return self._context.scheduler.submit(kind, message, sender, job, now)
 
     def _read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
-        if message.flags & ~(READ_HEADS | READ_BURST):
+        if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN):
             return self._context.refuse(message, Reason.MALFORMED, sender)
         until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
         only = Filter(frozenset(message.streams), message.slots)
         if message.flags & READ_HEADS:
             only = Filter(frozenset(), only.slots, whole=only.streams)
+        if message.flags & READ_OPEN:
+            only = only._replace(lists_open=True)
         return self._serve(ParkedRead(message, sender, until), only, self.fast_selector, now)
 
     def wake(self) -> None:
@@ -311,25 +326,60 @@ class FilteredReadHandler(BaseReadHandler):
             fallback = partial(self._serve, parked, only, None)
             return fast.answer(message, selection, sender, now, fallback)
         offsets, end = self._candidates(position, message, only)
+        listed_open: list[Entry] = []
+        if only.lists_open and not offsets:
+            listed_open, end = self._list_open(position, message, only, offsets, end)
         match_after_hole = None
-        if not offsets and end < message.end and self._state(position, end) is State.EMPTY:
+        queries: list[Effect] = []
+        if not (offsets or listed_open) and self._is_open(position, message, end):
             has_end = message.end < OFFSET_MAX
             match_after_hole = None if has_end else self._match_after_hole(position, only, end)
-            if match_after_hole is None and self._may_wait(parked, now):
+            is_blocked = has_end or match_after_hole is not None
+            if is_blocked:
+                queries = self._tokens.request(end, now)
+            waits = match_after_hole is None or self._tokens.expects_reply(end)
+            if waits and self._may_wait(parked, now):
                 # `RecentStreams` does not know the streams of entries below its start.
-                awaited = end if has_end or end < self._streams.start else None
+                awaited = end if is_blocked or end < self._streams.start else None
                 self._streams.watch(message.request, only, awaited)
                 self.parked.put(parked)
                 self._timer.move()
-                return []
+                return queries
         # An omitted entry need not be synced yet: a crash can only turn it into junk.
         bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
         found = self._selector.select(
             offsets, end, bytes_max, is_head=position.previous is None, only=only
         )
-        return self._selector.answer(
-            message, replace(found, match_after_hole=match_after_hole), sender
-        )
+        open_offsets = tuple(each for each in listed_open if each.offset < found.end)
+        found = replace(found, match_after_hole=match_after_hole, open_offsets=open_offsets)
+        return queries + self._selector.answer(message, found, sender)
+
+    def _is_open(self, position: ChainPosition, message: Read, end: Offset) -> bool:
+        """Return True if a search has ended at an EMPTY offset within a Read's range."""
+        return end < message.end and self._state(position, end) is State.EMPTY
+
+    def _list_open(
+        self,
+        position: ChainPosition,
+        message: Read,
+        only: Filter,
+        offsets: list[Offset],
+        end: Offset,
+    ) -> tuple[list[Entry], Offset]:
+        """Continue a search after open offsets with known streams, and extend `offsets`.
+
+        Returns those open offsets, and the new end of the search.
+        """
+        listed: list[Entry] = []
+        room = TOKEN_STREAMS_MAX
+        while len(listed) < _OPEN_MAX and self._is_open(position, message, end):
+            streams = self._streams.token_streams(end)
+            if not streams or (room := room - len(streams)) < 0:
+                break
+            listed.append(Entry(end, State.EMPTY, JUNK_ID, Digest(0), encode_streams(streams)))
+            more, end = self._candidates(position, replace(message, offset=end + 1), only)
+            offsets += more
+        return listed, end
 
     def _may_wait(self, parked: ParkedRead, now: float) -> bool:
         context = self._context
@@ -362,7 +412,7 @@ class FilteredReadHandler(BaseReadHandler):
         if self.fast_selector is None:
             search_max = min(search_max, _PYTHON_SEARCH_MAX)
         stop = min(message.end, start + position.step * search_max)
-        end = context.store.index.stored_until(start, stop, position.step)
+        end = self._streams.passable_until(context.store.index, only, start, stop, position.step)
         context.scheduler.charge((end - start) / position.step / (64 if self.fast_selector else 2))
         offsets = self._streams.matching(only, start, end, most)
         if len(offsets) == most:
@@ -382,7 +432,7 @@ class FilteredReadHandler(BaseReadHandler):
         if start >= message.end:
             return [], message.end
         if start < self._streams.start or (unit_state.lost and start < unit_state.lost[-1].end):
-            return self._older_candidates(position, message, start)
+            return self._older_candidates(position, message, only, start)
         offsets, end = self._recent(position, message, only, start, LISTED_MAX)
         if (
             position.holds(end)
@@ -394,7 +444,7 @@ class FilteredReadHandler(BaseReadHandler):
         return offsets, end
 
     def _older_candidates(
-        self, position: ChainPosition, message: Read, start: Offset
+        self, position: ChainPosition, message: Read, only: Filter, start: Offset
     ) -> tuple[list[Offset], Offset]:
         """Return candidates among older entries, whose streams are known only once read."""
         context = self._context
@@ -402,6 +452,8 @@ class FilteredReadHandler(BaseReadHandler):
         room = min(message.bytes_max, ENTRY_BYTES_MAX)
         for count, offset in enumerate(map(Offset, position.offsets(start, message.end))):
             state = self._state(position, offset)
+            if state is State.EMPTY and self._streams.may_pass(only, offset):
+                state = State.JUNK
             is_full = room < 0 or len(offsets) == LISTED_MAX
             if state is State.EMPTY or is_full or count == context.settings.read_offsets_max:
                 return offsets, offset

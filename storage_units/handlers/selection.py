@@ -59,6 +59,8 @@ class Selection(Struct, frozen=True):
     """Filter to apply once the entries have been read."""
     match_after_hole: Offset | None = None
     """Offset of a matching entry beyond `end`; see `ReadFiltered`."""
+    open_offsets: tuple[Entry, ...] = ()
+    """The EMPTY offsets below `end` to list with their streams; see `READ_OPEN`."""
 
 
 def _matches(entry: Entry, only: Filter) -> bool:
@@ -260,6 +262,8 @@ class Selector:
                 for each in listed
                 if _matches(each, found.only)
             ]
+        if found.open_offsets:
+            listed = sorted([*listed, *found.open_offsets])
         if found.match_after_hole is not None:
             listed.append(Entry(found.match_after_hole, State.EMPTY, JUNK_ID, Digest(0), b""))
         in_parts = isinstance(message, Read) and message.bytes_max > PART_BYTES_MAX

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import islice
 
 from corfu.formats.filters import Filter, streams_in
-from corfu.types import Offset, RequestId
+from corfu.types import Offset, RequestId, StreamId
+
+from .index import OffsetIndex
 
 _UNKNOWN_STREAMS = 2**32
 """Key of the entries whose header does not list their streams."""
@@ -22,6 +24,9 @@ _ANY_STREAM = _UNKNOWN_STREAMS + 1
 
 _EVICT_DIVISOR = 64
 """When the index is full, the number of entries to evict is their count divided by this."""
+
+_TOKENS_MAX = 4096
+"""The most open offsets whose streams are kept. Beyond that, all are forgotten."""
 
 
 def _reader_keys(only: Filter) -> tuple[int, ...]:
@@ -46,10 +51,11 @@ class RecentStreams:
         self._by_key: dict[int, dict[RequestId, int]] = {}
         self._by_offset: list[tuple[Offset, RequestId]] = []
         self._woken: set[RequestId] = set()
+        self._tokens: dict[Offset, list[StreamId]] = {}
 
     def put(self, offset: Offset, entry: bytes) -> None:
         """Index an entry that is being stored, evicting the lowest offsets if necessary."""
-        streams, slots, _ = streams_in(entry)
+        streams, slots = streams_in(entry)[:2]
         if not slots or offset < self.start:
             return
         # A replacement entry keeps the old entry's keys too; false positives are harmless.
@@ -71,6 +77,34 @@ class RecentStreams:
             )
             found.update(islice(passing, most))
         return sorted(found)[:most]
+
+    def put_token(self, offset: Offset, streams: Sequence[StreamId]) -> None:
+        """Record the streams that the token of an open offset names."""
+        if len(self._tokens) >= _TOKENS_MAX:
+            self._tokens.clear()
+        self._tokens[offset] = list(streams)
+
+    def token_streams(self, offset: Offset) -> list[StreamId] | None:
+        """Return the streams of an offset's token, or None if they are not known."""
+        return self._tokens.get(offset)
+
+    def forget_tokens_below(self, end: Offset) -> None:
+        """Forget the tokens of the offsets below `end`."""
+        self._tokens = {at: streams for at, streams in self._tokens.items() if at >= end}
+
+    def may_pass(self, only: Filter, offset: Offset) -> bool:
+        """Rule `pass-only-named`: return True if an offset's token cannot match a filter."""
+        streams = self._tokens.get(offset)
+        return streams is not None and not only.wants_token(streams)
+
+    def passable_until(
+        self, index: OffsetIndex, only: Filter, start: int, end: int, step: int
+    ) -> Offset:
+        """Like `index.stored_until`, but continue after the offsets that the filter may pass."""
+        at = index.stored_until(start, end, step)
+        while at < end and self.may_pass(only, at):
+            at = index.stored_until(at + step, end, step)
+        return at
 
     def watch(self, request: RequestId, only: Filter, offset: Offset | None) -> None:
         """Register a request to be woken by matching entries, and by any value at `offset`."""

@@ -21,7 +21,7 @@ from corfu.tools.lab.sim.nemesis import Nemesis
 from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.tools.lab.sim.operator import Operator
 from corfu.types import State
-from tests.filtering import Seen, entry_of, only, put, token
+from tests.filtering import Seen, entry_of, following, only, put, token
 from tests.sim.filtered_reads import run
 from tests.size import sized
 
@@ -29,15 +29,6 @@ pytestmark = pytest.mark.sized
 
 MINE, OTHER = entry_of(1), entry_of(2, size=1000)
 EITHER_VERSION = pytest.mark.parametrize("older_share", [0.0, 1.0])
-
-
-async def following(log, wanted):
-    seen = Seen()
-    seen.task = asyncio.create_task(seen.read(log, wanted))
-    # It ends when the log is closed. Tests detect an earlier end by the missing records.
-    seen.task.add_done_callback(lambda task: task.cancelled() or task.exception())
-    await asyncio.sleep(0.15)
-    return seen
 
 
 def test_quiet_follower_gets_little_traffic_and_prompt_records():

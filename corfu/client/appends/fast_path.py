@@ -21,6 +21,9 @@ from corfu.config import BURST_BYTES_MAX, LinkSettings
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import contents_of, has_valid_head
 from corfu.formats.labels import new_record
+from corfu.formats.token_streams import (
+    streams_of_entry,
+)
 from corfu.layout import Layout
 from corfu.link.long_bursts import LongBursts
 from corfu.types import EntryId, Epoch, Offset, Position, RequestId, Token
@@ -195,6 +198,8 @@ class FastPathAppender:
         compiled.endpoint.attach(self._fast_handler, self._after_poll)
         compiled.endpoint.on_address_change = lambda: cluster.on_change()
         tokens.oldest_fast_path_request = self.client.oldest
+        tokens.naming.on_change = self._update_naming
+        self._names_streams: bool | None = None
 
     def defer(self, call: Call) -> None:
         """Queue a call that needs Python. It is handed over after the calls that precede it."""
@@ -220,6 +225,9 @@ class FastPathAppender:
         client = self.client
         if not (self._can_send and has_valid_head(body)):
             return False
+        if self._cluster.settings.compression.codec and streams_of_entry(body) is None:
+            # Its streams are listed only in a compressed column.
+            return False
         if _is_long(body):
             is_allowed = condition is None or self._has_long_bursts
             if not (is_allowed and client.is_near() and self._bursts.take()):
@@ -241,7 +249,12 @@ class FastPathAppender:
             self._layouts.clear()
         self._layouts[layout.epoch] = layout
         self._can_send = self.client.update_cluster(layout.epoch, leader, segment.start, heads)
+        self._update_naming()
         self._hand_over()
+
+    def _update_naming(self) -> None:
+        self._names_streams = self._tokens.naming.is_supported(self._cluster.leader)
+        self.client.set_names_streams(self._names_streams)
 
     def pump(self) -> None:
         """Build entries while the in-flight limits allow, and request their tokens."""
@@ -252,6 +265,8 @@ class FastPathAppender:
             client.refill(self._new_ids(_IDS), first.sequence)
         if asked:
             self._endpoint.release(self._fast_handler)
+            if self._names_streams is None:
+                self._tokens.naming.probe_leader()
         if client.needs_attention(self._timer_at):
             self._service()
 

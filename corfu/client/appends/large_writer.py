@@ -17,8 +17,12 @@ from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Writer
 from corfu.client.cluster import Cluster
 from corfu.errors import AppendError, NotAppendedError, UnavailableError
+from corfu.formats.compression import EntryCodec
 from corfu.formats.entry_ids import EntryIds
 from corfu.formats.large import PART_HEADERS, LargeAppend
+from corfu.formats.token_streams import (
+    TokenStreams,
+)
 from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, Position
 
@@ -51,6 +55,10 @@ class LargeEntry(OutgoingEntry):
         super().__init__([call], ids.new(), 0, ordered=ordered, encode=pre_encoded(b""))
         self.contents = contents
         self.check = check
+
+    def streams(self, codec: EntryCodec) -> TokenStreams:
+        """Return the streams of the records, which are known before the body is."""
+        return self.contents.streams
 
 
 class LargeWriter:

@@ -31,6 +31,10 @@ from corfu.formats.labels import (
     frame_bytes,
     slot_of,
 )
+from corfu.formats.token_streams import (
+    TokenStreams,
+    streams_of_entry,
+)
 from corfu.layout import Layout
 from corfu.messages import Shape
 from corfu.runtime.event_loop import retrieve_error, shielded
@@ -404,6 +408,10 @@ class OutgoingEntry:
         """Set the entry's bytes. `id_` must be new, because one id must never have two digests."""
         self.id, self.body = id_, body
         self.digest = Digest(xxhash.xxh3_64_intdigest(body))
+
+    def streams(self, codec: EntryCodec) -> TokenStreams:
+        """Return the streams that the entry's token must name. `withdraw` never adds one."""
+        return streams_of_entry(self.body, codec)
 
     def set_condition(self, condition: Condition) -> None:
         """Make the entry conditional, which it must be before it requests or adopts a token."""

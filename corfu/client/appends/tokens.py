@@ -10,9 +10,13 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from corfu.client.appends.packing import GrantedToken, OutgoingEntry, RelayRequest
+from corfu.client.appends.stream_naming import Ask, StreamNaming
 from corfu.client.cluster import Cluster, Spawn
 from corfu.errors import AppendError, CorfuError, NotAppendedError, UnavailableError
 from corfu.formats.conditions import Condition
+from corfu.formats.token_streams import (
+    union_of,
+)
 from corfu.layout import Layout
 from corfu.messages import (
     GetToken,
@@ -101,6 +105,7 @@ class TokenFetcher:
                 other classes as `give_back`.
         """
         self.statistics = WriteStatistics()
+        self.naming = StreamNaming(cluster, spawn)
         self._cluster = cluster
         self._spawn = spawn
         self.give_back = fill
@@ -260,9 +265,7 @@ class TokenFetcher:
             budget = self._cluster.settings.replica_budget_s
             latest = max([e.deadline for e in entries], default=self._cluster.endpoint.now())
             deadline = latest + budget
-            # A leader that stops cleanly redirects clients for slightly longer than one budget.
-            now = self._cluster.endpoint.now()
-            ask = self._cluster.ask_unless_replaced if now - self._replied_at > budget else None
+            ask = self._ask_function(message, entries)
             reply = await self._cluster.ask_leader(message, deadline, "append", ask=ask)
             self._replied_at = self._cluster.endpoint.now()
         except UnavailableError as error:
@@ -292,6 +295,17 @@ class TokenFetcher:
         for entry in entries:
             entry.last_error = last_error
         return None
+
+    def _ask_function(self, message: GetToken, entries: list[OutgoingEntry]) -> Ask:
+        """Return the function that sends a token request to one replica."""
+        cluster = self._cluster
+        # A leader that stops cleanly redirects clients for slightly longer than one budget.
+        was_idle = cluster.endpoint.now() - self._replied_at > cluster.settings.replica_budget_s
+        ask: Ask = cluster.ask_unless_replaced if was_idle else cluster.endpoint.ask
+        # Rule `token-names-streams`: any of the tokens may go to any of the entries. A repeated
+        # request may have fewer entries than the one that was granted, but never others.
+        streams = union_of(entry.streams(cluster.codec) for entry in entries)
+        return ask if streams is None else self.naming.asking(message, streams, ask)
 
     def _new_request(self, count: int) -> TokenRequest:
         request = self._cluster.endpoint.new_request()

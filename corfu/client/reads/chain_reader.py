@@ -22,13 +22,17 @@ from corfu.client.cluster import Cluster, Spawn
 from corfu.client.reads.read_ahead import ReplyLimit
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError, WireError
-from corfu.formats.filters import ALL_SLOTS, Filter
+from corfu.formats.filters import ALL_SLOTS, Filter, OpenOffset
 from corfu.formats.stop_entry import stop_mark
+from corfu.formats.token_streams import (
+    decode_streams,
+)
 from corfu.formats.value import Decode, Value, data_value, stored_value
 from corfu.messages import (
     FILTER_STREAMS_MAX,
     READ_BURST,
     READ_HEADS,
+    READ_OPEN,
     Copy,
     Entries,
     Entry,
@@ -212,6 +216,7 @@ class ChainReader:
         if len(streams) > FILTER_STREAMS_MAX:
             # Too many streams to list in the request, so the unit filters by hash slot only.
             flags, streams = 0, frozenset()
+        flags |= READ_OPEN if only.lists_open else 0
         request, epoch = self._endpoint.new_request(), span.layout.epoch
         wait_ms = int(wait_s * 1000)
         message = ReadFiltered(
@@ -492,7 +497,8 @@ def _add_entry(found: ReadResult, entry: Entry, value_of: Callable[[Offset, byte
         case State.DAMAGED:
             found.damaged.append(entry)
         case State.EMPTY:
-            pass
+            if streams := decode_streams(entry.entry):
+                found.values[entry.offset] = OpenOffset(entry.offset, entry.state, streams=streams)
 
 
 def _is_copy_of(entry: Entry, damaged: Entry) -> bool:

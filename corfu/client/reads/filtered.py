@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from msgspec import Struct, field
@@ -24,10 +25,17 @@ from corfu.client.reads.filtered_pipeline import Density, ReadPipeline, Reply
 from corfu.client.reads.read import Reader, until_requests_sent
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
-from corfu.formats.filters import Filter
+from corfu.formats.filters import Filter, open_streams
 from corfu.formats.value import Value
 from corfu.link.long_bursts import LongBursts
-from corfu.messages import FEATURE_FILTERS, FEATURE_HEADS, FeaturesAre, GetFeatures
+from corfu.messages import (
+    FEATURE_FILTERS,
+    FEATURE_HEADS,
+    FEATURE_OPEN,
+    FILTER_STREAMS_MAX,
+    FeaturesAre,
+    GetFeatures,
+)
 from corfu.ports import UnansweredError
 from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State, UnitId
 
@@ -170,6 +178,9 @@ class _ChainScan(Struct):
     in_flight: asyncio.Task[None] | None = None
     parked: asyncio.Task[None] | None = None
     pipeline: ReadPipeline | None = None
+    features: int = 0
+    awaited: Offset | None = None
+    """An offset that the unit has listed as open, and for which this scan must wait."""
 
 
 def _is_running(task: asyncio.Task[None] | None) -> bool:
@@ -213,14 +224,8 @@ class _SegmentScan:
         # `ahead_bytes` is at most half of the socket's receive buffer.
         fitting = 2 * settings.ahead_bytes // (max(1, len(self._chains)) * self._chain_bytes_max)
         reads_max = min(settings.stream_reads_max, fitting)
-        chains = self._reader.chains
         for chain in self._chains:
-
-            def read(
-                asked: Range, bytes_max: int, wait_s: float, span: ChainSpan = chain.span
-            ) -> Awaitable[Reply]:
-                return chains.read_filtered(span, asked, self._only, bytes_max, wait_s)
-
+            read = partial(self._read_filtered, chain)
             chain.pipeline = ReadPipeline(read, density, reads_max, chain.span.stride)
 
     async def next(self, deadline: float | None) -> list[Value]:
@@ -319,11 +324,35 @@ class _SegmentScan:
             self._hole_timeout, self._hole_timeout_end = HoleTimeout(), end
             if self._end == OFFSET_MAX:
                 self._start_task(self._extend_hole_timeout(chain, start))
-        values: dict[Offset, Value] = {}
-        reached = await self._reader.read_chain(
-            chain.span, start, self._hole_timeout_end, PART_BYTES_MAX, values, self._hole_timeout
-        )
-        self._buffer_values(chain, values, reached)
+        await self._settle_or_pass(chain, end)
+
+    async def _settle_or_pass(self, chain: _ChainScan, end: Offset) -> None:
+        """Settle a chain's holes, but stop if a filtered Read gets past the first one.
+
+        Settling waits for all holes in its range, even for those of other streams.
+        """
+        start, wait = chain.reached, self._hole_timeout
+
+        async def settle() -> None:
+            values: dict[Offset, Value] = {}
+            reached = await self._reader.read_chain(
+                chain.span, start, self._hole_timeout_end, PART_BYTES_MAX, values, wait
+            )
+            self._buffer_values(chain, values, reached)
+
+        def is_filling() -> bool:
+            return wait.until is not None and wait.until <= self._cluster.endpoint.now()
+
+        if is_filling() or not chain.features & FEATURE_OPEN:
+            await settle()
+            return
+        settling = self._start_task(settle())
+        reading = self._start_task(self._read_once(chain, end, self._settings.follow_wait_s))
+        await asyncio.wait((settling, reading), return_when=asyncio.FIRST_COMPLETED)
+        reading.cancel()
+        if chain.reached > start and not is_filling():
+            settling.cancel()
+        await asyncio.wait((settling, reading))
 
     async def _extend_hole_timeout(self, chain: _ChainScan, hole: Offset) -> None:
         """If a hole persists, extend its timeout to all offsets below the tail.
@@ -371,14 +400,13 @@ class _SegmentScan:
         """Send one Read to a chain, and buffer the values before its first EMPTY offset."""
         span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
         bytes_max = min(chain.bytes_max, self._chain_bytes_max)
-        features = await self._filtered_reader.features(span)
+        features = chain.features = await self._filtered_reader.features(span)
         if features & FEATURE_FILTERS and chain.pipeline is not None:
             # Growing from a small reply in every scan would cost several round trips.
             bytes_max = min(chains.reply_limit.bytes, self._chain_bytes_max)
             found, reached = await chain.pipeline.read(asked, bytes_max, wait_s)
         elif features & FEATURE_FILTERS:
-            only = self._only if features & FEATURE_HEADS else self._only._replace(whole=None)
-            found, reached = await chains.read_filtered(span, asked, only, bytes_max, wait_s)
+            found, reached = await self._read_filtered(chain, asked, bytes_max, wait_s)
         else:
             found, reached = await self._read_unfiltered(
                 span, asked, bytes_max, 0.0 if chain.is_busy else wait_s
@@ -394,6 +422,24 @@ class _SegmentScan:
         if chain.is_busy or asked.start < reached < self._granted_until:
             chain.bytes_max = 2 * bytes_max
         self._buffer_values(chain, found.values, reached)
+
+    async def _read_filtered(
+        self, chain: _ChainScan, asked: Range, bytes_max: int, wait_s: float
+    ) -> Reply:
+        """Send one ReadFiltered, with the flags that the unit supports."""
+        only = self._only if chain.features & FEATURE_HEADS else self._only._replace(whole=None)
+        # The unit does not get so many streams, so this client decides which offsets to pass.
+        passes_here = len(only.streams) > FILTER_STREAMS_MAX and not only.lists_open
+        if passes_here and asked.start != chain.awaited:
+            only = only._replace(lists_open=True)
+        if not chain.features & FEATURE_OPEN:
+            only = only._replace(lists_open=False)
+        chains = self._reader.chains
+        found, reached = await chains.read_filtered(chain.span, asked, only, bytes_max, wait_s)
+        for offset, value in found.values.items() if passes_here else ():
+            if offset < reached and only.wants_token(open_streams(value)):
+                reached = chain.awaited = found.written_ahead = offset
+        return found, reached
 
     async def _read_unfiltered(
         self, span: ChainSpan, asked: Range, bytes_max: int, wait_s: float
@@ -439,4 +485,6 @@ class _SegmentScan:
     def _matches(self, value: Value) -> bool:
         if value.state is State.DATA:
             return self._only.wants(value.headers)
+        if value.state is State.EMPTY:
+            return self._only.wants_token(open_streams(value))
         return value.state is not State.JUNK

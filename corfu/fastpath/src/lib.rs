@@ -21,6 +21,7 @@ pub mod link;
 pub mod planted;
 pub mod sequencer;
 pub mod shared;
+pub mod token_streams;
 pub mod unit;
 
 #[cfg(feature = "python")]

@@ -42,6 +42,8 @@ from corfu.messages import (
     GetArchive,
     GetFeatures,
     GetLayout,
+    GetStreamToken,
+    GetStreamTokenIf,
     GetTail,
     GetToken,
     Grant,
@@ -181,6 +183,9 @@ class FakeCluster:
         return RequestId(CLIENT, first)
 
     def send(self, to: Address, message: Message) -> None:
+        if isinstance(message, GetStreamToken | GetStreamTokenIf):
+            # This leader lacks `FEATURE_TOKEN_STREAMS`.
+            return
         assert isinstance(message, ReportLatency), "all else the client asks"
         self.asked.append((to, message))
         self.times.append(self.now())
@@ -205,6 +210,8 @@ class FakeCluster:
 
     async def reply(self, to: Address, message: Message) -> Message | Drop:
         """Return the replies to a request that is sent once."""
+        if isinstance(message, GetStreamToken | GetStreamTokenIf):
+            return DROP
         self.asked.append((to, message))
         self.times.append(self.now())
         await asyncio.sleep(TRIP_S)

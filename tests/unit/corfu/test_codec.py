@@ -51,6 +51,7 @@ ENDLESS = (
     "ImagePart",
     "ArchivePart",
     "GetTokenIf",
+    "GetStreamTokenIf",
     "Write",
     "Forward",
     "FanOutWrite",

@@ -6,7 +6,16 @@ import random
 import struct
 from collections import Counter
 
-from corfu.messages import CONDITION_HASHES_MAX, GetToken, GetTokenIf, Rejected
+from msgspec.structs import astuple
+
+from corfu.messages import (
+    CONDITION_HASHES_MAX,
+    GetStreamToken,
+    GetStreamTokenIf,
+    GetToken,
+    GetTokenIf,
+    Rejected,
+)
 from corfu.sequencer.handlers import grants as fallback
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
@@ -56,6 +65,9 @@ def compare_leaders(fast_path, seed, *, is_large=False):
     for sequence in range(80 if is_large else 200):
         now += rng.choice((0.0, 0.001) if is_large else (0.0, 0.001, 0.3))
         sent.append(random_request(rng, sequence, one.next, is_large=is_large))
+        if sequence % 3:
+            named = GetStreamTokenIf if isinstance(sent[-1], GetTokenIf) else GetStreamToken
+            sent[-1] = named(*astuple(sent[-1]), tuple(range(sequence // 6 % 3)))
         request = rng.choice(sent) if rng.random() < 0.1 else sent[-1]
         # During an outage, Python grants the tokens, from the marks that the fast path has made.
         one.outage = other.outage = Outage(frozenset({1}), 3) if rng.random() < 0.1 else NO_OUTAGE
@@ -72,4 +84,8 @@ def compare_leaders(fast_path, seed, *, is_large=False):
         if until is not None and rng.random() < 0.2:
             assert one.reserved(until, now) == other.reserved(until, now), seed
             until = None
+    for start in (0, one.next - 9):
+        assert one.grants.open_tokens(start, 99) == other.grants.open_tokens(start, 99), seed
+        for each in (one, other):
+            each.grants.forget_below(one.next - 5)
     return outcomes

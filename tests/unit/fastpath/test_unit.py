@@ -10,7 +10,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from corfu.messages import READ_HEADS, Entries, Message, ReadFiltered
+from corfu.messages import (
+    READ_HEADS,
+    READ_OPEN,
+    Entries,
+    Message,
+    ReadFiltered,
+    TokenRange,
+    TokenStreamsAre,
+)
 from corfu.types import OFFSET_MAX, Address
 from tests.filtering import entry_of
 from tests.size import some
@@ -26,6 +34,7 @@ from tests.unit.fastpath.unit_pair import (
 )
 from tests.unit.storage_units.unit_bench import (
     CLIENT,
+    LEADER,
     SETTINGS,
     Bench,
     fill,
@@ -157,8 +166,9 @@ def test_filtered_reads_are_answered_alike(fast_path: ModuleType, seed: int) -> 
     pair = Pair(
         fast_path, parallel=seed % 3 > 0, chains=1 + seed % 2, parallel_bytes=100 * (seed % 3 == 2)
     )
+    streams_at = {offset: (rng.randint(1, 3),) for offset in OFFSETS}
     for offset in OFFSETS:
-        entry = entry_of(rng.randint(1, 3), size=rng.choice((1, 1020, 1021)))
+        entry = entry_of(*streams_at[offset], size=rng.choice((1, 1020, 1021)))
         pair._writes[offset, 1, 1] = write(offset, 1, entry=entry)
     for _ in range(200):
         pair.step(rng.choice(KINDS[:-1]), rng.choice(ADDRESSES))
@@ -166,8 +176,12 @@ def test_filtered_reads_are_answered_alike(fast_path: ModuleType, seed: int) -> 
             span = rng.choice(ADDRESSES), rng.choice((3, 8, OFFSET_MAX))
             limits = rng.choice((1, 1 << 20)), rng.choice((0, 20, 99))
             streams = rng.choice(((), (1,), (1,), (2, 1, 2)))
-            flags = rng.choice((0, READ_HEADS))
+            flags = rng.choice((0, READ_HEADS, READ_OPEN))
             pair.give(3, ReadFiltered(request(), 1, *span, *limits, flags, 1, streams), CLIENT)
+        if rng.random() < 0.1:
+            at = rng.choice(OFFSETS)
+            named = TokenRange(at, at + 1, rng.choice((None, streams_at[at])))
+            pair.give(3, TokenStreamsAre(request(), 1, at, (named,)), LEADER)
 
 
 def _settle(pair: Pair) -> None:

@@ -23,9 +23,10 @@ use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::peer::{LinkSettings, Peer};
 use crate::link::token_messages::{
-    Condition, GRANT, GetToken, Grant, MAY_HAVE_CHANGED, MayHaveChanged,
+    GRANT, GetToken, Grant, MAY_HAVE_CHANGED, MayHaveChanged, TokenRequest,
 };
 use crate::sequencer::relay::{RELAYED, RelayAppend};
+use crate::token_streams::union_of;
 
 const OFFSET_MAX: u64 = (1 << 63) - 1;
 
@@ -195,6 +196,9 @@ pub struct Client<C> {
     pub statistics: WriteStatistics,
     /// The route for relaying small entries through the leader; None if relaying has no benefit.
     pub relay_route: Option<RelayRoute>,
+    /// Whether the leader accepts token requests that name their streams. While that is unknown,
+    /// both forms are sent (`corfu/client/appends/stream_naming.py`).
+    pub names_streams: Option<bool>,
     settings: Settings,
     link: LinkSettings,
     session: [u8; 16],
@@ -208,7 +212,7 @@ pub struct Client<C> {
     /// Token requests for `release` to send. Each has a copy of its condition, because its entry may
     /// be handed over first, and a plain request with that id would leave an unchecked grant in the
     /// leader's cache.
-    unsent: Vec<(GetToken, Option<Condition<Vec<u8>>>)>,
+    unsent: Vec<TokenRequest<Vec<u8>>>,
     /// True if a unit's window has gained room that waiting writes may use.
     freed: bool,
     entries: usize,
@@ -236,6 +240,7 @@ impl<C> Client<C> {
             python_load: (0, 0),
             statistics: WriteStatistics::default(),
             relay_route: None,
+            names_streams: Some(false),
             settings,
             link,
             session,
@@ -464,7 +469,9 @@ impl<C> Client<C> {
                 tokens_lost: 0,
                 tokens_used: used,
             };
-            self.unsent.push((token_request, condition));
+            // Rule `token-names-streams`.
+            let streams = union_of(entries.iter().map(|(_, entry)| &entry.streams));
+            self.unsent.push((token_request, condition, streams));
             let number = self.leader.on_send(0);
             let relay_route = self.relay_route.as_ref().filter(|_| alone && is_plain);
             let step = match entries.pop() {
@@ -868,20 +875,18 @@ impl<C> FastPathHandler for Client<C> {
 
     fn release(&mut self, now: f64, out: &mut Outbox) {
         if let Some(leader) = self.view.as_ref().and_then(|view| view.leader) {
-            for (request, condition) in self.unsent.drain(..) {
-                if let Some(condition) = condition {
-                    request.send_if(&condition, leader, out);
+            for (request, condition, streams) in self.unsent.drain(..) {
+                let pending = self.requests_in_flight.get(&request.request.sequence);
+                if let Some(Step::Relay(PendingRelay { entry, first, .. })) =
+                    pending.map(|it| &it.step)
+                {
+                    RelayAppend::send(leader, &request, *first, &entry.id, entry.parts(), out);
                     continue;
                 }
-                match self
-                    .requests_in_flight
-                    .get(&request.request.sequence)
-                    .map(|pending| &pending.step)
-                {
-                    Some(Step::Relay(PendingRelay { entry, first, .. })) => {
-                        RelayAppend::send(leader, &request, *first, &entry.id, entry.parts(), out);
-                    }
-                    _ => request.send(leader, out),
+                let streams = streams.as_deref().filter(|_| self.names_streams != Some(false));
+                request.send(condition.as_ref(), streams, leader, out);
+                if streams.is_some() && self.names_streams.is_none() {
+                    request.send(condition.as_ref(), None, leader, out);
                 }
             }
         }

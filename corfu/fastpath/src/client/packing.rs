@@ -11,6 +11,7 @@ use crate::labels::{Label, Labels, Stream, frame_bytes, slot_of};
 use crate::link::frame::Fields;
 use crate::link::gather::Piece;
 use crate::link::token_messages::Condition;
+use crate::token_streams::{TokenStreams, streams_of_entry};
 
 /// Size of an entry's fixed header.
 pub const ENTRY_HEAD_BYTES: usize = 20;
@@ -231,6 +232,8 @@ pub struct Entry<C> {
     pub records: Records,
     /// What the leader must check for the entry's token, if anything.
     pub condition: Option<Condition<Vec<u8>>>,
+    /// The streams that its token must name.
+    pub streams: TokenStreams,
     encoding: Encoding,
 }
 
@@ -278,14 +281,16 @@ impl<C> Entry<C> {
             record_bytes,
             records,
             condition: None,
+            streams: streams_of_entry(&head),
             encoding: Encoding::Head(head),
         }
     }
 
     /// Wraps an entry that is already encoded, as the only `call`.
     pub fn ready(body: Bytes, id: [u8; 16], call: Packed<C>, record_bytes: usize) -> Self {
+        let streams = streams_of_entry(&body);
         let (records, encoding) = (Records::default(), Encoding::Whole(body));
-        Self { id, calls: vec![call], record_bytes, records, condition: None, encoding }
+        Self { id, calls: vec![call], record_bytes, records, condition: None, streams, encoding }
     }
 
     /// Replaces the entry's bytes with their compressed form. It must not have been sent, because

@@ -76,7 +76,8 @@ impl<C: Fn() -> u64> TokenRequester<C> {
     fn send(&self, (leader, epoch): (SocketAddr, u64), sequence: u64, out: &mut Outbox) {
         let request = Request { client: self.session, sequence };
         let oldest = self.pending.first_key_value().map_or(sequence, |(&first, _)| first);
-        GetToken { request, epoch, count: 1, oldest, ..GetToken::default() }.send(leader, out);
+        GetToken { request, epoch, count: 1, oldest, ..GetToken::default() }
+            .send(None, None, leader, out);
     }
 }
 
@@ -138,7 +139,7 @@ mod tests {
             let mut rest = &data[..];
             while !rest.is_empty() {
                 let (frame, after) = frame::take(rest).unwrap();
-                let pending = GetToken::read(&frame.head, frame.payload).unwrap();
+                let pending = GetToken::read(&frame.head, frame.payload).unwrap().0;
                 assert_eq!((datagram.to, pending.epoch, pending.count), (leader(), 3, 1));
                 found.push((pending.request.sequence, pending.oldest));
                 rest = after;

@@ -40,6 +40,8 @@ const FILTER_STREAMS_MAX: usize = 64;
 
 /// Flag of `ReadFiltered` that asks for entry heads, without the records.
 const READ_HEADS: u32 = 1;
+/// The `ReadFiltered` flag that lets a reply list open offsets.
+const READ_OPEN: u32 = 4;
 
 /// Message kind of `Entries`.
 pub const ENTRIES: u8 = 11;
@@ -147,13 +149,14 @@ impl Read {
         let (fixed, streams) = rest.split_at_checked(14)?;
         let mut fixed = Fields(fixed);
         let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
+        let (flags, lists_open) = (flags & !READ_OPEN, flags & READ_OPEN != 0);
         if flags > READ_HEADS || count > FILTER_STREAMS_MAX || streams.len() != 4 * count {
             return None;
         }
         let streams = streams.chunks_exact(4).map(|stream| Fields(stream).u32()).collect();
         let (streams, whole) =
             if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
-        Some((Self::of_parts(message.head, read)?, Filter { streams, slots, whole }))
+        Some((Self::of_parts(message.head, read)?, Filter { streams, slots, whole, lists_open }))
     }
 
     fn of_parts(head: &Head, body: &[u8; 16]) -> Option<Self> {

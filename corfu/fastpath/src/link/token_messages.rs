@@ -1,15 +1,18 @@
-//! Encodings of the token messages: `GetToken` and `Grant` of `corfu/messages/sequencer.py`, and
-//! `GetTokenIf` and `MayHaveChanged` of `corfu/messages/transactions.py`.
+//! Encodings of the token messages: `GetToken` and `Grant` of `corfu/messages/sequencer.py`,
+//! `GetTokenIf` and `MayHaveChanged` of `transactions.py`, and the requests of `open_tokens.py`.
 
 use std::net::SocketAddr;
 
 use crate::link::frame::{Fields, Head, Request};
 use crate::link::outbox::Outbox;
+use crate::token_streams::{TOKEN_STREAMS_MAX, TokenStreams};
 
 const GET_TOKEN: u8 = 64;
 /// Message kind of `Grant`.
 pub const GRANT: u8 = 65;
 const GET_TOKEN_IF: u8 = 171;
+const GET_STREAM_TOKEN: u8 = 125;
+const GET_STREAM_TOKEN_IF: u8 = 179;
 /// Message kind of `MayHaveChanged`.
 pub const MAY_HAVE_CHANGED: u8 = 172;
 
@@ -42,26 +45,37 @@ pub struct GetToken {
     pub tokens_used: u64,
 }
 
-impl GetToken {
-    /// Decodes the message. Returns None if it has another kind or is malformed.
-    pub fn read(head: &Head, body: &[u8]) -> Option<Self> {
-        if head.kind != GET_TOKEN || head.offset != 0 || body.len() != GET_TOKEN_BYTES {
-            return None;
-        }
-        Some(Self::read_fields(head, &mut Fields(body)))
-    }
+/// A token request in any of its forms, with its condition and the streams that it names.
+pub type TokenRequest<H> = (GetToken, Option<Condition<H>>, TokenStreams);
 
-    /// Decodes a `GetTokenIf`. Returns None if it has another kind or is malformed.
-    pub fn read_if<'a>(head: &Head, body: &'a [u8]) -> Option<(Self, Condition<&'a [u8]>)> {
-        if head.kind != GET_TOKEN_IF || head.offset != 0 || body.len() < GET_TOKEN_BYTES + 2 * 8 {
+impl GetToken {
+    /// Decodes any form of the request. Returns None if it has another kind or is malformed.
+    pub fn read<'a>(head: &Head, body: &'a [u8]) -> Option<TokenRequest<&'a [u8]>> {
+        let (is_conditional, is_named) = match head.kind {
+            GET_TOKEN => (false, false),
+            GET_TOKEN_IF => (true, false),
+            GET_STREAM_TOKEN => (false, true),
+            GET_STREAM_TOKEN_IF => (true, true),
+            _ => return None,
+        };
+        let fixed = GET_TOKEN_BYTES + 16 * usize::from(is_conditional) + 2 * usize::from(is_named);
+        if head.offset != 0 || body.len() < fixed {
             return None;
         }
         let mut fields = Fields(body);
         let request = Self::read_fields(head, &mut fields);
-        let (snapshot, reads) = (fields.u64(), fields.u64());
-        Condition::new(snapshot, reads, fields.0)
-            .filter(|_| request.count == 1)
-            .map(|it| (request, it))
+        let reads = is_conditional.then(|| (fields.u64(), fields.u64()));
+        let count = if is_named { usize::from(fields.u16()) } else { 0 };
+        let (ids, hashes) = fields.0.split_at_checked(4 * count)?;
+        let condition = match reads {
+            Some((snapshot, reads)) if request.count == 1 => {
+                Some(Condition::new(snapshot, reads, hashes)?)
+            }
+            None if hashes.is_empty() => None,
+            _ => return None,
+        };
+        let ids = ids.as_chunks().0.iter().copied().map(u32::from_be_bytes);
+        Some((request, condition, (is_named && count <= TOKEN_STREAMS_MAX).then(|| ids.collect())))
     }
 
     fn read_fields(head: &Head, fields: &mut Fields<'_>) -> Self {
@@ -76,22 +90,30 @@ impl GetToken {
         }
     }
 
-    /// Sends this message.
-    pub fn send(&self, to: SocketAddr, out: &mut Outbox) {
-        out.send(to, &self.head(GET_TOKEN), &[self.fields().as_flattened()]);
-    }
-
-    /// Sends this message as a `GetTokenIf`.
-    pub fn send_if(
+    /// Sends the form of the request that has this condition and these streams.
+    pub fn send(
         &self,
-        condition: &Condition<impl AsRef<[u8]>>,
+        condition: Option<&Condition<Vec<u8>>>,
+        streams: Option<&[u32]>,
         to: SocketAddr,
         out: &mut Outbox,
     ) {
-        let (fields, own) =
-            (self.fields(), [condition.snapshot, condition.reads].map(u64::to_be_bytes));
-        let parts = [fields.as_flattened(), own.as_flattened(), condition.hashes.as_ref()];
-        out.send(to, &self.head(GET_TOKEN_IF), &parts);
+        let kind = match (condition, streams) {
+            (None, None) => GET_TOKEN,
+            (Some(_), None) => GET_TOKEN_IF,
+            (None, Some(_)) => GET_STREAM_TOKEN,
+            (Some(_), Some(_)) => GET_STREAM_TOKEN_IF,
+        };
+        let mut middle = Vec::new();
+        if let Some(Condition { snapshot, reads, .. }) = condition {
+            middle.extend([snapshot.to_be_bytes(), reads.to_be_bytes()].as_flattened());
+        }
+        if let Some(streams) = streams {
+            middle.extend((streams.len() as u16).to_be_bytes());
+            middle.extend(streams.iter().flat_map(|stream| stream.to_be_bytes()));
+        }
+        let hashes = condition.map_or(&[][..], |condition| &condition.hashes);
+        out.send(to, &self.head(kind), &[self.fields().as_flattened(), &middle, hashes]);
     }
 
     fn head(&self, kind: u8) -> Head {
@@ -223,9 +245,12 @@ mod tests {
     fn messages_are_read_as_they_were_sent() {
         let request = Request { client: [7; 16], sequence: 9 };
         let asked = GetToken { request, epoch: 2, count: 3, oldest: 8, ..GetToken::default() };
-        let data = sent(|to, out| asked.send(to, out));
+        let data = sent(|to, out| asked.send(None, Some(&[4, 9]), to, out));
         let frame = frame::take(&data).unwrap().0;
-        assert_eq!(GetToken::read(&frame.head, frame.payload), Some(asked));
+        assert_eq!(
+            GetToken::read(&frame.head, frame.payload),
+            Some((asked, None, Some(vec![4, 9])))
+        );
         assert_eq!(Grant::read(&frame.head, frame.payload), None);
 
         let grant = Grant { request, offset: 5, window_end: OFFSET_MAX, ..Grant::default() };

@@ -399,6 +399,11 @@ impl Client {
         self.with(|appender| appender.relay_route = None)
     }
 
+    /// Sets whether the leader accepts token requests that name their streams; None if unknown.
+    fn set_names_streams(&self, is_supported: Option<bool>) -> PyResult<()> {
+        self.with(|appender| appender.names_streams = is_supported)
+    }
+
     /// True if small entries are currently relayed.
     #[getter]
     fn relays(&self) -> PyResult<bool> {

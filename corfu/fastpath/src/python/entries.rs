@@ -78,7 +78,7 @@ pub fn decode<'py>(
         let (Some(known), Some((entry, after))) = (known, data.split_at_checked(length)) else {
             return Ok(None);
         };
-        if offset > OFFSET_MAX || length > 0 && u64::from(state) != DATA {
+        if offset > OFFSET_MAX || length > 0 && u64::from(state) > DATA {
             return Ok(None);
         }
         data = after;

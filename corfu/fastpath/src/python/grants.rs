@@ -3,12 +3,14 @@
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
+use pyo3::types::PyTuple;
 
 use super::address;
 use super::endpoint::FastPathHandler;
 use super::panics::caught;
 use crate::link::frame::Request;
 use crate::link::token_messages::{Condition, GetToken, Grant};
+use crate::sequencer::open_tokens::OpenGrant;
 use crate::sequencer::relay::{Relayed, Relayer};
 use crate::sequencer::{grant_times, grants, relay, write_reports};
 use crate::shared::Shared;
@@ -257,8 +259,35 @@ impl Grants {
         self.0.with(|grants| grants.has_room(count))
     }
 
-    fn grant(&self, request: RequestId, count: u64, now: f64) -> PyResult<GrantFields> {
-        caught(|| granted(&self.0.with(|grants| grants.grant(request.into(), count, now))))
+    fn grant(
+        &self,
+        request: RequestId,
+        count: u64,
+        streams: Option<Vec<u32>>,
+        sender: &Bound<'_, PyAny>,
+        now: f64,
+    ) -> PyResult<GrantFields> {
+        let (request, sender) = (request.into(), address::of_message(sender)?);
+        caught(|| granted(&self.0.with(|it| it.grant(request, count, streams, sender, now))))
+    }
+
+    fn open_tokens<'py>(
+        &self,
+        py: Python<'py>,
+        start: u64,
+        most: usize,
+    ) -> PyResult<Vec<Bound<'py, PyTuple>>> {
+        let fields = |grant: OpenGrant| {
+            let streams = grant.streams.map(|streams| PyTuple::new(py, streams)).transpose()?;
+            let address = address::to_python(py, grant.address)?;
+            (grant.start, grant.end, streams, grant.client, address, grant.granted_at)
+                .into_pyobject(py)
+        };
+        self.0.with(|grants| grants.open.from_offset(start, most)).into_iter().map(fields).collect()
+    }
+
+    fn forget_below(&self, closed_until: u64) {
+        self.0.with(|grants| grants.open.forget_below(closed_until));
     }
 
     fn admits(&self, request: ConditionFields, now: f64) -> PyResult<bool> {

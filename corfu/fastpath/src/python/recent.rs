@@ -7,6 +7,7 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyFrozenSet, PyType};
 
+use super::index::OffsetIndex;
 use crate::link::frame::Request;
 use crate::shared::Shared;
 use crate::unit::recent::{self, EntryName, StoredEntry};
@@ -74,8 +75,8 @@ impl<'py> FromPyObject<'_, 'py> for Filter {
         let ids = |set: Bound<'py, PyAny>| -> PyResult<Vec<u32>> {
             set.try_iter()?.map(|stream| stream?.extract()).collect()
         };
-        let (streams, slots, whole): (_, u64, Option<_>) = filter.extract()?;
-        Ok(Self { streams: ids(streams)?, slots, whole: whole.map(ids).transpose()? })
+        let (streams, slots, whole, lists_open): (_, u64, Option<_>, bool) = filter.extract()?;
+        Ok(Self { streams: ids(streams)?, slots, whole: whole.map(ids).transpose()?, lists_open })
     }
 }
 
@@ -103,6 +104,33 @@ impl RecentStreams {
         self.0.with(|streams| streams.matching(&only, start, end, most))
     }
 
+    fn put_token(&self, offset: u64, streams: Vec<u32>) {
+        self.0.with(|own| own.put_token(offset, streams));
+    }
+
+    fn token_streams(&self, offset: u64) -> Option<Vec<u32>> {
+        self.0.with(|streams| streams.token_streams(offset).cloned())
+    }
+
+    fn forget_tokens_below(&self, end: u64) {
+        self.0.with(|streams| streams.forget_tokens_below(end));
+    }
+
+    fn may_pass(&self, only: Filter, offset: u64) -> bool {
+        self.0.with(|streams| streams.may_pass(&only, offset))
+    }
+
+    fn passable_until(
+        &self,
+        index: &OffsetIndex,
+        only: Filter,
+        start: u64,
+        end: u64,
+        step: usize,
+    ) -> u64 {
+        self.0.with(|own| index.0.with(|index| own.passable_until(index, &only, start, end, step)))
+    }
+
     fn watch(&self, request: Request, only: Filter, offset: Option<u64>) {
         self.0.with(|streams| streams.watch(request, only, offset));
     }
@@ -113,7 +141,12 @@ impl RecentStreams {
         let only = only.ok_or_else(|| PyKeyError::new_err("not watched"))?;
         let streams = PyFrozenSet::new(py, only.streams)?;
         let whole = only.whole.map(|whole| PyFrozenSet::new(py, whole)).transpose()?;
-        FILTER.import(py, "corfu.formats.filters", "Filter")?.call1((streams, only.slots, whole))
+        FILTER.import(py, "corfu.formats.filters", "Filter")?.call1((
+            streams,
+            only.slots,
+            whole,
+            only.lists_open,
+        ))
     }
 
     fn unwatch(&self, request: Request) {

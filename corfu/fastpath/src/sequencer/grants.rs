@@ -4,6 +4,7 @@
 //! and that do not make a new reservation necessary.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
 
 use crate::link::frame::Request;
 use crate::link::handler::{FastPathHandler, Message};
@@ -12,9 +13,11 @@ use crate::link::token_messages::{Condition, GetToken, Grant};
 use crate::planted::planted;
 use crate::sequencer::conditions::{ConditionBudget, WriteMarks};
 use crate::sequencer::grant_times::GrantTimes;
+use crate::sequencer::open_tokens::{OpenGrant, OpenTokens};
 use crate::sequencer::relay::{RelayAppend, Relayer};
 use crate::sequencer::write_reports::WriteReports;
 use crate::shared::Shared;
+use crate::token_streams::{TokenStreams, streams_of_entry};
 
 /// Maximum number of tokens in one grant (`sequencer/settings.py`).
 const TOKENS_PER_REQUEST_MAX: u64 = 4096;
@@ -136,6 +139,8 @@ pub struct Grants {
     pub window_min: u64,
     /// Relays entries along with their grants. If it is None, Python handles all relay requests.
     pub relayer: Option<Relayer>,
+    /// The streams and clients of the recent grants.
+    pub open: OpenTokens,
     settings: Settings,
     reports: Shared<WriteReports>,
     times: Shared<GrantTimes>,
@@ -165,6 +170,7 @@ impl Grants {
             reserving: false,
             window_min: settings.window_offsets_min,
             relayer: None,
+            open: OpenTokens::default(),
             settings,
             reports,
             times,
@@ -208,11 +214,20 @@ impl Grants {
     }
 
     /// Grants the next `count` offsets. The window must have room for them.
-    pub fn grant(&mut self, request: Request, count: u64, now: f64) -> Grant {
+    pub fn grant(
+        &mut self,
+        request: Request,
+        count: u64,
+        streams: TokenStreams,
+        address: SocketAddr,
+        now: f64,
+    ) -> Grant {
         assert!(self.has_room(count));
         let first = self.next;
         self.times.with(|times| times.record(first, now));
         self.next = first + count - u64::from(planted("offset-granted-twice"));
+        let (end, client) = (self.next, request.client);
+        self.open.add(OpenGrant { start: first, end, streams, client, address, granted_at: now });
         self.granted += count;
         self.rate.count(count, now);
         let (write_p99_us, lost_permille) =
@@ -344,7 +359,7 @@ impl Grants {
             return false;
         }
         self.record_request(&append.token_request, now);
-        let granted = self.grant(request, 1, now);
+        let granted = self.grant(request, 1, streams_of_entry(append.entry), message.sender, now);
         if !self.reserving {
             self.rate.count(0, now);
         }
@@ -361,12 +376,9 @@ impl FastPathHandler for Grants {
         if let Some(append) = RelayAppend::read(message.head, message.body) {
             return self.handle_relay(&append, message, now, out);
         }
-        let (token_request, condition) = match GetToken::read(message.head, message.body) {
-            Some(plain) => (plain, None),
-            None => match GetToken::read_if(message.head, message.body) {
-                Some((token_request, condition)) => (token_request, Some(condition)),
-                None => return false,
-            },
+        let Some((token_request, condition, streams)) = GetToken::read(message.head, message.body)
+        else {
+            return false;
         };
         if token_request.epoch != self.epoch
             || !(1..=TOKENS_PER_REQUEST_MAX).contains(&token_request.count)
@@ -396,7 +408,7 @@ impl FastPathHandler for Grants {
                     return false;
                 }
                 self.record_request(&token_request, now);
-                self.grant(request, token_request.count, now)
+                self.grant(request, token_request.count, streams, message.sender, now)
             }
         };
         // Update the rate, as `TokenHandler.reserve` does after each request.
@@ -436,7 +448,7 @@ mod tests {
     /// Handles a request and returns its grant, or None if the fast path declined it.
     fn ask(at: &mut Grants, token_request: GetToken, now: f64) -> Option<Grant> {
         let (peer, mut out) = (SocketAddr::from(([127, 0, 0, 1], 1)), Outbox::new([1; 8], 1200));
-        token_request.send(peer, &mut out);
+        token_request.send(None, None, peer, &mut out);
         let data = out.take().remove(0).to_vec();
         let frame = frame::take(&data).unwrap().0;
         let message = Message::new(&frame.head, frame.payload, peer);

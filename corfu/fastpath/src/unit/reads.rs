@@ -133,15 +133,22 @@ impl Found {
         let wanted = |from, to| store.streams.with(|all| all.matching(only, from, to, LISTED_MAX));
         let reach = chain_position.step.saturating_mul(offsets_max).saturating_mul(RECENT_REACH);
         let stop = read.end.min(start.saturating_add(reach));
-        let end =
-            store.index.with(|index| index.stored_until(start, stop, chain_position.step as usize));
+        let step = chain_position.step as usize;
+        let end = store.index.with(|index| {
+            store.streams.with(|all| all.passable_until(index, only, start, stop, step))
+        });
         let at_empty = matches!(state(&end), 0 | TENTATIVE) && end >= chain_position.closed_until;
         let offsets = wanted(start, end);
         let eligible = (end == read.end || at_empty)
             && offsets.len() < LISTED_MAX
             && offsets.iter().all(|at| chain_position.first(*at) == *at && state(at) == DATA);
-        let follower_waits = offsets.is_empty() && read.end == OFFSET_MAX;
-        if !eligible || follower_waits && wanted(end, read.end).iter().any(|at| state(at) == DATA) {
+        // Python asks the leader for the streams of the open offset, or lists it.
+        let is_blocked = || {
+            read.end < OFFSET_MAX
+                || wanted(end, read.end).iter().any(|at| state(at) == DATA)
+                || only.lists_open && store.streams.with(|all| all.token_streams(end).is_some())
+        };
+        if !eligible || offsets.is_empty() && end < read.end && is_blocked() {
             return None;
         }
         let durable =

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::link::frame::{Fields, Request};
+use crate::unit::index::OffsetIndex;
 
 /// The index key for entries whose summary does not list their streams.
 const UNLISTED: u64 = 1 << 32;
@@ -13,6 +14,9 @@ const EVERY: u64 = UNLISTED + 1;
 
 /// When the index is full, one in this many entries is evicted.
 const FORGET_SHARE: usize = 64;
+
+/// The most open offsets whose streams are kept. Beyond that, all are forgotten.
+const TOKENS_MAX: usize = 4096;
 
 const ENTRY_HEAD_BYTES: usize = 20;
 const SUMMARY_BYTES: usize = 12;
@@ -26,7 +30,7 @@ const KEPT_BYTES_MAX: usize = 1024;
 const LEFT_OUT: u8 = 255;
 
 /// A selection of streams and hash slots.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Filter {
     /// The stream ids. An empty list matches any stream.
     pub streams: Vec<u32>,
@@ -34,6 +38,8 @@ pub struct Filter {
     pub slots: u64,
     /// The streams whose entries are needed in full; None if all are.
     pub whole: Option<Vec<u32>>,
+    /// Whether a reply may list an open offset that matches, and continue after it.
+    pub lists_open: bool,
 }
 
 impl Filter {
@@ -69,7 +75,7 @@ impl Filter {
         }
         let headers = &rest[..rest.len().min(Fields(&head[4..]).u16().into())];
         if headers.is_empty() {
-            return Some(Self { streams: Vec::new(), slots: 0, whole: None });
+            return Some(Self { streams: Vec::new(), slots: 0, ..Filter::default() });
         }
         let mut summary_fields = Fields(headers.get(..SUMMARY_BYTES)?);
         let (form, count) = (summary_fields.u8(), usize::from(summary_fields.u8()));
@@ -83,7 +89,7 @@ impl Filter {
             let (stream, records) = (run.u32(), run.u32());
             (records > 0).then_some(stream)
         });
-        Some(Self { streams: runs.collect::<Option<_>>()?, slots, whole: None })
+        Some(Self { streams: runs.collect::<Option<_>>()?, slots, ..Filter::default() })
     }
 
     fn entry_keys(&self) -> impl Iterator<Item = u64> {
@@ -118,6 +124,8 @@ pub struct RecentStreams {
     by_key: BTreeMap<(u64, Request), u64>,
     by_offset: BTreeSet<(u64, Request)>,
     woken: BTreeSet<Request>,
+    /// The streams that the tokens of open offsets name.
+    tokens: BTreeMap<u64, Vec<u32>>,
 }
 
 impl RecentStreams {
@@ -128,7 +136,7 @@ impl RecentStreams {
 
     /// Indexes an entry that is being stored. The lowest offsets are evicted first.
     pub fn put(&mut self, offset: u64, entry: &[u8]) {
-        let anything = Filter { streams: Vec::new(), slots: u64::MAX, whole: None };
+        let anything = Filter { streams: Vec::new(), slots: u64::MAX, ..Filter::default() };
         let summary = Filter::of_entry(entry).unwrap_or(anything);
         if summary.slots == 0 || offset < self.start {
             return;
@@ -158,6 +166,46 @@ impl RecentStreams {
             found.extend(inside.filter(|at| self.slots_of(*at) & only.slots != 0).take(most));
         }
         found.into_iter().take(most).collect()
+    }
+
+    /// Records the streams that the token of an open offset names.
+    pub fn put_token(&mut self, offset: u64, streams: Vec<u32>) {
+        if self.tokens.len() >= TOKENS_MAX {
+            self.tokens.clear();
+        }
+        self.tokens.insert(offset, streams);
+    }
+
+    /// Returns the streams of an offset's token, if they are known.
+    pub fn token_streams(&self, offset: u64) -> Option<&Vec<u32>> {
+        self.tokens.get(&offset)
+    }
+
+    /// Forgets the tokens of the offsets below `end`.
+    pub fn forget_tokens_below(&mut self, end: u64) {
+        self.tokens = self.tokens.split_off(&end);
+    }
+
+    /// Rule `pass-only-named`: returns true if an offset's token cannot match a filter.
+    pub fn may_pass(&self, only: &Filter, offset: u64) -> bool {
+        let is_wanted = |stream| only.streams.is_empty() || only.streams.contains(stream);
+        self.tokens.get(&offset).is_some_and(|streams| !streams.iter().any(is_wanted))
+    }
+
+    /// Like `OffsetIndex::stored_until`, but continues after the offsets that a filter may pass.
+    pub fn passable_until(
+        &self,
+        index: &OffsetIndex,
+        only: &Filter,
+        start: u64,
+        end: u64,
+        step: usize,
+    ) -> u64 {
+        let mut at = index.stored_until(start, end, step);
+        while at < end && self.may_pass(only, at) {
+            at = index.stored_until(at + step as u64, end, step);
+        }
+        at
     }
 
     /// Registers a request to be woken by entries that match a filter, and by any value at

@@ -17,6 +17,8 @@ from corfu.messages import (
     ReadDelayed,
     ReadFiltered,
     Reason,
+    TokenRange,
+    TokenStreamsAre,
     WrongEpoch,
 )
 from corfu.storage_units.handlers.selection import LISTED_MAX
@@ -110,7 +112,7 @@ def test_reply_ends_before_a_hole(where):
 def test_tentative_entry_is_neither_listed_nor_skipped(entry, listed):
     bench, head = Bench.fresh(2, SETTINGS), unit_value(1).address
     bench.epoch(layout(2, [3], [1, 2]))
-    assert not bench.give(filtered_read(1, 2, wait_ms=50))
+    assert not reply_summary(bench.give(filtered_read(1, 2, wait_ms=50)))
     assert not bench.give(Forward(request(), 2, 1, entry_id(1), CLIENT, entry, False), head)
     assert reply_summary(bench.give(filtered_read(1))) == ({}, 1)
     assert reply_summary(bench.give(Durable(request(), 2, 1, ((1, entry_id(1)),)), head)) == (
@@ -219,9 +221,34 @@ def test_matching_entry_after_a_hole_wakes_a_follower():
     bench = unit_with(OTHER)
     bench.give(filtered_read(wait_ms=50))
     assert store(bench, 2, OTHER) is None
-    assert store(bench, 3, MINE) == ({3: EMPTY}, 1)
+    assert store(bench, 3, MINE) is None
+    unknown = TokenStreamsAre(request(), 2, 1, ())
+    assert reply_summary(bench.give(unknown, LEADER)) == ({3: EMPTY}, 1)
     assert not bench.give(filtered_read(1, 4, wait_ms=50))
     assert reply_summary(bench.give(fill(1, epoch=2))) == ({3: DATA}, 4)
+
+
+@WHERE
+@pytest.mark.parametrize(
+    ("epoch", "sender", "end"), [(2, LEADER, 3), (1, LEADER, 1), (2, CLIENT, 1)]
+)
+def test_only_the_leader_of_the_epoch_lets_reads_pass_a_token(where, epoch, sender, end):
+    bench = unit_with(OTHER, None, MINE, where=where)
+    bench.give(TokenStreamsAre(request(), epoch, 1, (TokenRange(1, 2, (2,)),)), sender)
+    assert reply_summary(bench.give(filtered_read(1, 3)))[1] == end
+    bench.epoch(layout(3, [1]))
+    assert reply_summary(bench.give(filtered_read(1, 3, epoch=3)))[1] == 1
+
+
+def test_follower_learns_of_a_hole_when_the_leader_is_silent():
+    bench = unit_with(OTHER)
+    bench.give(filtered_read(wait_ms=1000))
+    reply = store(bench, 2, MINE)
+    while reply is None:
+        bench.now = bench.unit.deadline
+        reply = reply_summary(bench.run(bench.unit.tick(bench.now)))
+    assert reply == ({2: EMPTY}, 1)
+    assert bench.now < 0.1
 
 
 def test_seal_ends_the_wait():
@@ -248,7 +275,7 @@ def test_large_entries_of_other_streams_are_sent_as_heads(where):
 
 
 def test_unknown_flags_and_too_many_streams_are_refused():
-    assert unit_with().reply(filtered_read(flags=4)).reason is Reason.MALFORMED
+    assert unit_with().reply(filtered_read(flags=1 << 31)).reason is Reason.MALFORMED
     wire = codec.encode(filtered_read(streams=tuple(range(64))))
     body = bytearray(b"".join(wire.parts) + bytes(4))
     body[29] += 1
