@@ -15,6 +15,7 @@ from corfu.tools.lab.sim.mirrors import RULES as MIRROR_RULES
 from corfu.tools.lab.sim.pulsar import RULES as PULSAR_RULES
 from corfu.tools.lab.sim.queues import RULES as QUEUE_RULES
 from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.stalled_writers import RULES as STALLED_RULES
 from corfu.tools.lab.sim.tenant_auditor import RULES as TENANT_RULES
 from corfu.tools.lab.sim.transactions import RULES as TRANSACTION_RULES
 
@@ -72,6 +73,7 @@ def violation_of(problem: str) -> str:
         *TENANT_RULES,
         *KAFKA_RULES,
         *LARGE_RULES,
+        *STALLED_RULES,
         *ARCHIVE_RULES,
         *TRANSACTION_RULES,
         *MIRROR_RULES,

@@ -93,6 +93,9 @@ MIXED_SHARE, MIXED_BYTES = 0.2, 100
 STREAM_SHARE, GROUP_SHARE = 0.5, 0.25
 """Fractions of the seeds with streams, and with both streams and consumer groups."""
 
+STALLED_SHARE = 0.6
+"""Fraction of the seeds with streams in which writers are paused and killed with tokens."""
+
 LARGE_SHARE = 0.3
 """Fraction of the seeds with streams in which clients make large appends."""
 
@@ -176,6 +179,21 @@ def with_some_address_faults(options: Options, seed: int) -> Options:
         key_steps=(),
         key_kinds=(),
     )
+
+
+def with_some_stalled_writers(options: Options, seed: int) -> Options:
+    """Add writers that stall with tokens to some of the seeds with streams."""
+    rng = generator("stalled", seed)
+    # The checks of archives, backups and disasters know all streams and their records.
+    is_special = options.archivers or options.backup_gap_s or options.disasters
+    if (
+        rng.random() >= STALLED_SHARE
+        or is_special
+        or options.kinds == STORM_KINDS
+        or not options.streams
+    ):
+        return options
+    return replace(options, stalled_writers=rng.randint(1, 3), streams_first=True)
 
 
 def _with_large(seed: int, options: Options) -> Options:

@@ -305,6 +305,9 @@ class Options:
     queue_mirror: bool = False
     """Whether the queue is mirrored to a second cluster, and promoted there."""
 
+    stalled_writers: int = 0
+    """Number of clients that are paused and killed while they hold tokens."""
+
     large_writers: int = 0
     """Number of clients that make large appends, whose parts have `client.part_bytes`."""
 

@@ -46,6 +46,7 @@ from .recovery import (
     wait_for_redundancy,
     wait_for_repair,
 )
+from .stalled_writers import StalledWriters
 from .transactions import TransactionWorkload, transaction_constants
 from .world import Host, World
 
@@ -176,8 +177,9 @@ async def _run(
     options, recorder = world.options, groups.recorder
     await _prepare(world, gateways, archive)
     groups.begin()
-    large = LargeWorkload(world)
+    large, stalled = LargeWorkload(world), StalledWriters(world)
     await large.begin()
+    await stalled.begin()
     if pulsar is not None:
         await pulsar.begin()
     transactional = await _begin_transactions(world)
@@ -195,8 +197,10 @@ async def _run(
         archive.stop_writing()
     try:
         async with asyncio.timeout(options.settle_s):
+            stalled.stop_writing()
             await _end_work(options, workloads, operator)
             await large.finish()
+            await stalled.finish()
             if options.has_tables:
                 await _finish_table_users(transactional, gateways, pulsar)
             if keys is not None:
@@ -347,7 +351,11 @@ def _check_history(
         lost_chains=lost,
         leases_hold=groups.leases_hold,
         appends_complete=not (
-            options.gateways or options.large_writers or options.archivers or options.has_tables
+            options.gateways
+            or options.large_writers
+            or options.stalled_writers
+            or options.archivers
+            or options.has_tables
         ),
     )
     violations = check(history, final, options=known)

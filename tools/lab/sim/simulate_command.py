@@ -26,7 +26,7 @@ from corfu.tools.cli.gateways.gateway import require_extra
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 
-from .draw import with_some_address_faults
+from .draw import with_some_address_faults, with_some_stalled_writers
 from .features import draw_features, draw_with_features, draws_backup, with_backup, with_low_cost
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
@@ -107,10 +107,11 @@ class SeedChoices:
         """Return a seed's options before the mode and the overrides are applied."""
         options = draw_with_features(seed, self.features_of(seed))
         if not self.features_of(seed):
-            return with_some_address_faults(options, seed)
+            return with_some_stalled_writers(with_some_address_faults(options, seed), seed)
         is_drawn = self.mixed and draws_backup(seed) and not options.disasters
         if is_drawn or "backup" in self.features:
             options = with_backup(options, seed)
+        options = with_some_stalled_writers(options, seed)
         return with_low_cost(options, seed) if self.mixed else options
 
     def options(self, seed: int) -> Options:
