@@ -19,6 +19,8 @@ struct PendingRequest {
 pub struct TokenRequester<C> {
     /// The leader and epoch to request tokens from; None while paused.
     pub leader_epoch: Option<(SocketAddr, u64)>,
+    /// The streams that each request names, if any.
+    pub streams: Option<Vec<u32>>,
     /// The latency of each request answered since this was last emptied.
     pub latencies_ns: Vec<u64>,
     /// The number of retransmitted requests.
@@ -38,6 +40,7 @@ impl<C: Fn() -> u64> TokenRequester<C> {
     pub fn new(session: [u8; 16], in_flight_max: usize, repeat_ns: u64, clock: C) -> Self {
         Self {
             leader_epoch: None,
+            streams: None,
             latencies_ns: Vec::new(),
             retransmits: 0,
             session,
@@ -76,8 +79,12 @@ impl<C: Fn() -> u64> TokenRequester<C> {
     fn send(&self, (leader, epoch): (SocketAddr, u64), sequence: u64, out: &mut Outbox) {
         let request = Request { client: self.session, sequence };
         let oldest = self.pending.first_key_value().map_or(sequence, |(&first, _)| first);
-        GetToken { request, epoch, count: 1, oldest, ..GetToken::default() }
-            .send(None, None, leader, out);
+        GetToken { request, epoch, count: 1, oldest, ..GetToken::default() }.send(
+            None,
+            self.streams.as_deref(),
+            leader,
+            out,
+        );
     }
 }
 

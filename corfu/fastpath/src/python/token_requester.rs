@@ -29,10 +29,18 @@ impl TokenRequester {
         FastPathHandler::new(self.0.clone())
     }
 
-    /// Sets the leader and epoch to request tokens from.
-    fn set_leader(&self, leader: &Bound<'_, PyAny>, epoch: u64) -> PyResult<()> {
+    /// Sets the leader and epoch to request tokens from, and the streams to name.
+    fn set_leader(
+        &self,
+        leader: &Bound<'_, PyAny>,
+        epoch: u64,
+        streams: Option<Vec<u32>>,
+    ) -> PyResult<()> {
         let leader = address::from_python(leader)?;
-        self.0.with(|requester| requester.leader_epoch = leader.map(|leader| (leader, epoch)));
+        self.0.with(|requester| {
+            requester.leader_epoch = leader.map(|leader| (leader, epoch));
+            requester.streams = streams;
+        });
         Ok(())
     }
 
