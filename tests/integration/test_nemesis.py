@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -218,3 +219,14 @@ def test_nemesis_bank_keeps_its_total_while_clients_units_and_leaders_are_killed
     checked = corfu("nemesis", "--check", str(kept))
     assert checked.returncode == 1
     assert commits[0].name.encode() in checked.stdout
+
+
+def test_other_python_runs_every_second_client_and_member(tmp_path):
+    python, calls = tmp_path / "python", tmp_path / "calls"
+    python.write_text(f'#!/bin/sh\necho "$6" >> {calls}\nexec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    arguments = "--cycles", "1", "--kind", "kill-spare", "--members", "2"
+    with _running(tmp_path, *arguments, "--other-python", str(python)) as popen:
+        _, errors = popen.communicate(timeout=RUN_S)
+        assert popen.returncode == 0, errors
+    assert sorted(calls.read_text().split()) == ["c2", "m2"]

@@ -158,6 +158,13 @@ history are then kept.
 )
 @transactions_option
 @click.option(
+    "--other-python",
+    type=click.Path(exists=True, dir_okay=False, executable=True),
+    metavar="FILE",
+    help="Run every second native client and member with this Python, in which another release "
+    "of corfu-log is installed.",
+)
+@click.option(
     "--base-port",
     type=click.IntRange(1, 65535),
     metavar="N",
@@ -239,6 +246,7 @@ def nemesis(
     maintenance: bool,
     all_features: bool,
     settings: tuple[str, ...],
+    other_python: str | None,
     folder: Path | None,
     history: Path | None,
     resume_leader_s: float | None,
@@ -272,7 +280,13 @@ def nemesis(
         cycles=cycles or (None if minutes else CYCLES),
         minutes=minutes,
         # A trim would remove the gateways' records and tables.
-        clients=Clients(clients, members=members, bank_clients=bank_clients, trims=not protocols),
+        clients=Clients(
+            clients,
+            members=members,
+            bank_clients=bank_clients,
+            trims=not protocols,
+            other_python=other_python,
+        ),
         protocols=protocols,
         archive=archive or all_features,
         leader_s=resume_leader_s,

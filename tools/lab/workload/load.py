@@ -57,6 +57,7 @@ class Clients:
             client trims, because that would remove rows.
         bank: Workload of each of those.
         trims: Whether clients may trim, unless there is a bank.
+        other_python: The interpreter of another installation, which runs every second process.
     """
 
     count: int
@@ -69,6 +70,7 @@ class Clients:
     bank_clients: int = 0
     bank: BankOptions = field(default_factory=BankOptions)
     trims: bool = True
+    other_python: str | None = None
 
     def groups(self) -> list[list[str]]:
         """Return the names of the clients of each process."""
@@ -124,6 +126,7 @@ class Load:
         """Processes of the bank's clients that should be running."""
 
         self._bank_names = (f"{clients.bank.prefix}t{number}" for number in itertools.count(1))
+        self._pythons = itertools.cycle((None, clients.other_python))
         self._ended: list[WorkloadProcess] = []
         self._watcher: asyncio.Task[None] | None = None
 
@@ -175,7 +178,9 @@ class Load:
 
     async def _spawn(self, names: list[str], settings: Settings) -> WorkloadProcess:
         arguments = self._cluster, ",".join(names), str(self._seed), settings.encode()
-        return await WorkloadProcess.start(self._folder, names[0], Settings.__module__, *arguments)
+        return await WorkloadProcess.start(
+            self._folder, names[0], Settings.__module__, *arguments, python=next(self._pythons)
+        )
 
     async def _wait_ready(self) -> None:
         for client in (*self._writers, *self.members):

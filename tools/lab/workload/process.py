@@ -35,12 +35,14 @@ class WorkloadProcess:
     """Invocation time of its most recent acknowledged append or transaction."""
 
     @classmethod
-    async def start(cls, folder: Path, name: str, module: str, *arguments: str) -> WorkloadProcess:
+    async def start(
+        cls, folder: Path, name: str, module: str, *arguments: str, python: str | None = None
+    ) -> WorkloadProcess:
         """Run `python -m MODULE HISTORY ARGUMENTS`, with its files in `folder`."""
         history, log_path = folder / f"history-{name}.jsonl", folder / f"client-{name}.log"
         with log_path.open("wb") as log:
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", module, str(history), *arguments),
+                *(python or sys.executable, "-P", "-m", module, str(history), *arguments),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
