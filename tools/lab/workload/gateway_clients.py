@@ -54,6 +54,22 @@ class GatewayClient(Protocol):
         """
 
 
+def kafka_settings(address: str, secret: str) -> dict[str, Any]:
+    """Return the librdkafka settings for a gateway. See `GatewayClient` for `secret`."""
+    settings: dict[str, Any] = {
+        "bootstrap.servers": address,
+        "reconnect.backoff.max.ms": 1000,
+    }
+    if secret:
+        settings |= {
+            "security.protocol": "SASL_PLAINTEXT",
+            "sasl.mechanism": "SCRAM-SHA-256",
+            "sasl.username": _KEY_NAME,
+            "sasl.password": secret,
+        }
+    return settings
+
+
 class KafkaClient:
     """An idempotent producer and a consumer group of confluent-kafka."""
 
@@ -65,17 +81,7 @@ class KafkaClient:
         from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 
         self._topic = topic
-        self._settings: dict[str, Any] = {
-            "bootstrap.servers": address,
-            "reconnect.backoff.max.ms": 1000,
-        }
-        if secret:
-            self._settings |= {
-                "security.protocol": "SASL_PLAINTEXT",
-                "sasl.mechanism": "SCRAM-SHA-256",
-                "sasl.username": _KEY_NAME,
-                "sasl.password": secret,
-            }
+        self._settings = kafka_settings(address, secret)
         admin = AdminClient(self._settings)
         admin.create_topics([NewTopic(topic, _PARTITIONS)])[topic].result(_REQUEST_S_MAX)
         self._producer = Producer(
@@ -126,6 +132,21 @@ class KafkaClient:
                         consumer.commit(asynchronous=False)
 
 
+def connect_kinesis(address: str, secret: str, **options: object) -> Any:
+    """Return a boto3 client of a gateway, without retries. `options` are botocore's."""
+    import boto3
+    from botocore.config import Config
+
+    # The user's AWS configuration must not apply, and only the gateway may be contacted.
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        del os.environ[name]
+    os.environ["AWS_CONFIG_FILE"] = os.environ["AWS_SHARED_CREDENTIALS_FILE"] = os.devnull
+    os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+    config = Config(retries={"total_max_attempts": 1}, proxies={}, **options)
+    session = boto3.Session(_KEY_NAME, secret or "none", region_name="us-east-1")
+    return session.client("kinesis", endpoint_url=address, config=config)
+
+
 class KinesisClient:
     """A producer and a polling consumer of boto3. Kinesis leaves checkpoints to the consumer."""
 
@@ -133,17 +154,7 @@ class KinesisClient:
     is_idempotent: ClassVar = False
 
     def __init__(self, address: str, topic: str, secret: str) -> None:
-        import boto3
-        from botocore.config import Config
-
-        # The user's AWS configuration must not apply, and only the gateway may be contacted.
-        for name in [name for name in os.environ if name.startswith("AWS_")]:
-            del os.environ[name]
-        os.environ["AWS_CONFIG_FILE"] = os.environ["AWS_SHARED_CREDENTIALS_FILE"] = os.devnull
-        os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
-        config = Config(retries={"total_max_attempts": 1}, proxies={}, read_timeout=5)
-        session = boto3.Session(_KEY_NAME, secret or "none", region_name="us-east-1")
-        self._client = session.client("kinesis", endpoint_url=address, config=config)
+        self._client = connect_kinesis(address, secret, read_timeout=5)
         self._stream = {"StreamName": topic}
         self._checkpoints: dict[tuple[str, str], str] = {}
         self._client.create_stream(**self._stream, ShardCount=_PARTITIONS)
