@@ -7,7 +7,9 @@ table does not report it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 
 from corfu.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
@@ -33,12 +35,14 @@ class StreamCatalog:
     Attributes:
         table: The table's stream.
         offset: Every row below this offset has been applied, or a later version of it.
+        confirmed_at: When a confirmed tail was last requested that `offset` has since reached.
     """
 
     def __init__(self, log: LogClient, table: GuardedInfo, on_lost: OnLost) -> None:
         """With `on_lost="skip"`, ignore that trimmed or lost offsets may have held rows."""
         self.table = table
         self.offset = self._wanted = table.start
+        self.confirmed_at = -math.inf
         self._log = log
         self._on_lost: OnLost = on_lost
         self._rows: dict[str, tuple[Offset, StreamRow | None]] = {}
@@ -80,9 +84,20 @@ class StreamCatalog:
 
     async def catch_up(self, deadline: float) -> Offset:
         """Reach a tail that is confirmed during this call, and return it. See `reach`."""
+        began = self._log.internals.now()
         tail = (await self._log.internals.backend.edges(deadline)).tail
         await self.reach(tail, deadline)
+        self.confirmed_at = max(self.confirmed_at, began)
         return tail
+
+    async def changed_streams(self) -> AsyncGenerator[str, None]:
+        """Yield the stream's name for each row from `offset` on. Raises a scan's errors."""
+        scanner = self._log.internals.scanner
+        reader = TableReader(scanner, (self.table,), self.offset, TombstoneCheck.NONE, "skip")
+        async with aclosing(reader.batches(None)) as batches:
+            async for records in batches:
+                for record in records:
+                    yield (record.key or b"").decode(errors="replace")
 
     async def reach(self, until: Offset, deadline: float) -> None:
         """Wait until `offset` is at least `until`, which is granted. Callers share one read.

@@ -10,7 +10,7 @@ import asyncio
 import base64
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from operator import attrgetter
 from typing import NamedTuple
@@ -20,6 +20,7 @@ from msgspec import Struct, field
 from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
+from corfu.gateway.core.followers import Follower, FollowerPool
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded
 from corfu.stream_records import RecordSelector, StreamRecord
@@ -74,12 +75,19 @@ def hashed(record: StreamRecord) -> HashedRecord:
 
 
 class ChunkCache(ChunkStore[Chunk]):
-    """Loads chunks, and keeps the newest ones."""
+    """Loads chunks, and keeps the newest ones.
+
+    Reads include the catalog's table, which saves a subscriber a second read.
+
+    Attributes:
+        followers: Serves `follow`. The owner of the cache runs it.
+    """
 
     def __init__(
         self, log: LogClient, catalog: StreamCatalog, bytes_max: int = CACHE_BYTES
     ) -> None:
         super().__init__(log.internals.now, bytes_max)
+        self.followers = FollowerPool(log)
         self._log = log
         self._catalog = catalog
         self._loads: dict[tuple[StreamId, Offset], asyncio.Task[Chunk]] = {}
@@ -97,17 +105,22 @@ class ChunkCache(ChunkStore[Chunk]):
             load.add_done_callback(retrieve_error)
         return await shielded(load)
 
-    async def follow(self, stream: NamedStream, start: Offset) -> AsyncGenerator[Offset, None]:
+    async def follow(
+        self, stream: NamedStream, start: Offset, follower: Follower
+    ) -> AsyncGenerator[Offset, None]:
         """Cache a stream's entries as they are appended. Yield the end of each new chunk."""
-        async with aclosing(self._scan(stream, start, None)) as chunks:
+        scan = self.followers.follow(follower)
+        chunks = self._chunks(stream, start, scan, lambda: follower.has_companion)
+        async with aclosing(chunks):
             async for chunk in chunks:
                 self.add(stream.id, chunk)
                 yield chunk.end
 
     async def _load(self, stream: NamedStream, start: Offset, end: Offset) -> Chunk:
         whole = Chunk(stream.id, start, start)
+        scan = scan_kept(self._log, (stream.id, self._catalog.table.id), start, end)
         try:
-            async with self._load_semaphore, aclosing(self._scan(stream, start, end)) as chunks:
+            async with self._load_semaphore, aclosing(self._chunks(stream, start, scan)) as chunks:
                 until = self._log.internals.now() + _LOAD_S
                 async for chunk in chunks:
                     whole.end = chunk.end
@@ -120,27 +133,35 @@ class ChunkCache(ChunkStore[Chunk]):
         self.add(stream.id, whole)
         return whole
 
-    async def _scan(
-        self, stream: NamedStream, start: Offset, end: Offset | None
+    async def _chunks(
+        self,
+        stream: NamedStream,
+        start: Offset,
+        scan: AsyncGenerator[list[Value], None],
+        has_table: Callable[[], bool] = lambda: True,
     ) -> AsyncGenerator[Chunk, None]:
-        """Yield adjacent chunks that cover `[start, end)`. Skip deleted and lost entries.
+        """Yield adjacent chunks for a scan from `start`. Skip deleted and lost entries.
 
-        The catalog's table is read too, which saves a subscriber a second read.
+        `has_table` returns whether the scan's latest values include those of the catalog's table.
         """
         log, table = self._log, self._catalog.table
         names = {stream.id: stream.name, table.id: table.name}
         selector = RecordSelector(
             names, None, 0, None, log.internals.backend.codec, may_be_shaped=False
         )
-        async with aclosing(scan_kept(log, names, start, end)) as scan:
+        async with aclosing(scan):
             async for values in scan:
                 left = deque(values)
                 while left:
-                    chunk = self._decode(Chunk(stream.id, start, start), left, selector)
+                    chunk = self._decode(
+                        Chunk(stream.id, start, start), left, selector, has_table()
+                    )
                     start = chunk.end
                     yield chunk
 
-    def _decode(self, chunk: Chunk, values: deque[Value], selector: RecordSelector) -> Chunk:
+    def _decode(
+        self, chunk: Chunk, values: deque[Value], selector: RecordSelector, has_table: bool
+    ) -> Chunk:
         """Move values into an empty chunk until it is full."""
         has_gap = chunk.start < self._log.internals.backend.archived_until
         while values and chunk.size_bytes < CHUNK_BYTES:
@@ -154,7 +175,7 @@ class ChunkCache(ChunkStore[Chunk]):
                     DecodedEntry(value.offset, value.timestamp_us // 1000, records)
                 )
                 chunk.size_bytes += sum([_OVERHEAD_BYTES + len(e[2]) + len(e[3]) for e in records])
-        if not has_gap:
+        if has_table and not has_gap:
             self._catalog.on_applied(chunk.start, chunk.end)
         return chunk
 

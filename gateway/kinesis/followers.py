@@ -1,4 +1,4 @@
-"""Follows the streams that have subscribers, with one reader of the log for each stream."""
+"""Follows the streams that have subscribers. The subscribers of a stream share one follower."""
 
 from __future__ import annotations
 
@@ -6,11 +6,17 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager, suppress
 
+from corfu.client.log_client import LogClient
+from corfu.gateway.core.followers import Follower
+from corfu.gateway.core.tasks import run_periodically
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import retrieve_error
 from corfu.types import Offset, StreamId
 
+from .catalog import StreamCatalog
 from .chunks import ChunkCache
+
+_RETRY_S = 1.0
 
 
 class StreamFollower:
@@ -21,9 +27,12 @@ class StreamFollower:
         subscribers: The number of subscriptions that use this follower.
     """
 
-    def __init__(self, cache: ChunkCache, stream: NamedStream, start: Offset) -> None:
+    def __init__(
+        self, cache: ChunkCache, stream: NamedStream, start: Offset, table: StreamId
+    ) -> None:
         self.end = start
         self.subscribers = 0
+        self._pool, self._follower = cache.followers, Follower(stream.id, start, table)
         self._advanced = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(self._follow(cache, stream))
         self._task.add_done_callback(self._on_done)
@@ -32,6 +41,10 @@ class StreamFollower:
     def has_failed(self) -> bool:
         """Whether reading has ended with an error, which `wait_beyond` raises."""
         return self._task.done()
+
+    def idle_until(self) -> Offset | None:
+        """Return a recent tail if the stream has no entry between `end` and that, or else None."""
+        return self._pool.idle_until(self._follower)
 
     async def wait_beyond(self, offset: int, timeout_s: float) -> None:
         """Wait until `end` is above an offset, or for the timeout. Raises the errors of a scan."""
@@ -48,7 +61,7 @@ class StreamFollower:
         self._task.cancel()
 
     async def _follow(self, cache: ChunkCache, stream: NamedStream) -> None:
-        async with aclosing(cache.follow(stream, self.end)) as ends:
+        async with aclosing(cache.follow(stream, self.end, self._follower)) as ends:
             async for end in ends:
                 self.end = end
                 self._advanced.set()
@@ -66,9 +79,10 @@ class StreamFollowers:
         subscriptions: The number of subscriptions to all streams.
     """
 
-    def __init__(self, cache: ChunkCache) -> None:
+    def __init__(self, log: LogClient, catalog: StreamCatalog, cache: ChunkCache) -> None:
         self.subscriptions = 0
-        self._cache = cache
+        self._log, self._catalog, self._cache = log, catalog, cache
+        self._watch: asyncio.Task[None] | None = None
         self._followers: dict[StreamId, StreamFollower] = {}
 
     @contextmanager
@@ -76,7 +90,12 @@ class StreamFollowers:
         """Provide a stream's follower. A new one starts at `tail`."""
         follower = self._followers.get(stream.id)
         if follower is None or follower.has_failed:
-            follower = self._followers[stream.id] = StreamFollower(self._cache, stream, tail)
+            follower = StreamFollower(self._cache, stream, tail, self._catalog.table.id)
+            self._followers[stream.id] = follower
+        if self._watch is None:
+            warning = "cannot follow the shards of streams"
+            watching = run_periodically(self._log, _RETRY_S, self._watch_catalog, warning)
+            self._watch = asyncio.get_running_loop().create_task(watching)
         follower.subscribers += 1
         self.subscriptions += 1
         try:
@@ -88,3 +107,13 @@ class StreamFollowers:
                 follower.stop()
                 if self._followers.get(stream.id) is follower:
                     del self._followers[stream.id]
+            if not self.subscriptions:
+                self._watch.cancel()
+                self._watch = None
+
+    async def _watch_catalog(self) -> None:
+        """Wake the subscribers of an idle stream when its shards or consumers change."""
+        async with aclosing(self._catalog.changed_streams()) as names:
+            async for name in names:
+                if (stream := self._log.directory.known.get(name)) is not None:
+                    self._cache.followers.wake(stream)

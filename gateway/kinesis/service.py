@@ -9,7 +9,7 @@ from typing import NamedTuple, Self
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnknownStreamError
-from corfu.gateway.core.tasks import run_periodically
+from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.guarded import open_guarded
 from corfu.messages import GuardedKind, NamedStream, StreamState, name_problem
 from corfu.places import OnLost
@@ -62,7 +62,7 @@ class KinesisService:
         self.sets_policies = sets_policies
         self.catalog = catalog
         self.cache = ChunkCache(log, catalog)
-        self.followers = StreamFollowers(self.cache)
+        self.followers = StreamFollowers(log, catalog, self.cache)
         self.read_semaphore = asyncio.Semaphore(_READS_MAX)
         self.counts: Counter[str] = Counter()
         self._shard_maps: dict[str, tuple[StreamRow, ShardMap]] = {}
@@ -83,6 +83,10 @@ class KinesisService:
         return cls(log, StreamCatalog(log, table, on_lost), wall_ms, sets_policies=sets_policies)
 
     async def run(self) -> None:
+        """Maintain the cache, the catalog and the followers, until cancelled."""
+        await run_until_first(self._maintain(), self.cache.followers.run())
+
+    async def _maintain(self) -> None:
         """Free old chunks, and keep the catalog near the tail so that requests read little."""
         log = self.log
 

@@ -300,7 +300,11 @@ class PulsarService:
         catalog, membership = self.catalog, self.ownership.membership
         units = ReachabilityMonitor(self.log, membership, self._catch_up, lambda: catalog.offset)
         await run_until_first(
-            units.run(), self._watch_lease(), self._maintain_topics(), self.batches.run()
+            units.run(),
+            self._watch_lease(),
+            self._maintain_topics(),
+            self.batches.run(),
+            self.batches.followers.run(),
         )
 
     async def _catch_up(self) -> None:

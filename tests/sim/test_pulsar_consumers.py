@@ -7,6 +7,7 @@ import pytest
 
 from corfu.errors import ConflictError
 from corfu.formats.large import LARGE_RECORDS_MAX
+from corfu.gateway.core import followers
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.gateway.pulsar.delivery import backlog, stored_queue, subscription
 from corfu.gateway.pulsar.protocol.compression import CompressionType
@@ -350,8 +351,8 @@ async def test_records_with_a_malformed_origin_are_delivered_singly(gateway, mon
 @pytest.mark.more
 @gateway_test()
 async def test_subscriptions_share_reads_and_a_small_cache_loses_nothing(gateway, monkeypatch):
-    scans, real = [], batch_cache.scan_kept
-    monkeypatch.setattr(batch_cache, "scan_kept", lambda *a: scans.append(a) or real(*a))
+    scans, real = [], followers.scan_kept
+    monkeypatch.setattr(followers, "scan_kept", lambda *a: scans.append(a) or real(*a))
     sent = [bytes([n]) * 5000 for n in range(60)]
     consumers = [await gateway.subscribe(subscription=name, permits=0) for name in "abc"]
     for data in sent:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 
+from msgspec.structs import replace
+
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, end_dry_run
 from corfu.gateway.kinesis.errors import ErrorType, KinesisError
+from corfu.gateway.kinesis.followers import StreamFollower
 from corfu.gateway.kinesis.positions import ShardIterator, gap_number
 from corfu.gateway.kinesis.requests import SubscribeToShardInput
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
@@ -19,6 +22,10 @@ SUBSCRIPTION_S = 300.0
 SUBSCRIPTIONS_MAX = 4096
 _HEARTBEAT_S = 4.5
 """The longest time between events. Clients expect one every 5 seconds."""
+_HEARTBEAT_STEP_S = 0.125
+"""Heartbeats are due at multiples of this time, because they are cheaper when sent together."""
+_CONFIRMED_S = 1.0
+"""The heartbeats of idle streams share one confirmed tail for this long."""
 _EVENT_BYTES_MAX = 1 << 20
 
 ShardEvents = AsyncGenerator[KinesisReply, None]
@@ -70,6 +77,7 @@ async def _events(
                 continuation = gap_number(iterator.shard, *iterator.position)
                 yield page.reply() | {"ContinuationSequenceNumber": continuation}
                 heartbeat_at = log.internals.now() + _HEARTBEAT_S
+                heartbeat_at -= heartbeat_at % _HEARTBEAT_STEP_S
             wait_s = max(0.0, min(heartbeat_at, ends_at) - log.internals.now())
             if delay_s:
                 # A remainder below the resolution of the clock would never pass.
@@ -77,5 +85,21 @@ async def _events(
             elif iterator.offset >= tail:
                 await follower.wait_beyond(tail, wait_s)
                 if follower.end <= tail:
-                    # A gateway that is cut off from the cluster must not report that it is current.
-                    tail = await service.catalog.catch_up(log.internals.deadline(None))
+                    iterator, tail = await _skip_idle(service, follower, iterator, tail)
+
+
+async def _skip_idle(
+    service: KinesisService, follower: StreamFollower, iterator: ShardIterator, tail: Offset
+) -> tuple[ShardIterator, Offset]:
+    """Return the iterator and the tail for a heartbeat, which reads nothing of an idle stream.
+
+    The iterator must have reached `tail` and `follower.end`.
+    """
+    internals, catalog = service.log.internals, service.catalog
+    if (idle_until := follower.idle_until()) is None:
+        return iterator, await catalog.catch_up(internals.deadline(None))
+    if internals.now() >= catalog.confirmed_at + _CONFIRMED_S:
+        # A gateway that is cut off from the cluster must not report that it is current.
+        await catalog.catch_up(internals.deadline(None))
+    tail = max(tail, min(idle_until, catalog.offset))
+    return (replace(iterator, offset=tail, index=0) if iterator.offset < tail else iterator), tail

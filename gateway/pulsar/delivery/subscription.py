@@ -182,6 +182,7 @@ class PulsarSubscription:
             if len(self._early_acks) >= EARLY_ACKS_MAX:
                 raise not_ready(f"{EARLY_ACKS_MAX:,} acks of undelivered messages are in progress")
             self._early_acks[position] = self._early_acks.get(position, 0) | mask
+            self._topic.batches.followers.wake(self._topic.stream.id)
         self.wake()
 
     def ack_all(self, ids: Sequence[Position]) -> None:
@@ -247,6 +248,7 @@ class PulsarSubscription:
         consumers = self._detach_all()
         self.queue.reset(position)
         self._early_acks = {position: acknowledged} if acknowledged else {}
+        self._topic.batches.followers.wake(self._topic.stream.id)
         self._early_acks_applied.set()
         self.wake()
         try:

@@ -19,6 +19,7 @@ from msgspec import Struct, field
 from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
+from corfu.gateway.core.followers import Follower, FollowerPool
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded
 from corfu.types import Offset, Position, State
@@ -82,10 +83,15 @@ _Scan = AsyncGenerator[BatchChunk, None]
 
 
 class BatchCache(ChunkStore[BatchChunk]):
-    """Loads the chunks of all topics of a gateway, and keeps the newest ones."""
+    """Loads the chunks of all topics of a gateway, and keeps the newest ones.
+
+    Attributes:
+        followers: Serves the loads without an end. The owner of the cache runs it.
+    """
 
     def __init__(self, log: LogClient, bytes_max: int = CACHE_BYTES) -> None:
         super().__init__(log.internals.now, bytes_max)
+        self.followers = FollowerPool(log)
         self._log = log
         self._loads: dict[_Range, _Load] = {}
         self._idle: dict[_Range, tuple[float, _Scan]] = {}
@@ -94,8 +100,8 @@ class BatchCache(ChunkStore[BatchChunk]):
     async def chunk_at(self, source: TopicSource, offset: Offset, end: Offset | None) -> BatchChunk:
         """Return a chunk that includes an offset. Raises the errors of a scan.
 
-        The log is read up to `end`, which is at most the tail. Without an end, the call waits for
-        the offset to be written, and for the cluster if that is unavailable.
+        The log is read up to `end`, which is at most the tail. Without an end, the call may wait
+        for the topic's next entry or `followers.wake`, and for the cluster if that is unavailable.
         """
         if (cached := self.find(source, offset)) is not None:
             return cached
@@ -147,7 +153,11 @@ class BatchCache(ChunkStore[BatchChunk]):
         """Yield adjacent chunks that cover a range. Deleted and lost entries are skipped."""
         source, start, end = range_
         decoder = BatchDecoder(source.stream, self._log.internals.backend.codec)
-        async with aclosing(scan_kept(self._log, (source.stream.id,), start, end)) as scan:
+        if end is None:
+            scan = self.followers.follow(Follower(source.stream.id, start))
+        else:
+            scan = scan_kept(self._log, (source.stream.id,), start, end)
+        async with aclosing(scan):
             async for values in scan:
                 left = deque(values)
                 while left:

@@ -1,0 +1,283 @@
+"""Follows many streams, of which the idle ones share their reads of the log.
+
+A stream with recent entries has its own filtered scan, so neither its volume nor its slow writers
+affect other streams. A scan costs a few requests per second even if it finds nothing, so idle
+streams share one. A shared scan never waits for a writer, reads the parts of a large append, or
+reports an error. Instead, the affected streams continue with their own scans from that offset.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing, suppress
+from itertools import islice
+
+from corfu.backend import KEPT
+from corfu.client.log_client import LogClient
+from corfu.errors import CorfuError, WireError
+from corfu.formats.filters import Filter
+from corfu.formats.labels import summary_of
+from corfu.formats.large import is_main
+from corfu.formats.value import Value
+from corfu.messages import FILTER_STREAMS_MAX
+from corfu.runtime.event_loop import background_task
+from corfu.types import Offset, State, StreamId
+
+from .chunks import scan_kept
+
+IDLE_S = 2.0
+"""A stream keeps its own scan for this long after an entry."""
+
+_ROUND_S = 1.0
+"""The interval at which followers move to shared scans, each of which then starts again."""
+
+_LAG_ROUNDS = 3
+"""A scan is near the tail if it has reached the tail that was known this many rounds ago."""
+
+_OFFSETS_PER_REPORT, _REPORTS_MAX = 64, 16
+"""Idle followers report progress in turn: one for this many offsets, and only so many in a round.
+
+A report may make a subscription store its cursor. That work must not grow with the idle streams.
+"""
+
+
+class Follower:
+    """One reader's position in a stream. `FollowerPool.follow` yields its values.
+
+    Attributes:
+        stream: The stream.
+        companion: A second stream, which is read only while the follower has its own scan.
+        has_companion: Whether the latest list of values includes those of `companion`.
+    """
+
+    def __init__(self, stream: StreamId, start: Offset, companion: StreamId | None = None) -> None:
+        self.stream, self.companion = stream, companion
+        self.has_companion = False
+        self._yielded = start
+        """The reader has the values below this offset."""
+        self._scanned = start
+        """The stream has no entry in `[_yielded, _scanned)`, except for `_found`."""
+        self._found: Value | None = None
+        self._shared: _SharedScan | None = None
+        self._changed = asyncio.Event()
+        self._own_wait: asyncio.Timeout | None = None
+        """Interrupts the wait for its own scan. None while the reader does not wait for that."""
+        self._active_until, self._active_below = -math.inf, start
+        """It keeps its own scan until this time, and until it has reached this offset."""
+
+    def _advance(self) -> Offset:
+        """Add the progress of its shared scan to `_scanned`, and return that."""
+        if self._shared is not None:
+            self._scanned = max(self._scanned, self._shared.reached)
+        return self._scanned
+
+
+class _SharedScan:
+    """The idle followers of at most as many streams as a unit accepts in a filter."""
+
+    def __init__(self) -> None:
+        self.followers: dict[StreamId, list[Follower]] = {}
+        self.reached = Offset(0)
+        self.task: asyncio.Task[None] | None = None
+
+    def members(self, streams: Iterable[StreamId] | None = None) -> list[Follower]:
+        """Return the followers of some streams, or all of them."""
+        chosen = self.followers if streams is None else streams
+        return [each for stream in chosen for each in self.followers.get(stream, ())]
+
+    def stop(self) -> None:
+        """Stop reading. The progress so far applies only to the present followers."""
+        if self.task is not None:
+            self.task.cancel()
+            for follower in self.members():
+                follower._advance()
+            self.task, self.reached = None, Offset(0)
+
+
+class FollowerPool:
+    """The followers of one gateway. They share scans only while `run` is running."""
+
+    def __init__(self, log: LogClient) -> None:
+        self._log = log
+        self._known = log.internals.backend.known
+        self._by_stream: dict[StreamId, list[Follower]] = {}
+        self._active: dict[Follower, None] = {}
+        self._idle: dict[Follower, None] = {}
+        """In the order of their next progress reports."""
+        self._scans: list[_SharedScan] = []
+        self._tails = deque([self._known.tail], _LAG_ROUNDS)
+
+    async def follow(self, follower: Follower) -> AsyncGenerator[list[Value], None]:
+        """Like `scan_kept` without an end, but an idle stream seldom reports its progress."""
+        follower._active_below = self._known.tail
+        self._active[follower] = None
+        self._by_stream.setdefault(follower.stream, []).append(follower)
+        try:
+            while True:
+                async with aclosing(self._read_own(follower)) as lists:
+                    async for values in lists:
+                        yield values
+                follower.has_companion = False
+                while follower._shared is not None or follower._yielded < follower._scanned:
+                    await follower._changed.wait()
+                    follower._changed.clear()
+                    if follower._yielded < (end := follower._advance()):
+                        value = follower._found or Value(Offset(end - 1), State.JUNK)
+                        follower._yielded, follower._found = end, None
+                        yield [value]
+        finally:
+            self._leave_shared(follower)
+            self._active.pop(follower, None)
+            _remove(self._by_stream, follower)
+
+    def idle_until(self, follower: Follower) -> Offset | None:
+        """Return a recent tail below which an idle follower has nothing more to yield, or None."""
+        if follower._shared is None or (reached := follower._advance()) < self._tails[0]:
+            return None
+        return reached
+
+    def wake(self, stream: StreamId) -> None:
+        """Make the followers of a stream report their progress, at least up to the known tail."""
+        for follower in self._by_stream.get(stream, ()):
+            self._activate(follower, self._known.tail)
+
+    async def run(self) -> None:
+        """Move idle followers to shared scans, until cancelled."""
+        while True:
+            await self._log.endpoint.sleep(_ROUND_S)
+            tail = self._known.tail
+            reports = tail // _OFFSETS_PER_REPORT - self._tails[-1] // _OFFSETS_PER_REPORT
+            self._tails.append(tail)
+            for follower in list(islice(self._idle, max(0, min(reports, _REPORTS_MAX)))):
+                self._idle[follower] = self._idle.pop(follower)
+                follower._changed.set()
+            self._share_scans()
+
+    async def _read_own(self, follower: Follower) -> AsyncGenerator[list[Value], None]:
+        """Yield the values of a follower's own scan, until it moves to a shared one."""
+        own, companion = Filter(frozenset([follower.stream])), follower.companion
+        streams = own.streams if companion is None else own.streams | {companion}
+        async with aclosing(scan_kept(self._log, streams, follower._yielded, None)) as scan:
+            while (values := await _next_unless_moved(follower, scan)) is not None:
+                if any(own.wants(value.headers) for value in values):
+                    follower._active_until = self._log.internals.now() + IDLE_S
+                follower._yielded = follower._scanned = Offset(values[-1].offset + 1)
+                follower.has_companion = True
+                yield values
+
+    def _share_scans(self) -> None:
+        now, loop = self._log.internals.now(), asyncio.get_running_loop()
+        for follower in list(self._active):
+            # A shared scan starts at its lowest follower, so one that lags would delay the others.
+            is_current = follower._scanned >= max(follower._active_below, self._tails[0])
+            if follower._own_wait is not None and is_current and now >= follower._active_until:
+                follower._own_wait.reschedule(loop.time())
+                scan = self._scan_for(follower.stream)
+                scan.stop()
+                scan.followers.setdefault(follower.stream, []).append(follower)
+                follower._shared, follower._own_wait = scan, None
+                self._idle[follower] = self._active.pop(follower)
+        for scan in self._scans:
+            scan.task = scan.task or background_task(loop, self._run_shared(scan))
+
+    def _scan_for(self, stream: StreamId) -> _SharedScan:
+        for scan in self._scans:
+            if stream in scan.followers or len(scan.followers) < FILTER_STREAMS_MAX:
+                return scan
+        self._scans.append(_SharedScan())
+        return self._scans[-1]
+
+    async def _run_shared(self, scan: _SharedScan) -> None:
+        task = asyncio.current_task()
+        try:
+            # The error may concern only one stream, whose own scan will raise it again.
+            with suppress(CorfuError):
+                while scan.followers:
+                    await self._read_shared(scan)
+        finally:
+            if scan.task is task:
+                for follower in scan.members():
+                    self._activate(follower, self._known.tail)
+
+    async def _read_shared(self, scan: _SharedScan) -> None:
+        """Follow the present streams of a scan. Return when its filter should be renewed."""
+        internals, only = self._log.internals, Filter(frozenset(scan.followers))
+        start = min(follower._advance() for follower in scan.members())
+        lists = internals.backend.scan(start, None, internals.timeout_s, only, KEPT)
+        async with aclosing(lists):
+            async for values in lists:
+                is_outdated = False
+                for value in values:
+                    scan.reached = value.offset
+                    streams = _affected_streams(value, only.streams)
+                    is_outdated |= any(each not in scan.followers for each in streams)
+                    for follower in scan.members(streams):
+                        self._hand_over(follower, value)
+                    scan.reached = Offset(value.offset + 1)
+                if is_outdated:
+                    return
+
+    def _hand_over(self, follower: Follower, value: Value) -> None:
+        """Let a follower continue on its own at a value, or after it if the value is complete."""
+        if value.offset >= follower._scanned:
+            end = Offset(value.offset + 1)
+            self._activate(follower, end)
+            if value.state is State.DATA and not is_main(value.headers):
+                follower._found, follower._scanned = value, end
+
+    def _activate(self, follower: Follower, end: Offset) -> None:
+        """Give a follower its own scan, at least until it has read the offsets below `end`."""
+        self._leave_shared(follower)
+        self._active[follower] = None
+        follower._active_until = self._log.internals.now() + IDLE_S
+        follower._active_below = max(follower._active_below, end)
+
+    def _leave_shared(self, follower: Follower) -> None:
+        if (scan := follower._shared) is not None:
+            follower._advance()
+            follower._shared = None
+            follower._changed.set()
+            del self._idle[follower]
+            _remove(scan.followers, follower)
+            if not scan.followers:
+                scan.stop()
+                self._scans.remove(scan)
+
+
+async def _next_unless_moved(
+    follower: Follower, scan: AsyncGenerator[list[Value], None]
+) -> list[Value] | None:
+    """Return the next values of a follower's own scan, or None if it has moved to a shared one."""
+    wait = follower._own_wait = asyncio.timeout(None)
+    try:
+        async with wait:
+            values = await anext(scan)
+    except TimeoutError:
+        if not wait.expired():
+            raise
+        return None
+    finally:
+        follower._own_wait = None
+    # Values may arrive between the move and the interruption. The shared scan finds them again.
+    return values if wait.when() is None else None
+
+
+def _affected_streams(value: Value, streams: frozenset[StreamId]) -> list[StreamId]:
+    """Return those of some streams that may have records at a value's offset."""
+    if value.state is State.JUNK or (value.state is State.DATA and not value.headers):
+        return []
+    if value.state is State.DATA:
+        # The reader of each stream reports malformed headers.
+        with suppress(WireError):
+            if runs := summary_of(value.headers)[0]:
+                return sorted(streams.intersection(stream for stream, _ in runs))
+    return sorted(streams)
+
+
+def _remove(by_stream: dict[StreamId, list[Follower]], follower: Follower) -> None:
+    by_stream[follower.stream].remove(follower)
+    if not by_stream[follower.stream]:
+        del by_stream[follower.stream]
