@@ -251,6 +251,11 @@ class Backend(abc.ABC):
         """The offsets below this one are known to be trimmed or in the archive."""
         return self.known.trim_mark
 
+    @property
+    def closed_until(self) -> Offset:
+        """A read below this offset is known not to wait for a writer."""
+        return self.known.tail
+
     async def seek_archived(self, end: Offset, time_us: int, deadline: float) -> Offset:
         """Return the first archived offset that is not older than `time_us`, or else `end`."""
         return end

@@ -38,7 +38,7 @@ from corfu.runtime.program import call_after_fork
 from corfu.streams import Stream, StreamRecord
 from corfu.tables import Table
 from corfu.transactions import Caller, Transaction
-from corfu.types import Position
+from corfu.types import Position, StreamId
 
 RecordHandler = Callable[[StreamRecord], object]
 """A function that processes one record. It may be `async`."""
@@ -71,10 +71,14 @@ class GroupOptions(NamedTuple):
     idle_timeout: float | None
 
 
-async def start_position(log: LogInternals, start: Place | Edge | datetime) -> Position | None:
+async def start_position(
+    log: LogInternals, streams: Sequence[StreamId], start: Place | Edge | datetime
+) -> Position | None:
     """Return where a new group starts, or None for the beginning of the log."""
     if isinstance(start, datetime):
-        return Position(await log.scanner.seek(time_us(start), log.deadline(None)), 0)
+        return Position(
+            await log.scanner.seek_streams(streams, time_us(start), log.deadline(None)), 0
+        )
     if start is EARLIEST:
         return None
     if isinstance(start, Edge):
@@ -318,8 +322,8 @@ class Member:
         self._entered = True
         # Resolve the streams first: this error suggests a similar name, and the readers need the
         # ids anyway.
-        await log.backend.stream_ids(options.streams, deadline, create=False)
-        start = await start_position(log, options.start)
+        ids = await log.backend.stream_ids(options.streams, deadline, create=False)
+        start = await start_position(log, ids, options.start)
         await self._connection.open_group(options.group, options.streams, start, deadline)
         log.enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()

@@ -154,6 +154,8 @@ class Cluster:
         self.trim_mark = Offset(0)
         self.archived_until = Offset(0)
         """The offsets from `trim_mark` up to this one must be read from the archive."""
+        self.closed_until = Offset(0)
+        """The offsets below this one are known to be decided."""
         self.has_seen_loss = False
         """Whether a read has found an offset LOST, which the archive may still have."""
         self.tail = Offset(0)
@@ -633,6 +635,7 @@ class Cluster:
 
     def _learn_tail(self, reply: TailIs) -> None:
         self.tail = max(self.tail, reply.tail)
+        self.closed_until = max(self.closed_until, reply.closed_until)
         self.trim_mark = max(self.trim_mark, reply.trim_mark)
         self.learn_write_times(reply.write_p99_us, reply.lost_permille)
 

@@ -291,6 +291,11 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         return max(self.cluster.trim_mark, self.cluster.archived_until)
 
+    @property
+    def closed_until(self) -> Offset:
+        """See `Backend`."""
+        return max(self.cluster.closed_until, self.archived_until)
+
     async def seek_archived(self, end: Offset, time_us: int, deadline: float) -> Offset:
         """See `Backend`."""
         return await self._run(self._tiers.seek(end, time_us, deadline))

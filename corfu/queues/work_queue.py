@@ -119,8 +119,8 @@ class WorkQueue:
                 "writer key, not a reader key"
             )
         self._is_entered = True
-        await log.backend.stream_ids(options.streams, deadline, create=False)
-        start = await start_position(log, options.start)
+        ids = await log.backend.stream_ids(options.streams, deadline, create=False)
+        start = await start_position(log, ids, options.start)
         await context.table.create()
         if options.dead is not None:
             await Stream(log, options.dead).create()

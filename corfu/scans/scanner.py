@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple, TypeVar, assert_never
 
-from corfu.backend import Edges, ScanRules
+from corfu.backend import KEPT, Edges, ScanRules
 from corfu.client.directory import checked_streams
 from corfu.errors import (
     CorfuError,
@@ -261,6 +261,39 @@ class Scanner:
                 return found
             edges = await self._backend.edges(deadline)
         return await self._seek(*edges, wanted_us, deadline)
+
+    async def seek_streams(
+        self, streams: Iterable[StreamId], wanted_us: int, deadline: float
+    ) -> Offset:
+        """Like `seek` for a reader of some streams, but never wait for the writers of others.
+
+        Among the recent offsets, which may be undecided, it bisects only these streams' entries.
+        """
+        only, (start, found) = Filter(frozenset(streams)), await self._backend.edges(deadline)
+        closed = max(start, min(found, self._backend.closed_until))
+        low, high = closed, found
+        while low < high:
+            middle = Offset((low + high) // 2)
+            entry = await self._first_entry(only, middle, high, deadline)
+            if entry is not None and entry.timestamp_us < wanted_us:
+                low = Offset(entry.offset + 1)
+            else:
+                high, found = middle, found if entry is None else entry.offset
+        if low > closed:
+            return found
+        earlier = await self._seek(start, closed, wanted_us, deadline)
+        return earlier if earlier < closed else found
+
+    async def _first_entry(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> Value | None:
+        left = max(deadline - self.log.now(), 0.001)
+        async with aclosing(self._backend.scan(start, end, left, only, KEPT)) as lists:
+            while (values := await self._next(lists)) is not None:
+                for value in values:
+                    if only.wants(value.headers):
+                        return value
+        return None
 
     async def _seek(self, start: Offset, end: Offset, wanted_us: int, deadline: float) -> Offset:
         """Search the archive by its index, and the units by bisection."""

@@ -14,6 +14,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value
+from corfu.places import time_us
 from corfu.types import Offset, State, StreamId
 
 from .tasks import LOG
@@ -91,6 +92,12 @@ class ChunkStore(Generic[C]):
         self.lost_entries += 1
         if self.lost_entries.bit_count() == 1:
             LOG.warning("a reader has skipped the lost offset %d", offset)
+
+
+async def seek_stream(log: LogClient, stream: StreamId, time: float) -> Offset:
+    """Like `Log.seek` for the reader of a stream. See `Scanner.seek_streams`."""
+    internals = log.internals
+    return await internals.scanner.seek_streams((stream,), time_us(time), internals.deadline(None))
 
 
 async def scan_kept(

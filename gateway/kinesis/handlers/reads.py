@@ -8,6 +8,7 @@ from operator import itemgetter
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from corfu.gateway.core.chunks import seek_stream
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, end_dry_run, resource_of
 from corfu.gateway.kinesis.chunks import DecodedEntry
@@ -102,7 +103,8 @@ async def first_iterator(
         time_ms = call.encoding.time_ms(start.timestamp)
         if time_ms > service.wall_ms() + _CLIENT_SKEW_MS:
             raise invalid_argument(f"the Timestamp {start.timestamp} is in the future")
-        position = Position(await service.log.seek(max(0, time_ms - _WRITER_SKEW_MS) / 1000), 0)
+        time = max(0, time_ms - _WRITER_SKEW_MS) / 1000
+        position = Position(await seek_stream(service.log, stream.in_log.id, time), 0)
     else:
         position = Position(tail if start.type == "LATEST" else shard.start, 0)
     position = max(position, Position(shard.start, 0))

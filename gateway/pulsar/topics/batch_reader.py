@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
+from functools import partial
 
 from msgspec import Struct, field
 from xxhash import xxh3_128_intdigest
 
 from corfu.client.log_client import LogClient
+from corfu.gateway.core.chunks import seek_stream
 from corfu.gateway.pulsar.protocol.message_ids import EARLIEST, MessageId, first_at_or_above
 from corfu.stream_records import TIME_RANGE_US
 from corfu.types import Offset, Position
@@ -115,8 +117,9 @@ class BatchReader:
     async def _first_published(self, time_ms: int) -> Position:
         # The log is ordered by append time, which only approximates the publish time.
         time = min(max(time_ms / 1000, _CLOCK_AHEAD_S), TIME_RANGE_US.stop // 10**6 - 3600)
-        start = Position(max(self._start, await self._log.seek(time - _CLOCK_AHEAD_S)), 0)
-        end = await self._log.seek(time + _CLOCK_BEHIND_S)
+        seek = partial(seek_stream, self._log, self._source.stream.id)
+        start = Position(max(self._start, await seek(time - _CLOCK_AHEAD_S)), 0)
+        end = await seek(time + _CLOCK_BEHIND_S)
         async with aclosing(self.scan(start, end)) as lists:
             async for batches, _ in lists:
                 for batch in batches:
