@@ -6,6 +6,7 @@ from bisect import bisect_right, insort
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Hashable, Iterable
 from contextlib import aclosing
+from itertools import takewhile
 from operator import attrgetter
 from typing import Generic, Protocol, TypeVar
 
@@ -101,14 +102,20 @@ async def seek_stream(log: LogClient, stream: StreamId, time: float) -> Offset:
 
 
 async def scan_kept(
-    log: LogClient, streams: Iterable[StreamId], start: Offset, end: Offset | None
+    log: LogClient,
+    streams: Iterable[StreamId],
+    start: Offset,
+    end: Offset | None,
+    *,
+    waits: bool = True,
 ) -> AsyncGenerator[list[Value], None]:
     """Yield the values of `[start, end)` that may have records of some streams.
 
     Without an end, it follows the log. The last value of each list is the last offset that has been
-    scanned. A range of deleted offsets is represented by one TRIMMED value at its end.
+    scanned. A range of deleted offsets is represented by one TRIMMED value at its end. Unless it
+    `waits`, it ends before an offset that a writer of these streams is known to hold.
     """
-    only = Filter(frozenset(streams))
+    only = Filter(frozenset(streams), lists_open=not waits)
     while end is None or start < end:
         try:
             scan = log.internals.scanner.joined_scan(
@@ -116,9 +123,14 @@ async def scan_kept(
             )
             async with aclosing(scan):
                 async for values in scan:
-                    if values:
-                        start = Offset(values[-1].offset + 1)
-                        yield values
+                    final = values if waits else list(takewhile(_is_final, values))
+                    if final:
+                        start = Offset(final[-1].offset + 1)
+                        yield final
+                    if len(final) < len(values):
+                        if start < (held := values[len(final)].offset):
+                            yield [Value(Offset(held - 1), State.JUNK)]
+                        return
             reached, state = start if end is None else end, State.JUNK
         except TrimmedError as error:
             reached = error.trim_mark if end is None else min(error.trim_mark, end)
@@ -126,3 +138,7 @@ async def scan_kept(
         if reached > start:
             yield [Value(Offset(reached - 1), state)]
             start = reached
+
+
+def _is_final(value: Value) -> bool:
+    return value.state is not State.EMPTY

@@ -17,10 +17,11 @@ from itertools import islice
 
 from corfu.backend import KEPT
 from corfu.client.log_client import LogClient
-from corfu.errors import CorfuError, WireError
-from corfu.formats.filters import Filter
-from corfu.formats.labels import summary_of
+from corfu.errors import CorfuError
+from corfu.formats.compression import EntryCodec
+from corfu.formats.filters import Filter, open_streams
 from corfu.formats.large import is_main
+from corfu.formats.token_streams import streams_of_headers
 from corfu.formats.value import Value
 from corfu.messages import FILTER_STREAMS_MAX
 from corfu.runtime.event_loop import background_task
@@ -158,11 +159,11 @@ class FollowerPool:
 
     async def _read_own(self, follower: Follower) -> AsyncGenerator[list[Value], None]:
         """Yield the values of a follower's own scan, until it moves to a shared one."""
-        own, companion = Filter(frozenset([follower.stream])), follower.companion
-        streams = own.streams if companion is None else own.streams | {companion}
+        own, companion = frozenset([follower.stream]), follower.companion
+        streams = own if companion is None else own | {companion}
         async with aclosing(scan_kept(self._log, streams, follower._yielded, None)) as scan:
             while (values := await _next_unless_moved(follower, scan)) is not None:
-                if any(own.wants(value.headers) for value in values):
+                if any(self._affected(value, own) for value in values):
                     follower._active_until = self._log.internals.now() + IDLE_S
                 follower._yielded = follower._scanned = Offset(values[-1].offset + 1)
                 follower.has_companion = True
@@ -195,7 +196,7 @@ class FollowerPool:
         try:
             # The error may concern only one stream, whose own scan will raise it again.
             with suppress(CorfuError):
-                while scan.followers:
+                while scan.task is task:
                     await self._read_shared(scan)
         finally:
             if scan.task is task:
@@ -204,7 +205,7 @@ class FollowerPool:
 
     async def _read_shared(self, scan: _SharedScan) -> None:
         """Follow the present streams of a scan. Return when its filter should be renewed."""
-        internals, only = self._log.internals, Filter(frozenset(scan.followers))
+        internals, only = self._log.internals, Filter(frozenset(scan.followers), lists_open=True)
         start = min(follower._advance() for follower in scan.members())
         lists = internals.backend.scan(start, None, internals.timeout_s, only, KEPT)
         async with aclosing(lists):
@@ -212,13 +213,18 @@ class FollowerPool:
                 is_outdated = False
                 for value in values:
                     scan.reached = value.offset
-                    streams = _affected_streams(value, only.streams)
+                    streams = self._affected(value, only.streams)
                     is_outdated |= any(each not in scan.followers for each in streams)
                     for follower in scan.members(streams):
                         self._hand_over(follower, value)
                     scan.reached = Offset(value.offset + 1)
-                if is_outdated:
+                if is_outdated or not scan.followers:
                     return
+
+    def _affected(self, value: Value, streams: frozenset[StreamId]) -> list[StreamId]:
+        """Return those of some streams that may have records at a value's offset."""
+        found = _streams_at(value, self._log.internals.backend.codec)
+        return sorted(streams if found is None else streams.intersection(found))
 
     def _hand_over(self, follower: Follower, value: Value) -> None:
         """Let a follower continue on its own at a value, or after it if the value is complete."""
@@ -265,16 +271,13 @@ async def _next_unless_moved(
     return values if wait.when() is None else None
 
 
-def _affected_streams(value: Value, streams: frozenset[StreamId]) -> list[StreamId]:
-    """Return those of some streams that may have records at a value's offset."""
-    if value.state is State.JUNK or (value.state is State.DATA and not value.headers):
-        return []
-    if value.state is State.DATA:
-        # The reader of each stream reports malformed headers.
-        with suppress(WireError):
-            if runs := summary_of(value.headers)[0]:
-                return sorted(streams.intersection(stream for stream, _ in runs))
-    return sorted(streams)
+def _streams_at(value: Value, codec: EntryCodec) -> Iterable[StreamId] | None:
+    """Return the streams that may have records at a value's offset, or None for any stream."""
+    if value.state is State.EMPTY:
+        return open_streams(value)
+    if value.state in (State.DATA, State.JUNK):
+        return streams_of_headers(value.headers, codec)
+    return None
 
 
 def _remove(by_stream: dict[StreamId, list[Follower]], follower: Follower) -> None:

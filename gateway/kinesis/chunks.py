@@ -11,7 +11,7 @@ import base64
 from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -90,16 +90,22 @@ class ChunkCache(ChunkStore[Chunk]):
         self.followers = FollowerPool(log)
         self._log = log
         self._catalog = catalog
-        self._loads: dict[tuple[StreamId, Offset], asyncio.Task[Chunk]] = {}
+        self._loads: dict[tuple[StreamId, Offset, bool], asyncio.Task[Chunk]] = {}
         self._load_semaphore = asyncio.Semaphore(_LOADS_MAX)
 
-    async def chunk_at(self, stream: NamedStream, offset: Offset, tail: Offset) -> Chunk:
-        """Return a chunk that includes an offset below the tail. Raises the errors of a scan."""
+    async def chunk_at(
+        self, stream: NamedStream, offset: Offset, tail: Offset, *, waits: bool
+    ) -> Chunk:
+        """Return a chunk that includes an offset below the tail. Raises the errors of a scan.
+
+        If a writer still holds the offset, the chunk has no offsets, unless the call `waits`. Such
+        a call is exempt from the limit on loads, so that it does not delay other streams.
+        """
         if (cached := self.find(stream.id, offset)) is not None:
             return cached
-        key = stream.id, offset
+        key = stream.id, offset, waits
         if (load := self._loads.get(key)) is None:
-            loading = self._load(stream, offset, self.gap_end(stream.id, offset, tail))
+            loading = self._load(stream, offset, self.gap_end(stream.id, offset, tail), waits)
             load = self._loads[key] = background_task(asyncio.get_running_loop(), loading)
             # If all readers have left, the next one repeats the load and gets its error.
             load.add_done_callback(retrieve_error)
@@ -116,12 +122,13 @@ class ChunkCache(ChunkStore[Chunk]):
                 self.add(stream.id, chunk)
                 yield chunk.end
 
-    async def _load(self, stream: NamedStream, start: Offset, end: Offset) -> Chunk:
+    async def _load(self, stream: NamedStream, start: Offset, end: Offset, waits: bool) -> Chunk:
         whole = Chunk(stream.id, start, start)
-        scan = scan_kept(self._log, (stream.id, self._catalog.table.id), start, end)
+        scan = scan_kept(self._log, (stream.id, self._catalog.table.id), start, end, waits=waits)
+        limit = nullcontext() if waits else self._load_semaphore
         try:
-            async with self._load_semaphore, aclosing(self._chunks(stream, start, scan)) as chunks:
-                until = self._log.internals.now() + _LOAD_S
+            async with limit, aclosing(self._chunks(stream, start, scan)) as chunks:
+                until = self._log.internals.now() + (0.0 if waits else _LOAD_S)
                 async for chunk in chunks:
                     whole.end = chunk.end
                     whole.entries += chunk.entries
@@ -129,8 +136,9 @@ class ChunkCache(ChunkStore[Chunk]):
                     if whole.size_bytes >= CHUNK_BYTES or self._log.internals.now() >= until:
                         break
         finally:
-            del self._loads[stream.id, start]
-        self.add(stream.id, whole)
+            del self._loads[stream.id, start, waits]
+        if whole.end > start:
+            self.add(stream.id, whole)
         return whole
 
     async def _chunks(

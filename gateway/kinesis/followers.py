@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager
 
 from corfu.client.log_client import LogClient
 from corfu.gateway.core.followers import Follower
 from corfu.gateway.core.tasks import run_periodically
 from corfu.messages import NamedStream
-from corfu.runtime.event_loop import retrieve_error
+from corfu.runtime.event_loop import retrieve_error, wait_until_done
 from corfu.types import Offset, StreamId
 
 from .catalog import StreamCatalog
@@ -33,7 +33,7 @@ class StreamFollower:
         self.end = start
         self.subscribers = 0
         self._pool, self._follower = cache.followers, Follower(stream.id, start, table)
-        self._advanced = asyncio.Event()
+        self._advanced: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task = asyncio.get_running_loop().create_task(self._follow(cache, stream))
         self._task.add_done_callback(self._on_done)
 
@@ -48,11 +48,10 @@ class StreamFollower:
 
     async def wait_beyond(self, offset: int, timeout_s: float) -> None:
         """Wait until `end` is above an offset, or for the timeout. Raises the errors of a scan."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self.end <= offset and not self._task.done():
-                    self._advanced.clear()
-                    await self._advanced.wait()
+        now = self._task.get_loop().time
+        until, has_advanced = now() + timeout_s, True
+        while has_advanced and self.end <= offset and not self._task.done():
+            has_advanced = await wait_until_done(self._advanced, max(0.0, until - now()))
         if self._task.done():
             self._task.result()
 
@@ -64,12 +63,16 @@ class StreamFollower:
         async with aclosing(cache.follow(stream, self.end, self._follower)) as ends:
             async for end in ends:
                 self.end = end
-                self._advanced.set()
+                self._wake()
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         # Subscribers report the error. Retrieving it keeps asyncio from logging it again.
         retrieve_error(task)
-        self._advanced.set()
+        self._wake()
+
+    def _wake(self) -> None:
+        self._advanced.set_result(None)
+        self._advanced = self._task.get_loop().create_future()
 
 
 class StreamFollowers:

@@ -233,14 +233,16 @@ class PulsarService:
 
     def refresh_topic(self, topic: LoadedTopic) -> None:
         """Like `refresh`, for one topic, and as of the catalog's latest `catch_up`."""
-        stream = topic.stream.name
-        if self.catalog.fence(stream) != topic.fence.number:
+        stream, version = topic.stream.name, self.catalog.version(topic.name)
+        has_changed = version != topic.catalog_version
+        if has_changed and self.catalog.fence(stream) != topic.fence.number:
             topic.close("another gateway has taken it over")
         elif self.log.directory.known.get(stream) != topic.stream.id:
             topic.close("its stream was removed")
-        else:
+        elif has_changed:
             topic.row = self.catalog.row(stream) or topic.row
             topic.deduplicates = self.deduplicates(stream)
+            topic.catalog_version = version
 
     def deduplicates(self, stream: str) -> bool:
         """Return the policy in force for a topic: its own, its namespace's, or the gateway's."""

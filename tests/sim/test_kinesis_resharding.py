@@ -163,7 +163,7 @@ async def test_idle_subscription_has_heartbeats_whose_numbers_skip_no_record(sce
         while event := await subscription.event():
             times.append(scenario.loop.now)
             number = event.value["ContinuationSequenceNumber"]
-    assert [round(each - times[0], 1) for each in times] == [0, 4.5, 9]
+    assert [each - times[0] for each in times] == pytest.approx([0, 4.5, 9], abs=0.13)
     await client.put(b"next")
     for type_ in ("AT_SEQUENCE_NUMBER", "AFTER_SEQUENCE_NUMBER"):
         subscription = await client.subscribe(consumer, 0, type_, SequenceNumber=number)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left
+from contextlib import nullcontext
 from operator import itemgetter
 
 from msgspec import Struct, field
@@ -130,17 +132,36 @@ async def get_records(
         raise invalid_argument("invalid ShardIterator: it is beyond the end of the log")
     end_dry_run(request.dry_run)
     page = ShardPage(iterator, request.limit or PAGE_RECORDS_MAX, _PAGE_BYTES_MAX)
-    async with service.read_semaphore:
-        await read_page(service, call, stream, page, tail)
+    await read_page(service, call, stream, page, tail, service.read_semaphore)
     if page.children is not None:
         return page.reply()
     return page.reply() | {"NextShardIterator": encode_token(page.iterator, cluster)}
 
 
 async def read_page(
-    service: KinesisService, call: KinesisCall, stream: KinesisStream, page: ShardPage, tail: Offset
+    service: KinesisService,
+    call: KinesisCall,
+    stream: KinesisStream,
+    page: ShardPage,
+    tail: Offset,
+    limit: asyncio.Semaphore | None = None,
 ) -> None:
-    """Fill a page with the records below `tail`, which the catalog must have reached."""
+    """Fill a page with the records below `tail`, which the catalog must have reached.
+
+    Only an empty page waits for a writer, and meanwhile it leaves `limit` to other readers.
+    """
+    while True:
+        async with limit or nullcontext():
+            is_held = await _fill_page(service, call, stream, page, tail)
+        if page.records or not is_held:
+            return
+        await service.cache.chunk_at(stream.in_log, page.iterator.position.offset, tail, waits=True)
+
+
+async def _fill_page(
+    service: KinesisService, call: KinesisCall, stream: KinesisStream, page: ShardPage, tail: Offset
+) -> bool:
+    """Add records to an empty page. Return True if it ends at an offset that a writer holds."""
     log, row = service.log, service.current(stream)
     shard = find_shard(row.shards, shard_id(page.iterator.shard))
     end = tail if shard.end is None else shard.end
@@ -148,10 +169,12 @@ async def read_page(
         page.iterator.position, (shard.start, 0), (log.internals.backend.known.trim_mark, 0)
     )
     offset, index = Offset(start[0]), start[1]
-    examined_ms, full_at = service.wall_ms(), None
+    examined_ms, full_at, is_held = service.wall_ms(), None, False
     until = log.internals.now() + _PAGE_S
     while offset < end and full_at is None and log.internals.now() < until:
-        chunk = await service.cache.chunk_at(stream.in_log, offset, end)
+        chunk = await service.cache.chunk_at(stream.in_log, offset, end, waits=False)
+        if is_held := chunk.end == offset:
+            break
         for entry in chunk.entries_from(offset):
             if entry.offset >= end:
                 break
@@ -167,6 +190,7 @@ async def read_page(
     service.counts["records_read"] += len(page.records)
     service.counts["bytes_read"] += page.size_bytes
     call.caller.charge(QuotaKind.FETCH, page.size_bytes)
+    return is_held
 
 
 def _add_records(

@@ -83,7 +83,8 @@ async def _events(
                 # A remainder below the resolution of the clock would never pass.
                 await log.endpoint.sleep(max(0.001, min(delay_s, wait_s)))
             elif iterator.offset >= tail:
-                await follower.wait_beyond(tail, wait_s)
+                # A timer may fire a millisecond early, which would cost another turn of this loop.
+                await follower.wait_beyond(tail, wait_s + 0.002)
                 if follower.end <= tail:
                     iterator, tail = await _skip_idle(service, follower, iterator, tail)
 

@@ -190,6 +190,11 @@ class PulsarCatalog:
         """Return the number of a topic's latest fence; 0 if it never had an owner."""
         return int(self._rows.get(fence_key(stream), b"0"))
 
+    def version(self, name: TopicName) -> object:
+        """Return a value that changes with a topic's fence, its row, or its namespace's row."""
+        row, stream, namespace = self._rows.get, name.stream, name.namespace.encode()
+        return row(fence_key(stream)), row(_TOPIC + stream.encode()), row(_NAMESPACE + namespace)
+
     def state_range(self, stream: str) -> StateRange | None:
         """Return where a topic's state rows are; None if it has none."""
         return _decode(StateRange, self._rows.get(state_key(stream)))

@@ -109,6 +109,7 @@ class LoadedTopic:
         row: Its row in the catalog. Changing its start closes the topic.
         fence: The fence under which it was loaded.
         deduplicates: Whether deduplication is enabled. The service keeps this current.
+        catalog_version: The `PulsarCatalog.version` that the service has last applied.
         is_unloading: Whether the topic accepts no more sends and clients.
         close_reason: Why the topic has closed; None while it is open.
     """
@@ -128,6 +129,7 @@ class LoadedTopic:
         self.name, self.row, self.fence = name, row, fence
         self.stream, self._table = streams
         self.deduplicates = self.is_unloading = False
+        self.catalog_version: object = None
         self.close_reason: str | None = None
         self._catalog, self._state = context.catalog, state
         self._snapshot = fence.offset
