@@ -570,7 +570,9 @@ def _close(task: asyncio.Task[Any]) -> None:
             warnings.simplefilter("ignore", RuntimeWarning)
             # `close` alone does not unwind an async generator that the task is awaiting.
             # StopIteration means that the task caught the closed loop's error and returned.
-            with contextlib.suppress(RuntimeError, StopIteration, _Abandoned):
+            # CancelledError comes from a generator whose cancellation was in progress.
+            ends = RuntimeError, StopIteration, _Abandoned, asyncio.CancelledError
+            with contextlib.suppress(*ends):
                 coroutine.throw(_Abandoned())
             # The traceback keeps new coroutines alive. Drop it while warnings are still ignored.
             with contextlib.suppress(RuntimeError):
