@@ -21,8 +21,10 @@ from corfu.layout import Unit
 from corfu.maintenance import COPIED_COUNTER
 from corfu.messages import (
     FEATURE_RELAY,
+    FEATURE_RELAY_IF,
     FEATURE_TOKEN_STREAMS,
     VACANCY_COUNTER,
+    AnyRelayAppend,
     DeclareLoss,
     FeaturesAre,
     GetFeatures,
@@ -61,6 +63,7 @@ from corfu.messages import (
     Rejected,
     Rejection,
     RelayAppend,
+    RelayAppendIf,
     ReportBackup,
     ReportLatency,
     SetGoal,
@@ -257,6 +260,7 @@ class ReplicaCore:
             GetStreamTokenIf: self._on_get_token,
             RelayAppend: self._on_get_token,
             GetTokenStreams: self._on_get_token_streams,
+            RelayAppendIf: self._on_get_token,
             GetFeatures: self._on_get_features,
             GetTail: self._on_get_tail,
             **dict.fromkeys(get_args(_Query), self._on_query),
@@ -697,7 +701,9 @@ class ReplicaCore:
     # Requests from clients, units and tools.
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
-        features = FEATURE_TOKEN_STREAMS | (0 if self._relay_handler is None else FEATURE_RELAY)
+        features = FEATURE_TOKEN_STREAMS
+        if self._relay_handler is not None:
+            features |= FEATURE_RELAY | FEATURE_RELAY_IF
         self._out.send(sender, FeaturesAre(message.request, features), ordered=False)
 
     def _on_get_token_streams(self, message: GetTokenStreams, sender: Address, _now: float) -> None:
@@ -708,7 +714,9 @@ class ReplicaCore:
         reply = TokenStreamsAre(message.request, message.epoch, message.offset, ranges)
         self._out.send(sender, reply, ordered=False)
 
-    def _on_get_token(self, message: GetToken | RelayAppend, sender: Address, now: float) -> None:
+    def _on_get_token(
+        self, message: GetToken | AnyRelayAppend, sender: Address, now: float
+    ) -> None:
         handler = self._token_handler
         if handler is None:
             self._wait_for_leader(message, sender, now)
@@ -896,7 +904,7 @@ class ReplicaCore:
         return None
 
     def _wait_for_leader(
-        self, message: GetToken | RelayAppend | GetTail, sender: Address, now: float
+        self, message: GetToken | AnyRelayAppend | GetTail, sender: Address, now: float
     ) -> None:
         """Redirect a request to the leader. During an election, hold it briefly first."""
         if not self._paxos.lacks_leader(now) or not self._leader_waiters.add(message, sender, now):

@@ -20,6 +20,7 @@ from corfu.addresses import GivenAddresses, is_loopback, is_name, is_unspecified
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
 from corfu.client.log_client import LogClient
+from corfu.client.process_info import ProcessInfo
 from corfu.client.settings import ClientSettings
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import UnavailableError, UsageError
@@ -132,6 +133,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
             pid=process_id,
             here=EventLoopCheck(),
             wall_us=lambda: time.time_ns() // 1000,
+            process=ProcessInfo(lambda: (time.thread_time(), time.process_time())),
             on_cluster=learn,
             on_close=close,
             compiled=None if module is None else FastPathBinding(module, driver, self._link),

@@ -19,6 +19,7 @@ from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.cluster_backend import TRIM_BUDGET_S, ClusterBackend
 from corfu.client.directory import DirectoryClient
 from corfu.client.guarded_directory import GuardedDirectory
+from corfu.client.process_info import ProcessInfo
 from corfu.client.settings import ClientSettings
 from corfu.client.tenants import TenantClient
 from corfu.errors import UnavailableError, UsageError
@@ -78,6 +79,7 @@ class LogClient(Log):
         pid: Callable[[], int] = lambda: 0,
         here: Callable[[], bool] = lambda: True,
         wall_us: Callable[[], int] | None = None,
+        process: ProcessInfo | None = None,
         on_cluster: Callable[[ClusterId], None] | None = None,
         on_close: Callable[[], Awaitable[None]] | None = None,
         compiled: FastPathBinding | None = None,
@@ -99,6 +101,7 @@ class LogClient(Log):
                 would reuse request ids and take the parent's replies.
             here: Returns True if the caller runs in the event loop of `endpoint`.
             wall_us: Returns Unix time in microseconds, for entry timestamps.
+            process: Describes the process, for the diagnosis of its stalls.
             on_cluster: Called once with the cluster id from the first layout.
             on_close: Called at the end of `close` to release the endpoint.
             compiled: The fast path, or None to do everything in Python.
@@ -122,6 +125,7 @@ class LogClient(Log):
             EntryIds(client_id, entropy),
             wall_us,
             names=directory,
+            process=process or ProcessInfo(),
             here=here,
             compiled=compiled,
             submit=self.submit,

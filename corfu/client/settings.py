@@ -82,6 +82,12 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     It is used only when nothing else is in flight.
     """
 
+    relay_when_stalling: bool = True
+    """Have the leader write small entries while this client's event loop keeps stalling.
+
+    Otherwise the readers of its streams wait for the end of each stall.
+    """
+
     hole_timeout_s: float = 0.25
     """Minimum time that an offset below the tail stays empty before a reader fills it."""
 

@@ -112,6 +112,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.GetStreamToken: "appending",
     messages.GetStreamTokenIf: "appending",
     messages.CreateGuarded: "creating a guarded stream or table",
+    messages.RelayAppendIf: "appending",
     messages.Write: "appending",
     messages.Fill: "filling",
     messages.FindStreams: "creating a stream",

@@ -122,6 +122,41 @@ class RelayAppend(DataMessage, frozen=True):
     entry: bytes
 
 
+RELAY_IF_OFFSETS_MAX = 1 << 20
+"""Replaces `RELAY_OFFSETS_MAX` for a `RelayAppendIf`: the log grows while its sender stalls."""
+
+RELAY_BYTES_MAX = 60 << 10
+"""The largest entry that a leader relays. Its `Deliver` fits in one burst."""
+
+
+@numbered(27, Role.WRITER)
+class RelayAppendIf(DataMessage, frozen=True):
+    """Stalling client to leader: a `RelayAppend` with the condition of a `GetTokenIf`.
+
+    Without `hashes`, it is unconditional. The leader may also reply `MayHaveChanged`. A client may
+    have several of these requests in flight.
+    """
+
+    oldest: int
+    write_p99_us: int
+    tokens_lost: int
+    tokens_used: int
+    entry_id: EntryId
+    snapshot: Offset
+    reads: int
+    hashes: Annotated[tuple[int, ...], U16]
+    entry: bytes
+
+
+AnyRelayAppend = RelayAppend | RelayAppendIf
+
+
+def relay_end(message: AnyRelayAppend) -> int:
+    """Return the offset below which the entry of a request may be relayed."""
+    is_stalling = isinstance(message, RelayAppendIf)
+    return message.offset + (RELAY_IF_OFFSETS_MAX if is_stalling else RELAY_OFFSETS_MAX)
+
+
 @numbered(19, reply=True)
 class Relayed(DataMessage, frozen=True):
     """Leader to client: the entry has this offset, and was sent to all units of its chain."""

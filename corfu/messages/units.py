@@ -359,6 +359,9 @@ FEATURE_FAN_OUT = 1
 FEATURE_RELAY = 2
 """A `FeaturesAre` bit: the replica accepts `RelayAppend` while it is the leader."""
 
+FEATURE_RELAY_IF = 1 << 12
+"""A `FeaturesAre` bit: the replica accepts `RelayAppendIf` while it is the leader."""
+
 FEATURE_FILTERS = 4
 """A `FeaturesAre` bit: the unit accepts `ReadFiltered`."""
 

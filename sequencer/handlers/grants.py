@@ -328,6 +328,9 @@ class Grants:
 
 _CLIENTS_MAX = 1 << 16
 
+_CLIENT_REPLIES_MAX, _REPLIES_MAX = 4096, 1 << 18
+"""Most cached relay replies of one client, and of all. Each client may have one anyway."""
+
 _BYTES_S = 8 << 20
 """Maximum bytes relayed per second, so that the leader does not become a data bottleneck."""
 
@@ -337,31 +340,71 @@ RelayedFields = tuple[Offset, Offset, int, int]
 """The fields of a Relayed after request and epoch: offset, window end, p99, permille."""
 
 
+class _ClientRelays(Struct):
+    """The relay requests of one client, by sequence number.
+
+    Attributes:
+        floor: The client no longer waits for lower requests.
+        last_unrecorded: The highest request for which there was no room. An unknown request up to
+            it may have been answered, and is therefore not relayed.
+        replies: The known requests, with the reply if the entry was relayed.
+    """
+
+    floor: int = 0
+    last_unrecorded: int = -1
+    replies: dict[int, RelayedFields | None] = field(default_factory=dict)
+
+
 class RelayState:
-    """The last relay request of each client, and the relay rate limit, in one epoch.
+    """The recent relay requests of each client, and the relay rate limit, in one epoch.
 
     Python fallback for the fast path's `relay.rs`.
     """
 
     def __init__(self, now: float) -> None:
-        self._last: dict[Incarnation, tuple[int, RelayedFields | None]] = {}
+        self._clients: dict[Incarnation, _ClientRelays] = {}
+        self._replies = 0
         self._bytes_left = float(_BURST_BYTES)
         self._counted_at = now
 
-    def last(self, client: Incarnation) -> tuple[int, RelayedFields | None] | None:
-        """Return the sequence of a client's latest request, and its reply if it was relayed.
+    def is_forgotten(self, request: RequestId) -> bool:
+        """Return True if the client no longer waits for this request."""
+        client = self._clients.get(request.client)
+        return client is not None and request.sequence < client.floor
 
-        Without a reply, the entry was not relayed and never will be.
+    def relayed(self, request: RequestId) -> RelayedFields | None:
+        """Return the reply to a request whose entry was relayed."""
+        client = self._clients.get(request.client)
+        return None if client is None else client.replies.get(request.sequence)
+
+    def begin(self, request: RequestId, oldest: int) -> bool:
+        """Record a request, and drop the client's replies below `oldest`.
+
+        Returns True, at most once for each request, if its entry may be relayed.
         """
-        return self._last.get(client)
+        if len(self._clients) >= _CLIENTS_MAX and request.client not in self._clients:
+            return False
+        client = self._clients.setdefault(request.client, _ClientRelays())
+        replies, sequence = client.replies, request.sequence
+        if (floor := min(oldest, sequence)) > client.floor:
+            client.floor = floor
+            for each in [each for each in replies if each < floor]:
+                del replies[each]
+                self._replies -= 1
+        if sequence in replies or sequence <= client.last_unrecorded:
+            return False
+        if replies and (len(replies) >= _CLIENT_REPLIES_MAX or self._replies >= _REPLIES_MAX):
+            client.last_unrecorded = sequence
+            return False
+        replies[sequence] = None
+        self._replies += 1
+        return True
 
-    def has_room(self, client: Incarnation) -> bool:
-        """Return True if there is room to record this client's latest request."""
-        return len(self._last) < _CLIENTS_MAX or client in self._last
-
-    def record(self, request: RequestId, relayed: RelayedFields | None) -> None:
-        """Record a client's latest request."""
-        self._last[request.client] = request.sequence, relayed
+    def record(self, request: RequestId, relayed: RelayedFields) -> None:
+        """Record the reply to a request that `begin` has admitted, unless it is forgotten."""
+        replies = self._clients[request.client].replies
+        if request.sequence in replies:
+            replies[request.sequence] = relayed
 
     def try_consume(self, size: int, now: float) -> bool:
         """Deduct `size` bytes from the rate limit; return False if they are not available."""

@@ -1,32 +1,40 @@
 """Relayed appends: the leader grants an offset, and forwards the entry on its client's behalf.
 
-This saves the client half a round trip, but costs the leader several times as much as a token. It
-is therefore limited to small entries and a low rate.
+This saves a distant client half a round trip, and keeps a stalling client from holding an offset.
+It costs the leader several times as much as a token, so it is limited to small entries and a low
+rate.
 
-Rule `carried-once`: an entry is relayed with the first reply to its request, or never. Each
-client's last reply is therefore kept for the whole epoch. Once the table is full, new clients
-only get tokens. A client uses the id of a `RelayAppend` for nothing else.
+Rule `carried-once`: an entry is relayed with the first reply to its request, or never. Each reply
+is therefore kept until its client no longer waits for it. Requests that do not fit in the table
+only get tokens. A client uses the id of a relay request for nothing else.
 """
 
 from __future__ import annotations
 
-from corfu.formats.token_streams import (
-    streams_of_entry,
-)
+import struct
+
+from corfu.formats.token_streams import streams_of_entry
 from corfu.layout import Layout
 from corfu.messages import (
-    RELAY_OFFSETS_MAX,
+    RELAY_BYTES_MAX,
+    AnyRelayAppend,
     Deliver,
     GetStreamToken,
+    GetStreamTokenIf,
     GetToken,
+    GetTokenIf,
     Grant,
-    RelayAppend,
+    RelayAppendIf,
     Relayed,
+    relay_end,
 )
-from corfu.types import Address
+from corfu.types import Address, RequestId
 
 from .grants import RelayState
 from .tokens import TokenHandler, TokenReply
+
+_UNANSWERED_MAX = 1024
+"""Most entries kept while their requests wait for a window."""
 
 _REQUEST_BYTES = 120
 
@@ -51,9 +59,12 @@ class RelayHandler:
             [layout.unit(id_).address for id_ in chain] for chain in layout.open_segment.chains
         ]
         token_handler.grants.enable_relay(relay_state, chains)
+        token_handler.after_wait = self._relay_with
+        self._unanswered: dict[RequestId, AnyRelayAppend] = {}
+        """The requests whose entries may be relayed with their first reply."""
 
     def handle(
-        self, message: RelayAppend, sender: Address, now: float, *, paused: bool
+        self, message: AnyRelayAppend, sender: Address, now: float, *, paused: bool
     ) -> list[TokenReply]:
         """Handle a relay request; return the messages to send, possibly none yet.
 
@@ -64,31 +75,33 @@ class RelayHandler:
             paused: As for `TokenHandler.handle`.
         """
         relay_state, request = self._relay_state, message.request
-        last = relay_state.last(request.client)
-        if last is not None and request.sequence < last[0]:
-            # The client no longer waits for this request.
+        if relay_state.is_forgotten(request):
             return []
-        is_first = last is None or request.sequence > last[0]
-        if last is not None and not is_first and last[1] is not None:
-            return [TokenReply(sender, Relayed(request, self._token_handler.epoch, *last[1]))]
-        may_relay = is_first and relay_state.has_room(request.client)
-        if may_relay:
-            # From here on, the entry is relayed with this reply, or never.
-            relay_state.record(request, None)
-        reports = (message.oldest, message.write_p99_us, message.tokens_lost, message.tokens_used)
-        fields, streams = (request, message.epoch, 1, *reports), streams_of_entry(message.entry)
-        asked = GetToken(*fields) if streams is None else GetStreamToken(*fields, streams)
-        answers = self._token_handler.handle(asked, sender, now, paused=paused)
-        grant = answers[0].message if answers else None
-        if not (may_relay and isinstance(grant, Grant)):
-            return answers
+        if (relayed := relay_state.relayed(request)) is not None:
+            return [TokenReply(sender, Relayed(request, self._token_handler.epoch, *relayed))]
+        if (
+            relay_state.begin(request, message.oldest)
+            and len(message.entry) <= RELAY_BYTES_MAX
+            and len(self._unanswered) < _UNANSWERED_MAX
+        ):
+            self._unanswered[request] = message
+        answers = self._token_handler.handle(_token_request(message), sender, now, paused=paused)
+        return [each for answer in answers for each in self._relay_with(answer, now)]
+
+    def _relay_with(self, answer: TokenReply, now: float) -> list[TokenReply]:
+        """Return the messages that relay an entry instead of its first reply, or that reply."""
+        relay_state, grant, sender = self._relay_state, answer.message, answer.to
+        request = grant.request
+        message = self._unanswered.pop(request, None)
+        if message is None or not isinstance(grant, Grant):
+            return [answer]
         chain = self._layout.chain_of(grant.offset)
         if not (
-            message.offset <= grant.offset < message.offset + RELAY_OFFSETS_MAX
+            message.offset <= grant.offset < relay_end(message)
             and (1 + len(chain)) * _ANSWER_BYTES <= 3 * (_REQUEST_BYTES + len(message.entry))
             and relay_state.try_consume(len(chain) * len(message.entry), now)
         ):
-            return answers
+            return [answer]
         relayed = grant.offset, grant.window_end, grant.write_p99_us, grant.lost_permille
         relay_state.record(request, relayed)
         entry = Deliver(
@@ -105,3 +118,14 @@ class RelayHandler:
             *(TokenReply(unit.address, entry) for unit in chain),
             TokenReply(sender, Relayed(request, grant.epoch, *relayed)),
         ]
+
+
+def _token_request(message: AnyRelayAppend) -> GetToken:
+    reports = (message.oldest, message.write_p99_us, message.tokens_lost, message.tokens_used)
+    fields = (message.request, message.epoch, 1, *reports)
+    streams = streams_of_entry(message.entry)
+    if isinstance(message, RelayAppendIf) and (message.hashes or message.reads):
+        hashes = struct.pack(f">{len(message.hashes)}Q", *message.hashes)
+        checked = (*fields, message.snapshot, message.reads, hashes)
+        return GetTokenIf(*checked) if streams is None else GetStreamTokenIf(*checked, streams)
+    return GetToken(*fields) if streams is None else GetStreamToken(*fields, streams)

@@ -9,6 +9,7 @@ Source: CORFU, NSDI 2012, section 3.4 (the sequencer); the window makes it safe 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -79,6 +80,8 @@ class TokenHandler:
         self._ran_out = False
         self.outage = NO_OUTAGE
         """The chains that accept no appends."""
+        self.after_wait: Callable[[TokenReply, float], list[TokenReply]] = lambda reply, _: [reply]
+        """Returns the messages to send for the reply to a request that has waited."""
 
     @property
     def next(self) -> Offset:
@@ -158,7 +161,7 @@ class TokenHandler:
                 break
             self._waiting.popitem(last=False)
             self._wanted -= request.count
-        return answers
+        return [each for answer in answers for each in self.after_wait(answer, now)]
 
     @property
     def deadline(self) -> float | None:

@@ -10,7 +10,7 @@ import math
 
 from msgspec import Struct
 
-from corfu.messages import GetTail, GetToken, RelayAppend
+from corfu.messages import AnyRelayAppend, GetTail, GetToken
 from corfu.types import Address, RequestId
 
 
@@ -65,7 +65,7 @@ LEADER_WAIT_S = 0.25
 class LeaderWaiter(Struct, frozen=True):
     """A request that waits for a leader to be elected, with its sender and deadline."""
 
-    message: GetToken | RelayAppend | GetTail
+    message: GetToken | AnyRelayAppend | GetTail
     sender: Address
     until: float
 
@@ -82,7 +82,9 @@ class LeaderWaiters:
         """When the oldest request times out; None if none is waiting."""
         return next((waiter.until for waiter in self._waiting.values()), None)
 
-    def add(self, message: GetToken | RelayAppend | GetTail, sender: Address, now: float) -> bool:
+    def add(
+        self, message: GetToken | AnyRelayAppend | GetTail, sender: Address, now: float
+    ) -> bool:
         """Queue a request; return False if the queue is full."""
         if message.request in self._waiting:
             return True

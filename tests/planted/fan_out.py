@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from corfu.client.appends import write
 from corfu.client.settings import ClientSettings
+from corfu.sequencer.handlers.grants import RelayState
 from corfu.sequencer.handlers.relay import RelayHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.handlers import writes
@@ -37,12 +40,38 @@ RELAYED = sim_options(
     sequencer=SequencerSettings(clients_max=1),
 )
 
+_STALLING = replace(
+    RELAYED, spread_share=0.0, blocking_share=1.0, clients=3, appenders=4, seconds=1.5
+)
+
 BUGS = (
     Bug(
-        name="carried-again-by-a-leader-that-forgets",
-        broken="A leader does not remember its last relayed reply, and relays a retry again.",
+        name="only-the-last-relay-remembered",
+        broken="A leader drops the reply to a relay for which a stalling client still waits.",
+        edits=(edit(RelayState, "begin", ("if each < floor", "if planted(each < sequence)")),),
+        options=_STALLING,
+    ),
+    Bug(
+        name="forgotten-relay-repeated",
+        broken="A leader relays a late duplicate of a request whose reply it has dropped.",
         edits=(
-            edit(RelayHandler, "handle", ("relay_state.last(request.client)", "planted(None)")),
+            edit(RelayHandler, "handle", ("relay_state.is_forgotten(request)", "planted(False)")),
+        ),
+        options=replace(_STALLING, network=NetworkSettings(duplicate=0.5, delay_s_max=0.02)),
+    ),
+    Bug(
+        name="carried-again-by-a-leader-that-forgets",
+        broken="A leader does not remember its relayed replies, and relays a retry again.",
+        edits=(
+            edit(
+                RelayHandler,
+                "handle",
+                ("relay_state.relayed(request)", "planted(None)"),
+                (
+                    "relay_state.begin(request, message.oldest)",
+                    "(relay_state.begin(request, message.oldest) or True)",
+                ),
+            ),
         ),
         options=RELAYED,
     ),

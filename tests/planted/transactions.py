@@ -10,6 +10,7 @@ from corfu.client.settings import ClientSettings
 from corfu.formats.conditions import Condition
 from corfu.member import Worker
 from corfu.processing import Processor
+from corfu.sequencer.handlers import relay
 from corfu.sequencer.handlers.conditions import WriteMarks
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
@@ -78,7 +79,7 @@ BUGS = (
     _bug(
         "refusal-not-read",
         "After a refusal, the client raises its snapshot without reading the gap.",
-        *(TokenFetcher, "_take_if", "await condition.advance(until, entry.deadline)"),
+        *(TokenFetcher, "check_refusal", "await condition.advance(until, entry.deadline)"),
         "condition.snapshot = planted(until)",
     ),
     _bug(
@@ -87,6 +88,13 @@ BUGS = (
         *(Writer, "append", "self._cluster.retried()", "entry.condition = planted(None)"),
         network=LOSSY,
         client=ClientSettings(hole_timeout_s=0.005),
+    ),
+    _bug(
+        "relayed-without-check",
+        "The leader relays a stalling client's conditional entry without checking its reads.",
+        *(relay, "_token_request", "message.reads, hashes", "planted(0), hashes"),
+        blocking_share=1.0,
+        seconds=2.0,
     ),
     _bug(
         "stream-unmarked",

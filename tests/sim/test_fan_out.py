@@ -38,7 +38,7 @@ def test_simulate_fan_out_writes_break_no_rule(first: int, monkeypatch: pytest.M
     for seed in range(first, first + BATCH):
         mixed = {"spread_share": 0.5, "older_share": 0.3} if seed % 2 else {"spread_share": 1.0}
         if seed % 4 == 0:
-            mixed["native_share"] = 0.0
+            mixed |= {"native_share": 0.0, "blocking_share": 0.0}
         report = simulate(seed, replace(draw_without_streams(seed), **mixed))
         assert report.problem is None, f"seed {seed}: {report.problem}"
     assert offered >= BATCH // 4

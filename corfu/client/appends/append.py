@@ -39,12 +39,14 @@ from corfu.client.appends.packing import (
 )
 from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.relay import RelayWriter
+from corfu.client.appends.stalls import StallMonitor
 from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.appends.tokens import TokenFetcher, TokenRequest
 from corfu.client.appends.write import Inconclusive, Writer, ask_fill
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
 from corfu.client.gateway_level import check_large_allowed
+from corfu.client.process_info import ProcessInfo
 from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
 from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError, UsageError
 from corfu.formats.conditions import Condition
@@ -94,6 +96,7 @@ class Appender:
         wall_us: Callable[[], int],
         *,
         names: DirectoryClient,
+        process: ProcessInfo,
         here: Callable[[], bool],
         compiled: FastPathBinding | None = None,
         submit: Callable[..., object],
@@ -106,6 +109,7 @@ class Appender:
             ids: Generator of entry ids.
             wall_us: Returns Unix time in microseconds.
             names: Resolves stream names to ids.
+            process: Describes the process, for the diagnosis of its stalls.
             here: Returns True if the caller runs in the log's event loop.
             compiled: The fast path, or None to do everything in Python.
             submit: `Log.submit`, the fallback for records that the fast path cannot take.
@@ -145,7 +149,10 @@ class Appender:
         self._tasks: set[asyncio.Task[None]] = set()
         self._tokens = TokenFetcher(cluster, self._spawn, self._fill_unused)
         self._features = FeatureCache(cluster, self._spawn, self._update_fast_path_relay)
-        self._relay = RelayWriter(cluster, self._tokens, self._features)
+        self._stalls = StallMonitor(
+            cluster, process, self._spawn, self._update_fast_path_relay, self._sync_fast_path
+        )
+        self._relay = RelayWriter(cluster, self._tokens, self._features, self._stalls)
         self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features)
         self._large_writer = LargeWriter(
             cluster, self._tokens, self._features, ids, self._begin_part
@@ -176,6 +183,7 @@ class Appender:
                 bytes_target=self._entry_bytes_target,
                 resolve=partial(self._resolver.prefetch, on_failure=self._take_over_queue),
                 wake=self._flush_in,
+                on_sent=self._stalls.on_sent,
                 on_completed=self._on_fast_path_completed,
                 handed_over=self._take_over,
                 otherwise=submit,
@@ -362,9 +370,9 @@ class Appender:
     def _begin_entry_if(
         self, body: bytes, condition: Condition, deadline: float, future: asyncio.Future[Position]
     ) -> None:
-        # A conditional entry is never relayed, so only Python can send it to all units at once.
+        # Only a stalling client relays a conditional entry, and only Python can fan it out.
         fans_out = self._features.fan_out_pays and len(body) <= FAN_OUT_BYTES_MAX and self.is_idle
-        fast_path = None if fans_out else self._fast_path
+        fast_path = None if fans_out and not self._stalls.relays else self._fast_path
         if fast_path is not None and fast_path.put_entry(body, deadline, future, condition):
             fast_path.pump()
         else:
@@ -451,6 +459,7 @@ class Appender:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
         self._deadlines.cancel()
+        self._stalls.close()
         if self._fast_path is not None:
             self._fast_path.close()
         self._notify_if_room()
@@ -463,6 +472,7 @@ class Appender:
         """Fail all appends immediately after a fatal error, whose description is `why`."""
         fast_path, self._fast_path = self._fast_path, None
         self._closing = True
+        self._stalls.close()
         if fast_path is not None:
             self._completed = self._completed.plus(*fast_path.client.stats())
             fast_path.close()
@@ -658,6 +668,7 @@ class Appender:
         self._entries[entry] = len(entry.body)
         self._bytes_in_flight += len(entry.body)
         entry.task = self._spawn(self._append_entry(entry))
+        self._stalls.on_sent(self._endpoint.now())
 
     # Cooperation with the fast path.
 
@@ -668,22 +679,25 @@ class Appender:
             self._sync_fast_path()
 
     def _update_fast_path_relay(self) -> None:
-        """Enable relayed appends in the fast path while they pay off for all chains."""
+        """Enable relayed appends in the fast path while they pay off, or the client stalls."""
         if self._fast_path is None:
             return
-        if not self._features.fan_out_pays:
-            self._fast_path.client.stop_relaying()
-        elif self._features.can_relay:
+        client, is_stalling = self._fast_path.client, self._stalls.relays
+        if is_stalling or self._features.can_relay:
             layout = self._cluster.layout
             chains = layout.open_segment.chains
-            self._fast_path.client.start_relaying(layout.epoch, chains, self._features.max_rtt_s)
+            client.start_relaying(layout.epoch, chains, self._features.max_rtt_s, is_stalling)
+        else:
+            client.stop_relaying()
 
     def _on_fast_path_completed(self, offset: Offset, queued: bool) -> None:
         """Handle completed fast-path entries, the last of which is at `offset`.
 
         This is the counterpart of `_complete`.
         """
-        if self.is_idle:
+        is_idle = self.is_idle
+        self._stalls.on_completed(is_idle=is_idle)
+        if is_idle:
             self._features.probe_chain(offset)
         if queued or self._queue.packed:
             self._flush()
@@ -728,9 +742,12 @@ class Appender:
         if refused_until is not None:
             entries[0].refused_until = refused_until
         elif request is not None and layout is not None and relayed is not None:
-            first, any_unit_replied = relayed
-            entries[0].take_over_relay(RelayRequest(request, layout, first), granted)
-            if granted is not None:
+            first, any_unit_replied, is_stalling = relayed
+            entries[0].take_over_relay(RelayRequest(request, layout, first, is_stalling), granted)
+            if granted is None:
+                # The leader must keep its reply, even if other requests precede the repetition.
+                self._tokens.pending.add(request.sequence)
+            else:
                 self._relay.record_timeout(any_unit_replied=any_unit_replied)
         elif granted is not None:
             entries[0].take_over(granted, request)
@@ -742,15 +759,15 @@ class Appender:
         entry.started = True
         began = self._endpoint.now()
         try:
-            offset = None
+            offset: Offset | None
             if isinstance(entry, LargeEntry):
                 offset = await self._large_writer.append(entry, self._on_token)
-            elif entry.relay_request is not None or self._relay.should_relay(entry):
+            else:
                 offset = await self._relay.append(entry)
             if offset is None:
                 if entry in self._awaiting_token:
                     await self._take_first_token(entry)
-                offset = await self._writer.append(entry)
+                offset = await self._writer.append(entry, self._relay.append_if_stalling)
         except (AppendError, UsageError) as error:
             self._fail(entry, error)
         except asyncio.CancelledError:
@@ -815,6 +832,7 @@ class Appender:
         if entry is self._large:
             self._large = None
         self._bytes_stalled -= self._stalled.pop(entry, 0)
+        self._stalls.on_completed(is_idle=self.is_idle)
         self._sync_fast_path()
         self._on_progress()
 

@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from corfu.client.appends.packing import Call, GrantedToken
+from corfu.client.appends.stalls import STALL_S_MIN
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
@@ -39,6 +40,9 @@ _IDS = 64
 
 _TIMER_SLACK_S = 0.0005
 """uvloop rounds timers to milliseconds."""
+
+_POLL_S = 0.002
+"""A delay during which the event loop reads its sockets."""
 
 
 class FastPathEndpoint(Endpoint, Protocol):
@@ -81,14 +85,15 @@ class Handover(NamedTuple):
 
     `request` is the request in flight. If a token was `granted`, that request is a Write, so the
     entry may already be in the log. The same holds if `relayed` is set. It gives the lowest offset
-    that the relayed entry can have, and whether any unit has confirmed it. `layout` is the one
-    in which `request` was sent. `refused_until` is from the leader's `MayHaveChanged`.
+    that the relayed entry can have, whether any unit has confirmed it, and
+    `RelayRequest.is_stalling`. `layout` is the one in which `request` was sent.
+    `refused_until` is from the leader's `MayHaveChanged`.
     """
 
     entries: list[tuple[EntryId, bytes, list[Call], Condition | None]]
     granted: GrantedToken | None
     request: RequestId | None
-    relayed: tuple[Offset, bool] | None
+    relayed: tuple[Offset, bool, bool] | None
     layout: Layout | None
     refused_until: Offset | None
 
@@ -113,6 +118,7 @@ class FastPathAppender:
         bytes_target: Callable[[], int],
         resolve: Callable[[str, float], None],
         wake: Callable[[float], None],
+        on_sent: Callable[[float], None],
         on_completed: Callable[[Offset, bool], None],
         handed_over: Callable[[list[Handover], list[Call]], None],
         otherwise: Callable[..., object],
@@ -131,6 +137,7 @@ class FastPathAppender:
             bytes_target: Returns the size of the next entry, before compression.
             resolve: Starts to look up or create a stream, with a deadline.
             wake: Schedules a call of `pump` after the given number of seconds.
+            on_sent: Called with the time at which requests were sent.
             on_completed: Called when entries have completed, with the offset of the last one and
                 whether more records are queued.
             handed_over: Receives the entries and queued calls that Python must continue.
@@ -144,6 +151,7 @@ class FastPathAppender:
         self._bytes_target = bytes_target
         self._new_ids = new_ids
         self._wall_us = wall_us
+        self._on_sent = on_sent
         self._on_completed = on_completed
         self._wake_later = wake
         self._handed_over = handed_over
@@ -267,6 +275,7 @@ class FastPathAppender:
             self._endpoint.release(self._fast_handler)
             if self._names_streams is None:
                 self._tokens.naming.probe_leader()
+            self._on_sent(now)
         if client.needs_attention(self._timer_at):
             self._service()
 
@@ -343,7 +352,7 @@ class FastPathAppender:
                     ],
                     granted,
                     request,
-                    None if relayed is None else (Offset(relayed[0]), relayed[1]),
+                    None if relayed is None else (Offset(relayed[0]), *relayed[1:]),
                     None if request is None else self._layouts[epoch],
                     None if refused_until is None else Offset(refused_until),
                 )
@@ -370,6 +379,13 @@ class FastPathAppender:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
 
     def _tick(self) -> None:
+        if self._endpoint.now() - self._timer_at < STALL_S_MIN:
+            self._expire()
+        else:
+            # After a stall the replies are probably in the socket, and uvloop runs timers first.
+            self._timer = asyncio.get_running_loop().call_later(_POLL_S, self._expire)
+
+    def _expire(self) -> None:
         self._timer, self._timer_at = None, math.inf
         if self.client.tick(self._endpoint.now()):
             self._endpoint.release(self._fast_handler)

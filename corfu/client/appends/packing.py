@@ -340,12 +340,14 @@ class GrantedToken(Struct, frozen=True):
 class RelayRequest(Struct, frozen=True):
     """The request that sent an entry to the leader for relaying (`corfu.client.appends.relay`).
 
-    `first` is the lowest offset that the entry can have been given in the layout's epoch.
+    `first` is the lowest offset that the entry can have been given in the layout's epoch. With
+    `is_stalling`, the request is a `RelayAppendIf`.
     """
 
     request: RequestId
     layout: Layout
     first: Offset
+    is_stalling: bool
 
 
 class OutgoingEntry:
@@ -362,7 +364,7 @@ class OutgoingEntry:
         offered: Later units of the chain may have received it without going through the head.
         relay_request: The unanswered request with which it was sent to the leader.
         condition: What the leader must check for each of its tokens, if anything.
-        refused_until: The `until` of a `MayHaveChanged` that the fast path has received for it.
+        refused_until: The `until` of a `MayHaveChanged` that has not been checked yet.
         last_error: The most recent reason for delay, for error messages.
     """
 

@@ -4,6 +4,9 @@ The leader forwards it to all units of the chain, which reply directly to the cl
 and a half round trips. If a message is lost, the client continues as it would after a fan-out write
 (`corfu.client.appends.fan_out`).
 
+A distant client relays single entries to save time. A client that keeps stalling relays all small
+entries, because it then need not run between the grant and the write (`stalls.py`).
+
 Until the leader replies, the entry may be stored at an offset that the client does not know. The
 client therefore repeats the request until it gets a reply. If the epoch ends first, the client
 fills every offset that the entry could have been given and searches them for it.
@@ -16,24 +19,27 @@ from collections.abc import Callable, Iterator
 
 from corfu.client.appends.fan_out import FeatureCache
 from corfu.client.appends.packing import GrantedToken, OutgoingEntry, RelayRequest
+from corfu.client.appends.stalls import StallMonitor
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Inconclusive, describe_reply, offset_state_in
 from corfu.client.cluster import Cluster
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.layout import Layout, Unit
 from corfu.messages import (
-    RELAY_OFFSETS_MAX,
+    RELAY_BYTES_MAX,
     AlreadyWritten,
+    AnyRelayAppend,
     Fill,
     Filled,
     Grant,
+    MayHaveChanged,
     Message,
     Refused,
     Rejected,
-    RelayAppend,
     Relayed,
     Stored,
     WrongEpoch,
+    relay_end,
 )
 from corfu.ports import UnansweredError
 from corfu.types import Epoch, Offset, State, Token, UnitId
@@ -44,6 +50,30 @@ _SILENT_RELAYS_MAX = 2
 The units then probably cannot reach the client at the address that the leader sees, as happens
 behind some firewalls.
 """
+
+_STALLING_BYTES_S = 1 << 20
+"""A stalling client that appends more than this per second writes its entries itself."""
+
+_STALLING_BURST_BYTES = _STALLING_BYTES_S / 4
+
+_STALLING_ACK_S = 0.05
+"""A stalling client waits at least this long for the units, whose distance it cannot measure."""
+
+
+class _RelayBudget:
+    """Rate limit of a stalling client's relays.
+
+    Entries above the limit count too, so that a bulk producer relays nothing.
+    """
+
+    def __init__(self) -> None:
+        self._used_bytes = self._counted_at = 0.0
+
+    def admits(self, size: int, now: float) -> bool:
+        """Count an entry, and return True if it is within the limit."""
+        used = max(0.0, self._used_bytes - (now - self._counted_at) * _STALLING_BYTES_S)
+        self._used_bytes, self._counted_at = min(used + size, 2 * _STALLING_BURST_BYTES), now
+        return self._used_bytes <= _STALLING_BURST_BYTES
 
 
 class _RelayReplies:
@@ -98,6 +128,8 @@ class _RelayReplies:
                 # A unit sent this, so the leader has relayed the entry to it.
                 self._entry.last_error = f"a unit answered {type(message).__name__}"
                 self.set_offset(message.offset)
+            case MayHaveChanged() if message.epoch == epoch:
+                self.sent, self._entry.refused_until = False, message.until
             case Rejected() if message.epoch == epoch:
                 self.sent = False
                 self._entry.last_error = f"the leader refused tokens: {message.reason.name}"
@@ -114,22 +146,26 @@ class _RelayReplies:
 
 
 class RelayWriter:
-    """Appends entries through the leader, when that is faster and the network allows it."""
+    """Appends entries through the leader, when that is faster or the client keeps stalling."""
 
-    def __init__(self, cluster: Cluster, tokens: TokenFetcher, features: FeatureCache) -> None:
+    def __init__(
+        self, cluster: Cluster, tokens: TokenFetcher, features: FeatureCache, stalls: StallMonitor
+    ) -> None:
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._tokens = tokens
         self._features = features
+        self._stalls = stalls
+        self._budget = _RelayBudget()
         self._epoch = Epoch(0)
         self._silent_relays = 0
         # Smoothed delay between the leader's reply and the last unit's, and its variation.
         self._lag_s = 0.0
         self._lag_variation_s = 0.0
 
-    def should_relay(self, entry: OutgoingEntry) -> bool:
-        """Return True if the entry should be relayed."""
-        if entry.condition is not None:
+    def _is_faster(self, entry: OutgoingEntry) -> bool:
+        """Return True if the entry should be relayed to save a round trip."""
+        if entry.condition is not None or self._stalls.relays or not self._tokens.may_relay(entry):
             return False
         if not (entry.alone and entry.granted is None and self._features.should_relay(entry)):
             return False
@@ -150,28 +186,62 @@ class RelayWriter:
             )
 
     async def append(self, entry: OutgoingEntry) -> Offset | None:
-        """Relay an entry and return its offset.
+        """Relay an entry if that is useful, and return its offset.
 
         Returns None if the entry must be appended with an ordinary write, using the token that it
         may have been granted by now.
 
         Raises:
             AppendUnknownError: The deadline passed before the outcome was known.
+            NotAppendedError: The entry's condition has failed.
         """
-        endpoint, cluster = self._endpoint, self._cluster
         # If the fast path has already sent the entry, repeat the same request.
-        relay = entry.relay_request or RelayRequest(
-            endpoint.new_request(), cluster.layout, cluster.tail
+        relay, entry.relay_request = entry.relay_request, None
+        if relay is None and self._is_faster(entry):
+            relay = self._new_request(is_stalling=False)
+        if relay is not None and (offset := await self._relay(entry, relay)) is not None:
+            return offset
+        return await self.append_if_stalling(entry)
+
+    async def append_if_stalling(self, entry: OutgoingEntry) -> Offset | None:
+        """Like `append`, but relay only while this client keeps stalling."""
+        while self._stalls.relays and entry.granted is None:
+            await self._tokens.check_refusal(entry)
+            if not self._admits(entry):
+                break
+            offset = await self._relay(entry, self._new_request(is_stalling=True))
+            if entry.refused_until is None:
+                return offset
+        return None
+
+    def _admits(self, entry: OutgoingEntry) -> bool:
+        now = self._endpoint.now()
+        size = len(entry.body) + (0 if entry.condition is None else len(entry.condition.hashes))
+        return (
+            self._stalls.relays
+            and self._cluster.leader is not None
+            and now < entry.deadline
+            and size <= RELAY_BYTES_MAX
+            and self._budget.admits(size, now)
+            and self._tokens.may_relay(entry)
         )
-        entry.relay_request = None
+
+    def _new_request(self, *, is_stalling: bool) -> RelayRequest:
+        cluster = self._cluster
+        return RelayRequest(self._endpoint.new_request(), cluster.layout, cluster.tail, is_stalling)
+
+    async def _relay(self, entry: OutgoingEntry, relay: RelayRequest) -> Offset | None:
+        endpoint, cluster = self._endpoint, self._cluster
         message = self._tokens.relay_message(entry, relay)
         replies = _RelayReplies(entry, relay.layout, endpoint.now)
-        # From now on the entry may be stored at this offset or a slightly higher one.
+        # From now on the entry may be stored at this offset or a higher one.
         entry.unsettled, entry.offered = relay.first, True
         entry.last_error = "the leader did not answer"
         began = endpoint.now()
         budget_s = min(cluster.settings.replica_budget_s, entry.deadline - began)
         gap_s = self._lag_s + 4 * self._lag_variation_s
+        if relay.is_stalling:
+            gap_s = max(gap_s, _STALLING_ACK_S)
         try:
             if cluster.leader is not None and budget_s > 0:
                 with contextlib.suppress(UnansweredError):
@@ -207,7 +277,8 @@ class RelayWriter:
     def record_timeout(self, *, any_unit_replied: bool) -> None:
         """Record that not all units replied in time, and whether any unit did."""
         self._reset_if_new_epoch()
-        self._silent_relays = 0 if any_unit_replied else self._silent_relays + 1
+        is_reachable = any_unit_replied or self._stalls.relays
+        self._silent_relays = 0 if is_reachable else self._silent_relays + 1
 
     def _record_success(self, replies: _RelayReplies) -> None:
         self._silent_relays = 0
@@ -221,7 +292,7 @@ class RelayWriter:
             self._lag_s += (lag_s - self._lag_s) / 8
 
     async def _resolve_token(
-        self, entry: OutgoingEntry, message: RelayAppend, replies: _RelayReplies
+        self, entry: OutgoingEntry, message: AnyRelayAppend, replies: _RelayReplies
     ) -> None:
         """Repeat the request until the token is known, or search for the entry in a new epoch.
 
@@ -255,7 +326,7 @@ class RelayWriter:
         )
 
     async def _search_by_filling(
-        self, entry: OutgoingEntry, message: RelayAppend
+        self, entry: OutgoingEntry, message: AnyRelayAppend
     ) -> Offset | Inconclusive | None:
         """Fill every offset that the entry could have been given, and search them for it.
 
@@ -264,7 +335,7 @@ class RelayWriter:
         """
         cluster, layout = self._cluster, self._cluster.layout
         budget_s = cluster.settings.unit_budget_s
-        end = Offset(min(message.offset + RELAY_OFFSETS_MAX, layout.first_offset))
+        end = Offset(min(relay_end(message), layout.first_offset))
         for start, stop, head in _chain_ranges(layout, message.offset, end):
             if head is None:
                 # The chain was abandoned, so its contents are lost.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import struct
 from collections import deque
 from collections.abc import Callable
 
@@ -19,6 +20,7 @@ from corfu.formats.token_streams import (
 )
 from corfu.layout import Layout
 from corfu.messages import (
+    AnyRelayAppend,
     GetToken,
     GetTokenIf,
     Grant,
@@ -26,6 +28,7 @@ from corfu.messages import (
     Rejected,
     Rejection,
     RelayAppend,
+    RelayAppendIf,
 )
 from corfu.types import Offset, RequestId, Token
 
@@ -116,6 +119,8 @@ class TokenFetcher:
         """Sequence numbers of requests in flight. The leader forgets replies to older ones."""
         self._taken_over: dict[OutgoingEntry, asyncio.Future[GrantedToken | None]] = {}
         self._scheduled = False
+        self._unsent = 0
+        """Number of requests whose tasks have not started."""
         self._replied_at = -math.inf
 
     async def take(self, entry: OutgoingEntry) -> GrantedToken | None:
@@ -126,7 +131,7 @@ class TokenFetcher:
         conditional entry, it raises ChangedError or NotAppendedError if the condition fails.
         """
         if entry.condition is not None:
-            return await self._take_if(entry, entry.condition)
+            return await self._take_if(entry)
         future = self._taken_over.pop(entry, None)
         if future is None:
             future = asyncio.get_running_loop().create_future()
@@ -137,30 +142,39 @@ class TokenFetcher:
                 asyncio.get_running_loop().call_soon(self._ask_for_waiting)
         return await self._granted(future)
 
-    async def _take_if(self, entry: OutgoingEntry, condition: Condition) -> GrantedToken | None:
+    async def _take_if(self, entry: OutgoingEntry) -> GrantedToken | None:
         """Rule `every-token-checked`: each token of a conditional entry is requested here.
 
-        Only the first request may come from the fast path, with the same condition.
+        The requests of the fast path and of relayed appends carry the same condition.
         """
         while True:
-            until, entry.refused_until = entry.refused_until, None
-            if until is None:
-                future = self._taken_over.pop(entry, None)
-                if future is None:
-                    future = asyncio.get_running_loop().create_future()
-                    self._spawn(self._get([(entry, future)]))
-                try:
-                    return await self._granted(future)
-                except _MayHaveChangedError as refusal:
-                    until = refusal.until
-            self._cluster.saw(Offset(until - 1))
-            entry.last_error = f"the offsets below {until} were still being checked for changes"
+            await self.check_refusal(entry)
+            future = self._taken_over.pop(entry, None)
+            if future is None:
+                future = asyncio.get_running_loop().create_future()
+                self._spawn(self._get([(entry, future)]))
             try:
-                await condition.advance(until, entry.deadline)
-            except AppendError:
-                raise
-            except CorfuError as error:
-                raise NotAppendedError(f"its condition could not be checked: {error}") from error
+                return await self._granted(future)
+            except _MayHaveChangedError as refusal:
+                entry.refused_until = refusal.until
+
+    async def check_refusal(self, entry: OutgoingEntry) -> None:
+        """Check the log if the leader has refused an entry's condition. Raises as `take` does."""
+        until, entry.refused_until = entry.refused_until, None
+        if until is None or (condition := entry.condition) is None:
+            return
+        self._cluster.saw(Offset(until - 1))
+        entry.last_error = f"the offsets below {until} were still being checked for changes"
+        try:
+            await condition.advance(until, entry.deadline)
+        except AppendError:
+            raise
+        except CorfuError as error:
+            raise NotAppendedError(f"its condition could not be checked: {error}") from error
+
+    def may_relay(self, entry: OutgoingEntry) -> bool:
+        """Return False if the entry has a token request, or a relay would overtake others'."""
+        return entry not in self._taken_over and not (self._waiting or self._unsent)
 
     async def _granted(self, future: asyncio.Future[GrantedToken | None]) -> GrantedToken | None:
         try:
@@ -179,13 +193,17 @@ class TokenFetcher:
         self.pending.add(pending.request.sequence)
         self._spawn(self._get(waiters, pending))
 
-    def relay_message(self, entry: OutgoingEntry, relay: RelayRequest) -> RelayAppend:
+    def relay_message(self, entry: OutgoingEntry, relay: RelayRequest) -> AnyRelayAppend:
         """Return the message that relays `entry`. Call `answered` when it is finished."""
         self.pending.add(relay.request.sequence)
         reports = (self._oldest(), *self.statistics.take())
-        return RelayAppend(
-            relay.request, relay.layout.epoch, relay.first, *reports, entry.id, entry.body
-        )
+        fields = (relay.request, relay.layout.epoch, relay.first, *reports, entry.id)
+        if (condition := entry.condition) is not None:
+            hashes = struct.unpack(f">{len(condition.hashes) // 8}Q", condition.hashes)
+            return RelayAppendIf(*fields, condition.snapshot, condition.reads, hashes, entry.body)
+        if relay.is_stalling:
+            return RelayAppendIf(*fields, Offset(0), 0, (), entry.body)
+        return RelayAppend(*fields, entry.body)
 
     def answered(self, request: RequestId) -> None:
         """Record that a request is no longer in flight."""
@@ -202,7 +220,12 @@ class TokenFetcher:
         count_max = self._cluster.settings.tokens_per_request_max
         while self._waiting:
             count = min(len(self._waiting), count_max)
-            self._spawn(self._get([self._waiting.popleft() for _ in range(count)]))
+            self._unsent += 1
+            self._spawn(self._get_unsent([self._waiting.popleft() for _ in range(count)]))
+
+    async def _get_unsent(self, waiters: list[_Waiter]) -> None:
+        self._unsent -= 1
+        await self._get(waiters)
 
     async def _get(self, waiters: list[_Waiter], pending: TokenRequest | None = None) -> None:
         """Request tokens until every waiter has one, is cancelled or has timed out.

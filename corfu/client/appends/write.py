@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TypeVar, assert_never
 
 from msgspec import Struct
@@ -47,6 +47,9 @@ from corfu.runtime.event_loop import background_task
 from corfu.types import JUNK_ID, Digest, Epoch, Offset, State, Token
 
 T = TypeVar("T")
+
+Relay = Callable[[OutgoingEntry], Awaitable[Offset | None]]
+"""See `RelayWriter.append_if_stalling`."""
 
 _REFRESH_FACTOR = 4.0
 _BUDGET_FACTOR = 8.0
@@ -210,8 +213,8 @@ class Writer:
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
 
-    async def append(self, entry: OutgoingEntry) -> Offset:
-        """Append `entry` exactly once and return its offset.
+    async def append(self, entry: OutgoingEntry, relay: Relay | None = None) -> Offset:
+        """Append `entry` exactly once and return its offset. Each retry tries `relay` first.
 
         Raises:
             NotAppendedError: The deadline passed, and the entry is not in the log and never will
@@ -235,6 +238,8 @@ class Writer:
                 # Back off after losing to a fill, or writers that are slower than readers' fills
                 # would only make more holes. A write interrupted by a failover lost no race.
                 await self._endpoint.sleep(backoff.next_s())
+            if relay is not None and (offset := await relay(entry)) is not None:
+                return offset
 
     async def append_at(self, entry: OutgoingEntry, granted: GrantedToken) -> bool:
         """Write `entry` with one token. Return False if the offset will never hold it.

@@ -57,6 +57,7 @@ ENDLESS = (
     "FanOutWrite",
     "Offer",
     "RelayAppend",
+    "RelayAppendIf",
     "Deliver",
     "Accept",
     "StateIs",

@@ -63,10 +63,15 @@ async def test_conditional_entry_shares_no_token_request(fast_path):
 
 
 @pytest.mark.rule("every-token-checked")
-@pytest.mark.parametrize(("is_conditional", "name"), [(False, "RelayAppend"), (True, "GetTokenIf")])
-async def test_only_a_plain_entry_is_relayed(fast_path, is_conditional, name):
+@pytest.mark.parametrize(
+    ("is_stalling", "is_conditional", "name"),
+    [(False, False, "RelayAppend"), (False, True, "GetTokenIf"), (True, True, "RelayAppendIf")],
+)
+async def test_only_a_stalling_client_relays_a_conditional_entry(
+    fast_path, is_stalling, is_conditional, name
+):
     world = World(fast_path)
-    world.client.start_relaying(1, [[1, 2]], 0.01)
+    world.client.start_relaying(1, [[1, 2]], 0.01, is_stalling)
     put(world, is_conditional=is_conditional)
     assert [type(asked).__name__ for _, asked in world.pump()] == [name]
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.messages import GetToken, RelayAppend
+from corfu.messages import GetToken, RelayAppend, RelayAppendIf
 from corfu.sequencer.handlers import grants as fallback
 from corfu.sequencer.handlers.relay import RelayHandler
 from corfu.sequencer.handlers.tokens import TokenHandler
@@ -23,8 +24,13 @@ REQUESTS = st.builds(
 )
 
 
-def relay_append(request, epoch=LAYOUT.epoch, first=10, oldest=0, write_p99_us=0, size=100):
+def relay_append(
+    request, epoch=LAYOUT.epoch, first=10, oldest=0, write_p99_us=0, size=100, condition=None
+):
     entry_id = EntryId(b"i" * 16)
+    if condition is not None:
+        fields = (request, epoch, Offset(first), oldest, write_p99_us, 0, 1, entry_id)
+        return RelayAppendIf(*fields, *condition, bytes(size))
     return RelayAppend(
         request, epoch, Offset(first), oldest, write_p99_us, 0, 1, entry_id, bytes(size)
     )
@@ -38,6 +44,8 @@ RELAY_APPENDS = st.builds(
     oldest=st.integers(0, 3),
     write_p99_us=st.integers(0, 5000),
     size=st.sampled_from([0, 30, 100, 1000]),
+    condition=st.none()
+    | st.tuples(st.integers(9, 14), st.integers(0, 1), st.sampled_from([(), (1, 1), (1, 2)])),
 )
 TOKENS = st.builds(
     GetToken, REQUESTS, st.just(LAYOUT.epoch), st.sampled_from([1, 3, 40]), *[st.just(0)] * 4
@@ -62,7 +70,7 @@ class Leader:
 
     def ask(self, message, now):
         """Return the messages sent for a request, and the reservation that follows."""
-        handler = self.relays if isinstance(message, RelayAppend) else self.tokens
+        handler = self.tokens if isinstance(message, GetToken) else self.relays
         answers = handler.handle(message, SENDER, now, paused=False)
         return [(as_bytes(each.message), each.to) for each in answers], self.tokens.reserve(now)
 
@@ -90,10 +98,22 @@ def test_leader_sends_the_same_messages_with_the_fast_path(fast_path, steps):
         assert one.grants.next == other.grants.next
 
 
-def test_small_entry_never_reaches_python(fast_path):
+@pytest.mark.parametrize("condition", [None, (0, 0, ()), (0, 0, (7,))])
+def test_small_entry_never_reaches_python(fast_path, condition):
     leader, front = Leader(fast_path), FastPathFront(fast_path)
     for sequence in range(20):
-        message = relay_append(RequestId(Incarnation(bytes(16)), sequence))
+        message = relay_append(RequestId(Incarnation(bytes(16)), sequence), condition=condition)
         for _ in range(2):
             assert front.sent(leader.tokens.active_handler(), message, SENDER, 0.0)
     assert (leader.tokens.next, front.plain) == (30, 40)
+
+
+@pytest.mark.rule("carried-once")
+@pytest.mark.parametrize("is_native", [False, True])
+def test_request_that_did_not_fit_in_the_table_is_never_admitted(fast_path, is_native):
+    table, client = (fast_path if is_native else fallback).RelayState(0.0), Incarnation(bytes(16))
+    most = fallback._CLIENT_REPLIES_MAX
+    assert all(table.begin(RequestId(client, sequence), 0) for sequence in range(most))
+    assert not table.begin(RequestId(client, most), 0)
+    assert table.begin(RequestId(client, most + 1), most)
+    assert not table.begin(RequestId(client, most), most)

@@ -69,6 +69,9 @@ LOAD_SHARE, STORM_SHARE = 0.3, 0.02
 READ_BYTE_S = 100e-9
 """CPU time per byte that is read without the fast path: 20 us for an entry of 100 bytes."""
 
+BLOCKING_SHARE = 0.2
+"""Fraction of the seeds in which clients block their event loops."""
+
 FAN_OUT_SHARE = 0.5
 """Fraction of the seeds in which clients use fan-out writes."""
 
@@ -343,7 +346,9 @@ def with_storms(options: Options) -> Options:
 
 
 def _with_fan_out(seed: int, options: Options) -> Options:
-    """Enable fan-out writes for some seeds."""
+    """Enable fan-out writes, and the relays of stalling clients, for some seeds."""
+    if generator("blocking-share", seed).random() < BLOCKING_SHARE:
+        options = replace(options, blocking_share=0.7)
     rng = generator("spreads", seed)
     if rng.random() >= FAN_OUT_SHARE:
         return options

@@ -252,7 +252,7 @@ class SimDatagrams:
         self._backlog = backlog + 1.0
         network.counters.delivered += 1
         process = self._context.get(GROUP)
-        if process is not None and (process.paused or process.killed):
+        if process is not None and (process.paused or process.busy or process.killed):
             # The fast path replies within this callback, so it must wait for its process too.
             network.loop.call_soon(self._receive_late, data, source, context=self._context)
         else:

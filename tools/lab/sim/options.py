@@ -200,6 +200,9 @@ class Options:
     spread_share: float = 0.0
     """Fraction of the clients that use fan-out writes for small entries."""
 
+    blocking_share: float = 0.0
+    """Fraction of the clients whose event loop keeps blocking, so that they relay their appends."""
+
     older_share: float = 0.0
     """Fraction of the server processes without support for fan-out writes or relayed appends."""
 

@@ -48,11 +48,12 @@ from corfu.types import (
     UnitId,
 )
 
+from .blocked_loops import block_repeatedly
 from .cpu import FAST_PATH_SPEEDUP, SimCpu
 from .disk import Crashed, SimDisk
 from .disk_worker import DiskLatency, SimDiskWorker
 from .invariants import RuleBroken, reports_violation, unit_without_mark
-from .loop import ProcessTasks, VirtualLoop
+from .loop import GROUP, ProcessTasks, VirtualLoop
 from .name_server import SimNameServer
 from .network import SimDatagrams, SimNetwork
 from .options import RELIABLE_NETWORK, Options
@@ -75,6 +76,7 @@ class World:
         """Returns pseudo-random bytes derived from the seed. They never repeat within a run."""
         # Separate generators, so that a seed has the same faults with and without the fast path.
         self._native_rng = generator("lanes", seed)
+        self._blocking_rng = generator("blocking", seed)
         self._fan_out_rng = generator("ways", seed)
         self.network = SimNetwork(self.loop, generator("network", seed), RELIABLE_NETWORK)
         self.name_server = SimNameServer(self.loop, generator("names", seed))
@@ -249,6 +251,9 @@ class World:
         key = self.client_key(role)
         driver = self.open_driver(module, key, long_bursts=long_bursts)
         self.log_drivers.append(driver)
+        process, rng = GROUP.get(), self._blocking_rng
+        if process is not None and rng.random() < self.options.blocking_share:
+            block_repeatedly(self.loop, process, rng, self.options.seconds)
         settings = replace(
             self.options.client,
             ordered=ordered,

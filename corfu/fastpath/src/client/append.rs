@@ -6,8 +6,8 @@
 //! over to Python, which continues from the same state. Queued calls stay here meanwhile, so the
 //! next entry takes the fast path again.
 //!
-//! Rule `every-token-checked`: a conditional entry has a token request of its own, and is never
-//! relayed. It gets at most one token here, and Python requests any further one.
+//! Rule `every-token-checked`: a conditional entry has a token request of its own. It gets at
+//! most one token here, and Python requests any further one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::{from_fn, once};
@@ -25,7 +25,7 @@ use crate::link::peer::{LinkSettings, Peer};
 use crate::link::token_messages::{
     GRANT, GetToken, Grant, MAY_HAVE_CHANGED, MayHaveChanged, TokenRequest,
 };
-use crate::sequencer::relay::{RELAYED, RelayAppend};
+use crate::sequencer::relay::RELAYED;
 use crate::token_streams::union_of;
 
 const OFFSET_MAX: u64 = (1 << 63) - 1;
@@ -115,9 +115,9 @@ pub struct Handover<C> {
     pub request: Option<u64>,
     /// The token. If it is None, any request in flight asks for one token per entry.
     pub token: Option<Token>,
-    /// For a relayed entry, the lowest offset that it may have been assigned, and whether any unit
-    /// has replied. Such an entry may already be in the log.
-    pub relayed: Option<(u64, bool)>,
+    /// For a relayed entry, the lowest offset that it may have been assigned, whether any unit has
+    /// replied, and whether the request was a `RelayAppendIf`. The entry may already be in the log.
+    pub relayed: Option<(u64, bool, bool)>,
     /// For a conditional entry that the leader has refused, the `until` of its `MayHaveChanged`.
     pub refused_until: Option<u64>,
     /// The entries, in order.
@@ -150,6 +150,15 @@ impl<C> Step<C> {
                 entries.iter().map(|(_, entry)| entry.deadline()).fold(f64::INFINITY, f64::min)
             }
             Step::Write { entry, .. } | Step::Relay(PendingRelay { entry, .. }) => entry.deadline(),
+        }
+    }
+
+    /// Returns true if this step waits for the leader to check a condition.
+    fn awaits_check(&self) -> bool {
+        match self {
+            Step::Token(entries) => entries[0].1.condition.is_some(),
+            Step::Relay(relay) => relay.entry.condition.is_some() && relay.token.is_none(),
+            Step::Write { .. } => false,
         }
     }
 
@@ -378,7 +387,7 @@ impl<C> Client<C> {
     /// Returns true if a small entry would be relayed now, provided that no other is in flight.
     pub fn relays(&self) -> bool {
         let (relay_route, view) = (self.relay_route.as_ref(), self.view.as_ref());
-        relay_route.zip(view).is_some_and(|(relay_route, view)| relay_route.accepts(view.epoch, 0))
+        relay_route.zip(view).is_some_and(|(relay_route, view)| relay_route.is_usable(view.epoch))
     }
 
     /// Returns true if the leader is known to be near.
@@ -448,11 +457,23 @@ impl<C> Client<C> {
             return self.hand_over_complete();
         };
         let alone = self.entries + self.python_load.0 == 1;
-        let mut complete = std::mem::take(&mut self.complete).into_iter().peekable();
-        while let Some(first) = complete.next() {
+        let mut relay_route = self.relay_route.take_if(|route| route.is_usable(epoch));
+        let is_stalling = relay_route.as_ref().is_some_and(|route| route.is_stalling);
+        let mut complete = std::mem::take(&mut self.complete)
+            .into_iter()
+            .map(|entry| {
+                (relay_route.as_mut().is_some_and(|it| it.admits(&entry, alone, now)), entry)
+            })
+            .peekable();
+        while let Some((is_relayed, first)) = complete.next() {
             let condition = first.condition.clone();
-            let is_plain = condition.is_none();
-            let others = from_fn(|| complete.next_if(|next| is_plain && next.condition.is_none()));
+            let is_shared = condition.is_none() && !is_relayed;
+            let others = from_fn(|| {
+                complete.next_if(|(is_relayed, next)| {
+                    is_shared && !is_relayed && next.condition.is_none()
+                })
+            });
+            let others = others.map(|(_, entry)| entry);
             let entries = once(first).chain(others).take(self.settings.tokens_per_request_max);
             let request = take_one(&mut self.requests);
             let mut entries: Vec<_> =
@@ -473,23 +494,17 @@ impl<C> Client<C> {
             let streams = union_of(entries.iter().map(|(_, entry)| &entry.streams));
             self.unsent.push((token_request, condition, streams));
             let number = self.leader.on_send(0);
-            let relay_route = self.relay_route.as_ref().filter(|_| alone && is_plain);
-            let step = match entries.pop() {
-                Some((_, entry))
-                    if relay_route
-                        .is_some_and(|relay_route| relay_route.accepts(epoch, entry.size())) =>
-                {
-                    Step::Relay(PendingRelay::new(entry, self.tail))
-                }
-                last => {
-                    entries.extend(last);
-                    Step::Token(entries)
-                }
+            let step = match entries.pop_if(|_| is_relayed) {
+                Some((_, entry)) => Step::Relay(PendingRelay::new(entry, self.tail, is_stalling)),
+                None => Step::Token(entries),
             };
             let due = step.expires_at().min(now + self.leader.interval());
             self.due = self.due.min(due);
             self.requests_in_flight
                 .insert(request, PendingRequest { epoch, number, sent_at: now, due, step });
+        }
+        if relay_route.is_some() {
+            self.relay_route = relay_route;
         }
     }
 
@@ -622,9 +637,12 @@ impl<C> Client<C> {
     /// Hands over a conditional entry that the leader has refused. Python then reads the log.
     fn on_may_have_changed(&mut self, request: u64, until: u64, now: f64) {
         let Some(pending) = self.requests_in_flight.remove(&request) else { return };
-        let Step::Token(entries) = pending.step else { return };
+        let entries = match pending.step {
+            Step::Token(entries) => entries.into_iter().map(|(_, entry)| entry).collect(),
+            Step::Relay(relay) => vec![relay.entry],
+            Step::Write { .. } => return,
+        };
         self.leader.answered(pending.number, 0, pending.sent_at, now);
-        let entries = entries.into_iter().map(|(_, entry)| entry).collect();
         let unsent = Handover::unsent(pending.epoch, None, entries);
         self.push_handover(Handover { refused_until: Some(until), ..unsent });
     }
@@ -775,12 +793,12 @@ impl<C> Client<C> {
                 (None, None, entries.into_iter().map(|(_, entry)| entry).collect())
             }
             Step::Write { token, entry, .. } => (Some(token), None, vec![entry]),
-            Step::Relay(PendingRelay { entry, first, token, stored, .. }) => {
+            Step::Relay(PendingRelay { entry, first, is_stalling, token, stored, .. }) => {
                 let any_ack = !stored.is_empty();
                 if let Some(relay_route) = &mut self.relay_route {
                     relay_route.timed_out(any_ack);
                 }
-                (token, Some((first, any_ack)), vec![entry])
+                (token, Some((first, any_ack, is_stalling)), vec![entry])
             }
         };
         let request = has_left.then_some(request);
@@ -832,7 +850,7 @@ impl<C> FastPathHandler for Client<C> {
                 let Some(grant) = Grant::read(head, message.body) else { return false };
                 self.on_grant(&grant, now, out);
             }
-            (Step::Token(entries), MAY_HAVE_CHANGED) if entries[0].1.condition.is_some() => {
+            (step, MAY_HAVE_CHANGED) if step.awaits_check() => {
                 let Some(refusal) = MayHaveChanged::read(head, message.body) else { return false };
                 self.on_may_have_changed(request, refusal.until, now);
             }
@@ -877,10 +895,8 @@ impl<C> FastPathHandler for Client<C> {
         if let Some(leader) = self.view.as_ref().and_then(|view| view.leader) {
             for (request, condition, streams) in self.unsent.drain(..) {
                 let pending = self.requests_in_flight.get(&request.request.sequence);
-                if let Some(Step::Relay(PendingRelay { entry, first, .. })) =
-                    pending.map(|it| &it.step)
-                {
-                    RelayAppend::send(leader, &request, *first, &entry.id, entry.parts(), out);
+                if let Some(Step::Relay(relay)) = pending.map(|it| &it.step) {
+                    relay.send(&request, leader, out);
                     continue;
                 }
                 let streams = streams.as_deref().filter(|_| self.names_streams != Some(false));

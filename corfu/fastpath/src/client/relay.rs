@@ -2,18 +2,45 @@
 //! leader sends it to the units. Mirrors `corfu/client/appends/relay.py`, which also handles losses and
 //! unexpected replies.
 
+use std::net::SocketAddr;
+
 use crate::client::append::Token;
 use crate::client::packing::Entry;
 use crate::link::data_messages::{OFFSET_MAX, STORED};
 use crate::link::frame::{Fields, Head};
-use crate::sequencer::relay::{RELAYED, Relayed};
+use crate::link::outbox::Outbox;
+use crate::link::token_messages::{Condition, GetToken};
+use crate::sequencer::relay::{RELAY_BYTES_MAX, RELAYED, RelayAppend, Relayed};
 
-/// Maximum size of a relayed entry. The client writes larger ones itself (`corfu/client/appends/write.py`).
+/// Maximum size of an entry that is relayed to save a round trip (`FAN_OUT_BYTES_MAX`).
 const ENTRY_BYTES_MAX: usize = 8 << 10;
 
 /// Relaying stops after this many consecutive relays to which no unit replied, as in
 /// `corfu/client/appends/relay.py`.
 const SILENT_RELAYS_MAX: u8 = 2;
+
+/// The limits of a stalling client, as in `corfu/client/appends/relay.py`.
+const STALLING_BYTES_S: f64 = (1 << 20) as f64;
+const STALLING_BURST_BYTES: f64 = STALLING_BYTES_S / 4.0;
+const STALLING_ACK_S: f64 = 0.05;
+
+/// Rate limit of a stalling client's relays. Entries above the limit count too, so that a bulk
+/// producer relays nothing.
+#[derive(Clone, Debug, Default)]
+struct RelayBudget {
+    used_bytes: f64,
+    counted_at: f64,
+}
+
+impl RelayBudget {
+    /// Counts an entry, and returns true if it is within the limit.
+    fn admits(&mut self, size: usize, now: f64) -> bool {
+        let used = (self.used_bytes - (now - self.counted_at) * STALLING_BYTES_S).max(0.0);
+        self.used_bytes = (used + size as f64).min(2.0 * STALLING_BURST_BYTES);
+        self.counted_at = now;
+        self.used_bytes <= STALLING_BURST_BYTES
+    }
+}
 
 /// The chains that relayed appends go to in one epoch, and the latency of their replies.
 #[derive(Clone, Debug)]
@@ -24,6 +51,9 @@ pub struct RelayRoute {
     pub chains: Vec<Vec<u64>>,
     /// The round-trip time to the farthest unit.
     pub max_rtt_s: f64,
+    /// True if the client keeps stalling. It then relays concurrent and conditional entries too.
+    pub is_stalling: bool,
+    budget: RelayBudget,
     /// The smoothed delay between the leader's reply and the last unit's.
     delay_s: f64,
     /// The mean deviation of that delay.
@@ -33,19 +63,40 @@ pub struct RelayRoute {
 
 impl RelayRoute {
     /// Creates a route whose delay is initially estimated from `max_rtt_s`.
-    pub fn new(epoch: u64, chains: Vec<Vec<u64>>, max_rtt_s: f64) -> Self {
+    pub fn new(epoch: u64, chains: Vec<Vec<u64>>, max_rtt_s: f64, is_stalling: bool) -> Self {
         let (delay_s, variance_s) = (max_rtt_s, max_rtt_s / 4.0);
-        Self { epoch, chains, max_rtt_s, delay_s, variance_s, silent_relays: 0 }
+        let budget = RelayBudget::default();
+        Self {
+            epoch,
+            chains,
+            max_rtt_s,
+            is_stalling,
+            budget,
+            delay_s,
+            variance_s,
+            silent_relays: 0,
+        }
     }
 
-    /// Returns true if an entry of this size may be relayed in this epoch.
-    pub fn accepts(&self, epoch: u64, size: usize) -> bool {
-        epoch == self.epoch && size <= ENTRY_BYTES_MAX && self.silent_relays < SILENT_RELAYS_MAX
+    /// Returns true if entries may be relayed in this epoch.
+    pub fn is_usable(&self, epoch: u64) -> bool {
+        epoch == self.epoch && (self.is_stalling || self.silent_relays < SILENT_RELAYS_MAX)
+    }
+
+    /// Returns true if an entry is to be relayed. Call it once for each entry. `alone` is true if
+    /// no other entry is in flight.
+    pub fn admits<C>(&mut self, entry: &Entry<C>, alone: bool, now: f64) -> bool {
+        if !self.is_stalling {
+            return alone && entry.condition.is_none() && entry.size() <= ENTRY_BYTES_MAX;
+        }
+        let size = entry.size() + entry.condition.as_ref().map_or(0, |it| 8 * it.count());
+        size <= RELAY_BYTES_MAX && self.budget.admits(size, now)
     }
 
     /// Returns how long to wait for the units' replies after the leader's.
     pub fn ack_timeout_s(&self) -> f64 {
-        self.delay_s + 4.0 * self.variance_s
+        let timeout_s = self.delay_s + 4.0 * self.variance_s;
+        if self.is_stalling { timeout_s.max(STALLING_ACK_S) } else { timeout_s }
     }
 
     /// Records the delay of the last unit's reply, smoothed as in RFC 6298, section 2.
@@ -57,7 +108,7 @@ impl RelayRoute {
 
     /// Records that replies were missing. `any_ack` is true if at least one unit replied.
     pub fn timed_out(&mut self, any_ack: bool) {
-        self.silent_relays = if any_ack { 0 } else { self.silent_relays + 1 };
+        self.silent_relays = if any_ack { 0 } else { self.silent_relays.saturating_add(1) };
         // The reply was lost or late. Cap the margin at one round trip, or every loss would raise
         // it.
         self.variance_s = (2.0 * self.variance_s).min(self.max_rtt_s / 4.0);
@@ -84,6 +135,8 @@ pub struct PendingRelay<C> {
     pub entry: Entry<C>,
     /// The lowest offset that the entry may be assigned.
     pub first: u64,
+    /// True if the request is a `RelayAppendIf`.
+    pub is_stalling: bool,
     /// The token, once any reply has named it.
     pub token: Option<Token>,
     /// When the leader's reply arrived.
@@ -96,15 +149,24 @@ pub struct PendingRelay<C> {
 
 impl<C> PendingRelay<C> {
     /// Creates the state for an entry that has not been sent yet.
-    pub fn new(entry: Entry<C>, first: u64) -> Self {
+    pub fn new(entry: Entry<C>, first: u64, is_stalling: bool) -> Self {
         Self {
             entry,
             first,
+            is_stalling,
             token: None,
             leader_replied_at: None,
             write_times: None,
             stored: Vec::new(),
         }
+    }
+
+    /// Sends the entry to the leader, with its token request.
+    pub fn send(&self, request: &GetToken, leader: SocketAddr, out: &mut Outbox) {
+        let entry = &self.entry;
+        let condition = entry.condition.as_ref().map(Condition::fields);
+        let condition = condition.or(self.is_stalling.then(Default::default));
+        RelayAppend::send(leader, request, self.first, &entry.id, condition, entry.parts(), out);
     }
 
     /// Processes a reply from the leader or a unit. A reply from another epoch is unexpected.

@@ -162,6 +162,11 @@ impl<H: AsRef<[u8]>> Condition<H> {
         self.all()[self.reads as usize..].iter().copied().map(u64::from_be_bytes)
     }
 
+    /// Returns the snapshot, the number of reads, and the encoded hashes.
+    pub fn fields(&self) -> (u64, u64, &[u8]) {
+        (self.snapshot, self.reads, self.hashes.as_ref())
+    }
+
     fn all(&self) -> &[[u8; 8]] {
         self.hashes.as_ref().as_chunks().0
     }

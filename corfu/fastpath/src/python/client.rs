@@ -73,8 +73,14 @@ type EntryFields<'py> =
 
 /// The fields of a `Handover`: epoch, request in flight, token (offset, window end), relay state
 /// (lowest possible offset, whether a unit has the entry), the offset of a refusal, and entries.
-type HandoverFields<'py> =
-    (u64, Option<u64>, Option<(u64, u64)>, Option<(u64, bool)>, Option<u64>, Vec<EntryFields<'py>>);
+type HandoverFields<'py> = (
+    u64,
+    Option<u64>,
+    Option<(u64, u64)>,
+    Option<(u64, bool, bool)>,
+    Option<u64>,
+    Vec<EntryFields<'py>>,
+);
 
 /// Total entries, records and bytes, then each interval's number, records, bytes and latencies.
 type StatsFields = (u64, u64, u64, Vec<(u64, u64, u64, Vec<(u64, u64)>)>);
@@ -389,9 +395,17 @@ impl Client {
     }
 
     /// Enables relayed appends in an epoch. `chains` holds the unit ids of each chain, and
-    /// `max_rtt_s` is the round-trip time to the farthest unit.
-    fn start_relaying(&self, epoch: u64, chains: Vec<Vec<u64>>, max_rtt_s: f64) -> PyResult<()> {
-        self.with(|appender| appender.relay_route = Some(RelayRoute::new(epoch, chains, max_rtt_s)))
+    /// `max_rtt_s` is the round-trip time to the farthest unit. For `is_stalling`, see `RelayRoute`.
+    fn start_relaying(
+        &self,
+        epoch: u64,
+        chains: Vec<Vec<u64>>,
+        max_rtt_s: f64,
+        is_stalling: bool,
+    ) -> PyResult<()> {
+        self.with(|appender| {
+            appender.relay_route = Some(RelayRoute::new(epoch, chains, max_rtt_s, is_stalling))
+        })
     }
 
     /// Disables relayed appends. One that is in flight will be handed over.

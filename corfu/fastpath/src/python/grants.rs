@@ -148,25 +148,22 @@ impl RelayState {
         Self(Shared::new(relay::RelayState::new(now)))
     }
 
-    fn last(&self, client: [u8; 16]) -> Option<(u64, Option<RelayedFields>)> {
-        let (sequence, relayed) = self.0.with(|state| state.last(&client))?;
-        let fields = |relayed: Relayed| {
-            (relayed.offset, relayed.window_end, relayed.write_p99_us, relayed.lost_permille)
-        };
-        Some((sequence, relayed.map(fields)))
+    fn is_forgotten(&self, request: RequestId) -> bool {
+        self.0.with(|state| state.is_forgotten(request.into()))
     }
 
-    fn has_room(&self, client: [u8; 16]) -> bool {
-        self.0.with(|state| state.has_room(&client))
+    fn relayed(&self, request: RequestId) -> Option<RelayedFields> {
+        let relayed = self.0.with(|state| state.relayed(request.into()))?;
+        Some((relayed.offset, relayed.window_end, relayed.write_p99_us, relayed.lost_permille))
     }
 
-    fn record(&self, request: RequestId, relayed: Option<RelayedFields>) {
-        let relayed = relayed.map(|(offset, window_end, write_p99_us, lost_permille)| Relayed {
-            offset,
-            window_end,
-            write_p99_us,
-            lost_permille,
-        });
+    fn begin(&self, request: RequestId, oldest: u64) -> bool {
+        self.0.with(|state| state.begin(request.into(), oldest))
+    }
+
+    fn record(&self, request: RequestId, relayed: RelayedFields) {
+        let (offset, window_end, write_p99_us, lost_permille) = relayed;
+        let relayed = Relayed { offset, window_end, write_p99_us, lost_permille };
         self.0.with(|state| state.record(request.into(), relayed));
     }
 

@@ -339,16 +339,12 @@ impl Grants {
         else {
             return false;
         };
-        match relayer.state.with(|state| state.last(&request.client)) {
-            // The client no longer waits for this request.
-            Some((last, _)) if request.sequence < last => return true,
-            Some((last, relayed)) if request.sequence == last => {
-                if let Some(relayed) = relayed {
-                    relayed.send(message.sender, request, self.epoch, out);
-                }
-                return relayed.is_some();
-            }
-            _ => (),
+        if relayer.state.with(|state| state.is_forgotten(request)) {
+            return true;
+        }
+        if let Some(relayed) = relayer.state.with(|state| state.relayed(request)) {
+            relayed.send(message.sender, request, self.epoch, out);
+            return true;
         }
         let client = self.clients.known.get(&request.client);
         let is_new = client.is_none_or(|client| {
@@ -356,6 +352,9 @@ impl Grants {
         });
         let eligible = is_new && self.has_room(1) && !self.needs_reservation(1, now);
         if !eligible || !relayer.may_send(append, self.next, now) {
+            return false;
+        }
+        if append.condition.is_some_and(|condition| !self.check_and_mark(&condition, now)) {
             return false;
         }
         self.record_request(&append.token_request, now);

@@ -2,26 +2,32 @@
 //! itself. Mirrors `RelayState` and `RelayHandler` in `sequencer/handlers/`, which explain
 //! the limits.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 
 use crate::link::data_messages::{DELIVER, OFFSET_MAX, pack_address};
 use crate::link::frame::{Fields, Head, Request};
 use crate::link::handler::Message;
 use crate::link::outbox::Outbox;
-use crate::link::token_messages::{GetToken, Grant};
+use crate::link::token_messages::{Condition, GetToken, Grant};
 use crate::shared::Shared;
 
 const RELAY_APPEND: u8 = 18;
+const RELAY_APPEND_IF: u8 = 27;
 /// Message kind of `Relayed`.
 pub const RELAYED: u8 = 19;
 
 /// An entry is relayed only to an offset less than this far above `RelayAppend::first`
 /// (`corfu/messages/data.py`).
 const RELAY_OFFSETS_MAX: u64 = 1024;
+const RELAY_IF_OFFSETS_MAX: u64 = 1 << 20;
 
-/// Maximum number of clients whose last reply is cached.
+/// Maximum number of clients whose replies are cached.
 const CLIENTS_MAX: usize = 1 << 16;
+
+/// Maximum number of cached replies of one client, and of all. Each client may have one anyway.
+const CLIENT_REPLIES_MAX: usize = 4096;
+const REPLIES_MAX: usize = 1 << 18;
 
 const BYTES_S: f64 = (8 << 20) as f64;
 const BURST_BYTES: f64 = BYTES_S / 8.0;
@@ -29,16 +35,21 @@ const BURST_BYTES: f64 = BYTES_S / 8.0;
 const REQUEST_BYTES: usize = 120;
 const REPLY_BYTES: usize = 100;
 
-/// Larger entries go to Python, because their `Deliver` might not fit in one burst.
-const ENTRY_BYTES_MAX: usize = 32 << 10;
+/// The largest entry that is relayed (`corfu/messages/data.py`).
+pub const RELAY_BYTES_MAX: usize = 60 << 10;
 
-/// Client to leader: a request to grant a token and relay the entry to its chain.
+/// Client to leader: a request to grant a token and relay the entry to its chain. It is a
+/// `RelayAppend` or a `RelayAppendIf`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelayAppend<'a> {
     /// The token request and write statistics that come with the entry.
     pub token_request: GetToken,
     /// The lowest offset that the entry may be assigned.
     pub first: u64,
+    /// The number of offsets from `first` on to which the entry may be relayed.
+    pub offsets: u64,
+    /// The condition of the token, if it has one.
+    pub condition: Option<Condition<&'a [u8]>>,
     /// The entry id.
     pub entry_id: [u8; 16],
     /// The encoded entry.
@@ -48,8 +59,8 @@ pub struct RelayAppend<'a> {
 impl<'a> RelayAppend<'a> {
     /// Decodes the message. Returns None if it has another kind or is malformed.
     pub fn read(head: &Head, body: &'a [u8]) -> Option<Self> {
-        let (front, entry) = body.split_at_checked(4 * 8 + 16)?;
-        if head.kind != RELAY_APPEND || head.offset > OFFSET_MAX {
+        let (front, rest) = body.split_at_checked(4 * 8 + 16)?;
+        if !matches!(head.kind, RELAY_APPEND | RELAY_APPEND_IF) || head.offset > OFFSET_MAX {
             return None;
         }
         let mut fields = Fields(front);
@@ -62,15 +73,29 @@ impl<'a> RelayAppend<'a> {
             tokens_lost: fields.u64(),
             tokens_used: fields.u64(),
         };
-        Some(Self { token_request, first: head.offset, entry_id: fields.array(), entry })
+        let entry_id = fields.array();
+        let (offsets, condition, entry) = if head.kind == RELAY_APPEND {
+            (RELAY_OFFSETS_MAX, None, rest)
+        } else {
+            let (front, rest) = rest.split_at_checked(2 * 8 + 2)?;
+            let mut fields = Fields(front);
+            let (snapshot, reads) = (fields.u64(), fields.u64());
+            let (hashes, entry) =
+                rest.split_at_checked(8 * usize::from(u16::from_be_bytes(fields.array())))?;
+            let condition = Condition::new(snapshot, reads, hashes)?;
+            (RELAY_IF_OFFSETS_MAX, Some(condition).filter(|it| it.count() > 0), entry)
+        };
+        Some(Self { token_request, first: head.offset, offsets, condition, entry_id, entry })
     }
 
-    /// Sends a `RelayAppend` whose entry is given in three parts.
+    /// Sends a `RelayAppend` whose entry is given in three parts. With the fields of a
+    /// `condition`, it is a `RelayAppendIf`.
     pub fn send(
         to: SocketAddr,
         token_request: &GetToken,
         first: u64,
         entry_id: &[u8; 16],
+        condition: Option<(u64, u64, &[u8])>,
         entry: [&[u8]; 3],
         out: &mut Outbox,
     ) {
@@ -79,7 +104,14 @@ impl<'a> RelayAppend<'a> {
         let head = Head { kind: RELAY_APPEND, request, epoch, offset: first, ..Head::default() };
         let fields = [oldest, write_p99_us, tokens_lost, tokens_used].map(u64::to_be_bytes);
         let [one, other, last] = entry;
-        out.send(to, &head, &[fields.as_flattened(), entry_id, one, other, last]);
+        let fields = fields.as_flattened();
+        let Some((snapshot, reads, hashes)) = condition else {
+            return out.send(to, &head, &[fields, entry_id, one, other, last]);
+        };
+        let own = [snapshot, reads].map(u64::to_be_bytes);
+        let count = ((hashes.len() / 8) as u16).to_be_bytes();
+        let parts = [fields, entry_id, own.as_flattened(), &count, hashes, one, other, last];
+        out.send(to, &Head { kind: RELAY_APPEND_IF, ..head }, &parts);
     }
 }
 
@@ -120,14 +152,19 @@ impl Relayed {
     }
 }
 
-/// The sequence number of a client's latest relay request, and the reply. Without a reply, the
-/// entry was not relayed and never will be.
-type Last = (u64, Option<Relayed>);
+/// The relay requests of one client; see `_ClientRelays` in `sequencer/handlers/grants.py`.
+#[derive(Debug, Default)]
+struct ClientRelays {
+    floor: u64,
+    last_unrecorded: Option<u64>,
+    replies: BTreeMap<u64, Option<Relayed>>,
+}
 
-/// The latest relay of each client in one epoch, and a token bucket that limits relayed bytes.
+/// The recent relays of each client in one epoch, and a token bucket that limits relayed bytes.
 #[derive(Debug)]
 pub struct RelayState {
-    last: HashMap<[u8; 16], Last>,
+    clients: HashMap<[u8; 16], ClientRelays>,
+    replies: usize,
     bytes_left: f64,
     counted_at: f64,
 }
@@ -135,22 +172,61 @@ pub struct RelayState {
 impl RelayState {
     /// Creates the state with no clients and a full bucket.
     pub fn new(now: f64) -> Self {
-        Self { last: HashMap::new(), bytes_left: BURST_BYTES, counted_at: now }
+        Self { clients: HashMap::new(), replies: 0, bytes_left: BURST_BYTES, counted_at: now }
     }
 
-    /// Returns a client's latest request, with its reply if the entry was relayed.
-    pub fn last(&self, client: &[u8; 16]) -> Option<Last> {
-        self.last.get(client).copied()
+    /// Returns true if the client no longer waits for this request.
+    pub fn is_forgotten(&self, request: Request) -> bool {
+        self.clients.get(&request.client).is_some_and(|client| request.sequence < client.floor)
     }
 
-    /// Returns true if a request of this client can be recorded.
-    pub fn has_room(&self, client: &[u8; 16]) -> bool {
-        self.last.len() < CLIENTS_MAX || self.last.contains_key(client)
+    /// Returns the reply to a request whose entry was relayed.
+    pub fn relayed(&self, request: Request) -> Option<Relayed> {
+        *self.clients.get(&request.client)?.replies.get(&request.sequence)?
     }
 
-    /// Records a client's latest request.
-    pub fn record(&mut self, request: Request, relayed: Option<Relayed>) {
-        self.last.insert(request.client, (request.sequence, relayed));
+    /// Returns true if the request is certainly new, and there is room to record it.
+    fn admits(&self, request: Request) -> bool {
+        let Some(client) = self.clients.get(&request.client) else {
+            return self.clients.len() < CLIENTS_MAX;
+        };
+        let count = client.replies.len();
+        Some(request.sequence) > client.last_unrecorded
+            && !client.replies.contains_key(&request.sequence)
+            && (count == 0 || count < CLIENT_REPLIES_MAX && self.replies < REPLIES_MAX)
+    }
+
+    /// Records a request, and drops the client's replies below `oldest`. Returns true, at most once
+    /// for each request, if its entry may be relayed.
+    pub fn begin(&mut self, request: Request, oldest: u64) -> bool {
+        if self.clients.len() >= CLIENTS_MAX && !self.clients.contains_key(&request.client) {
+            return false;
+        }
+        let client = self.clients.entry(request.client).or_default();
+        client.floor = client.floor.max(oldest.min(request.sequence));
+        while let Some(first) = client.replies.first_entry()
+            && *first.key() < client.floor
+        {
+            first.remove();
+            self.replies -= 1;
+        }
+        let is_admitted = self.admits(request);
+        let client = self.clients.entry(request.client).or_default();
+        if is_admitted {
+            client.replies.insert(request.sequence, None);
+            self.replies += 1;
+        } else if !client.replies.contains_key(&request.sequence) {
+            client.last_unrecorded = client.last_unrecorded.max(Some(request.sequence));
+        }
+        is_admitted
+    }
+
+    /// Records the reply to a request that `begin` has admitted, unless it is forgotten.
+    pub fn record(&mut self, request: Request, relayed: Relayed) {
+        let client = self.clients.get_mut(&request.client);
+        if let Some(reply) = client.and_then(|client| client.replies.get_mut(&request.sequence)) {
+            *reply = Some(relayed);
+        }
     }
 
     fn bytes_left(&self, now: f64) -> f64 {
@@ -171,7 +247,7 @@ impl RelayState {
 /// Relays entries to the chains of one epoch.
 #[derive(Debug)]
 pub struct Relayer {
-    /// The latest relays and the rate limit, shared with Python.
+    /// The recent relays and the rate limit, shared with Python.
     pub state: Shared<RelayState>,
     /// The units of each chain of the open segment, head first.
     pub chains: Vec<Vec<SocketAddr>>,
@@ -186,12 +262,12 @@ impl Relayer {
     /// Returns true if the entry may be relayed to `offset`, the next offset to be granted.
     pub fn may_send(&self, append: &RelayAppend<'_>, offset: u64, now: f64) -> bool {
         let (size, units) = (append.entry.len(), self.chain_of(offset).len());
-        (append.first..append.first + RELAY_OFFSETS_MAX).contains(&offset)
-            && size <= ENTRY_BYTES_MAX
+        (append.first..append.first + append.offsets).contains(&offset)
+            && size <= RELAY_BYTES_MAX
             // Rule `three-times-at-most`.
             && (1 + units) * REPLY_BYTES <= 3 * (REQUEST_BYTES + size)
             && self.state.with(|state| {
-                state.has_room(&append.token_request.request.client)
+                state.admits(append.token_request.request)
                     && (units * size) as f64 <= state.bytes_left(now)
             })
     }
@@ -215,7 +291,8 @@ impl Relayer {
         };
         self.state.with(|state| {
             state.try_consume(size, now);
-            state.record(request, Some(relayed));
+            state.begin(request, append.token_request.oldest);
+            state.record(request, relayed);
         });
         let head = Head { kind: DELIVER, request, epoch, offset, ..Head::default() };
         let (window_end, client) = (granted.window_end.to_be_bytes(), pack_address(message.sender));

@@ -44,10 +44,12 @@ class RelayBench:
 
     def handle(
         self, sequence: int, *, client: int = 1, epoch: int = 3, first: int = 10,
-        size: int = 100, now: float = 0.0, paused: bool = False,
+        size: int = 100, now: float = 0.0, paused: bool = False, oldest: int = 0,
     ) -> list[tuple[Address, Message]]:  # fmt: skip
         request = RequestId(incarnation(client), sequence)
-        message = RelayAppend(request, Epoch(epoch), Offset(first), 0, 0, 0, 0, ID, bytes(size))
+        message = RelayAppend(
+            request, Epoch(epoch), Offset(first), oldest, 0, 0, 0, ID, bytes(size)
+        )
         answers = self.carries.handle(message, CLIENT, now, paused=paused)
         return [(answer.to, answer.message) for answer in answers]
 
@@ -71,7 +73,7 @@ def test_entry_leaves_with_the_first_answer_or_never() -> None:
     bench = RelayBench()
     *_, first = bench.handle(7)
     assert bench.handle(7) == [first]
-    assert kinds(bench.handle(8)) == [Deliver, Deliver, Relayed]
+    assert kinds(bench.handle(8, oldest=8)) == [Deliver, Deliver, Relayed]
     # A late request, for which its client no longer waits.
     assert bench.handle(7) == []
     assert kinds(bench.handle(9, first=1000)) == [Grant]
@@ -82,13 +84,28 @@ def test_entry_leaves_with_the_first_answer_or_never() -> None:
 
 
 @pytest.mark.rule("carried-once")
-def test_entry_that_had_to_wait_for_its_offset_is_sent_by_its_client() -> None:
+def test_entry_that_waits_for_a_window_is_relayed_with_its_first_reply():
     bench = RelayBench(window_end=10)
-    assert bench.handle(7) == []
-    assert [answer.message for answer in bench.tokens.reserved(Offset(50), 0.1)] == [
-        Grant(RequestId(incarnation(1), 7), Epoch(3), Offset(10), 1, Offset(50), 0, 0)
-    ]
-    assert kinds(bench.handle(7)) == [Grant]
+    assert bench.handle(7) == bench.handle(7) == []
+    sent = [type(answer.message) for answer in bench.tokens.reserved(Offset(50), 0.1)]
+    assert sent == [Deliver, Deliver, Relayed]
+    assert kinds(bench.handle(7)) == [Relayed]
+
+
+@pytest.mark.rule("carried-once")
+def test_entry_that_was_rejected_after_waiting_is_never_relayed():
+    bench = RelayBench(window_end=10)
+    bench.handle(7)
+    assert [type(each.message) for each in bench.tokens.reserved(Offset(50), 60.0)] == [Rejected]
+    assert kinds(bench.handle(7, now=60.0)) == [Grant]
+
+
+@pytest.mark.rule("carried-once")
+def test_concurrent_requests_are_relayed_once_in_any_order():
+    bench = RelayBench()
+    replies = [bench.handle(sequence)[2:] for sequence in (9, 7, 8)]
+    assert [bench.handle(sequence) for sequence in (9, 7, 8)] == replies
+    assert bench.tokens.next == 13
 
 
 @pytest.mark.rule("carried-once")

@@ -1,0 +1,257 @@
+"""A client that keeps stalling has its appends relayed, so that no reader waits for it."""
+
+import asyncio
+import itertools
+import logging
+from collections import Counter
+
+import pytest
+
+from corfu.client.settings import ClientSettings
+from corfu.messages import RELAY_OFFSETS_MAX, GetToken
+from corfu.sequencer.handlers.relay import RelayHandler
+from corfu.tools.lab.sim.disk_worker import DiskLatency
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from tests.sim.cluster import ClusterScenario
+from tests.sim.harness import as_test
+
+pytestmark = pytest.mark.more
+
+STALL_S = 0.1
+
+
+class Stalls(ClusterScenario):
+    """A cluster with one writer whose process runs only for moments."""
+
+    def __init__(self, **options):
+        super().__init__(
+            **{
+                "units_per_chain": 2,
+                "network": RELIABLE_NETWORK,
+                "latency": DiskLatency(stall_probability=0),
+                **options,
+            }
+        )
+        self.acknowledged, self.writers, self.writes = [], [], True
+
+    async def start_writer(self, write, tasks=1):
+        self.prompt = await self.log()
+        await self.prompt.table("rows").put("sum", b"0")
+        self.writer, _, self.process = self.client()
+        await self.process.run(asyncio.ensure_future, self.writer.open(timeout=20))
+        numbers = itertools.count()
+
+        async def work():
+            while self.writes:
+                number = next(numbers)
+                await write(self.writer, b"%d" % number)
+                self.acknowledged.append(number)
+
+        self.writers = [self.process.run(asyncio.ensure_future, work()) for _ in range(tasks)]
+        await asyncio.sleep(0.03)
+
+    def stall(self, stall_s=STALL_S):
+        async def repeat():
+            while True:
+                self.process.pause()
+                await asyncio.sleep(stall_s)
+                self.process.resume()
+                await asyncio.sleep(1e-6)
+
+        self.stalling = asyncio.ensure_future(repeat())
+
+    def end_stalls(self):
+        self.stalling.cancel()
+        self.process.resume()
+
+    async def finish(self):
+        self.writes = False
+        self.end_stalls()
+        await asyncio.gather(*self.writers)
+
+    async def longest_wait_s(self, seconds=1.5):
+        """Return how long a reader of the whole log waits, at most, for the granted offsets."""
+        waits, until, start = [], self.within(seconds), await self.prompt.tail()
+        while (began := self.loop.time()) < until:
+            end = await self.prompt.tail()
+            async for _ in self.prompt.scan(start, end):
+                pass
+            start = end
+            waits.append(self.loop.time() - began)
+            await asyncio.sleep(0.037)
+        return max(waits)
+
+
+def stalls_test(**options):
+    """Run a test with the Python fallback, and then with the fast path."""
+    return as_test(
+        lambda body: [Stalls(native_share=share, **options).play(body) for share in (0.0, 1.0)]
+    )
+
+
+@pytest.fixture
+def relays(monkeypatch):
+    """The relay requests that a leader without the fast path gets."""
+    seen, handle = [], RelayHandler.handle
+
+    def recording(self, message, *arguments, **options):
+        seen.append(message)
+        return handle(self, message, *arguments, **options)
+
+    monkeypatch.setattr(RelayHandler, "handle", recording)
+    return seen
+
+
+async def append(log, data):
+    await log.stream("reports").append(data)
+
+
+async def append_1_kb(log, data):
+    await append(log, data.ljust(1000))
+
+
+async def put(log, data):
+    await log.table("rows").put(data, data)
+
+
+async def increment(log, _data):
+    async def add(tx):
+        tx.put(log.table("rows"), "sum", b"%d" % (int(await tx.get(log.table("rows"), "sum")) + 1))
+
+    await log.transact(add)
+
+
+@pytest.mark.parametrize(
+    ("write", "tasks"), [(append, 1), (append_1_kb, 30), (put, 1), (put, 12), (increment, 1)]
+)
+@stalls_test(window_offsets_min=4)
+async def test_readers_stop_waiting_within_a_second(world, write, tasks):
+    await world.start_writer(write, tasks)
+    world.stall()
+    await asyncio.sleep(1)
+    before = len(world.acknowledged)
+    assert await world.longest_wait_s() < STALL_S / 3
+    assert len(world.acknowledged) >= before + 3 * tasks
+    await world.finish()
+
+
+@stalls_test(units_per_chain=1, chains=2, keys="on")
+async def test_chains_of_one_unit_take_relays_with_keys(world):
+    await world.start_writer(put, 3)
+    world.stall()
+    await asyncio.sleep(1)
+    assert await world.longest_wait_s() < STALL_S / 3
+
+
+@pytest.mark.parametrize(
+    "options", [{"client": ClientSettings(relay_when_stalling=False)}, {"older_share": 1.0}]
+)
+def test_without_relays_readers_wait_and_the_writer_proceeds(options):
+    async def steps(world):
+        await world.start_writer(append)
+        world.stall()
+        await asyncio.sleep(1)
+        before = len(world.acknowledged)
+        assert await world.longest_wait_s() > STALL_S / 2
+        assert len(world.acknowledged) > before
+
+    Stalls(**options).play(steps)
+
+
+@stalls_test()
+async def test_writer_whose_stalls_exceed_the_hole_timeout_makes_progress(world):
+    await world.start_writer(append)
+    world.stall(0.7)
+    await world.longest_wait_s(5)
+    before = len(world.acknowledged)
+    assert await world.longest_wait_s(3) < 0.03
+    assert len(world.acknowledged) >= before + 3
+
+
+@stalls_test()
+async def test_entry_is_relayed_although_the_known_tail_is_stale(world):
+    await world.start_writer(append)
+    world.stall()
+    await asyncio.sleep(1.02)
+    other, driver, _ = world.client()
+    await other.open()
+    many = GetToken(driver.new_request(), other.epoch, 3 * RELAY_OFFSETS_MAX, 0, 0, 0, 0)
+    await driver.ask(world.leader.address, many, 1)
+    assert await world.longest_wait_s(0.4) < STALL_S / 3
+
+
+@pytest.mark.rule("every-token-checked")
+@stalls_test()
+async def test_relayed_transactions_lose_no_update(world):
+    await world.start_writer(increment, 2)
+    world.stall()
+    for _ in range(8):
+        await asyncio.sleep(0.55)
+        await increment(world.prompt, b"")
+    await world.finish()
+    assert int(await world.prompt.table("rows").get("sum")) == 8 + len(world.acknowledged)
+
+
+@pytest.mark.rule("ungranted-is-unsettled")
+@stalls_test()
+async def test_unanswered_relays_are_appended_once_after_a_failover(world):
+    await world.start_writer(put, 5)
+    world.stall()
+    await asyncio.sleep(1.02)
+    writer = world.log_drivers[-1].address
+    other, driver, _ = world.client()
+    await other.open()
+    world.network.block([host.address for host in world.hosts], [writer])
+    many = GetToken(driver.new_request(), other.epoch, 2 * RELAY_OFFSETS_MAX, 0, 0, 0, 0)
+    await driver.ask(world.leader.address, many, 1)
+    await asyncio.sleep(2 * STALL_S)
+    world.leader.kill()
+    world.network.heal()
+    await asyncio.sleep(6)
+    assert await world.longest_wait_s() < STALL_S / 3
+    await world.finish()
+    keys = Counter([each.key async for each in world.prompt.stream("rows").scan()])
+    assert keys == Counter([b"sum", *(b"%d" % each for each in world.acknowledged)])
+
+
+def test_client_warns_once_and_writes_directly_when_it_is_prompt_again(relays, caplog):
+    async def paced(log, data):
+        await asyncio.gather(append(log, data), asyncio.sleep(0.03))
+
+    async def steps(world):
+        await world.start_writer(paced)
+        assert not relays
+        world.stall()
+        await asyncio.sleep(3)
+        world.end_stalls()
+        await asyncio.sleep(3.5)
+        assert relays
+        relays.clear()
+        await asyncio.sleep(0.5)
+        assert not relays
+
+    with caplog.at_level(logging.WARNING, "corfu.client"):
+        Stalls(native_share=0.0).play(steps)
+    (warning,) = [each for each in caplog.messages if "stalled" in each]
+    assert "asyncio.to_thread" in warning
+
+
+def test_slow_leader_is_not_mistaken_for_a_stall(relays):
+    async def steps(world):
+        await world.start_writer(append)
+        world.process = world.leader.group
+        world.stall()
+        await asyncio.sleep(2)
+        assert not relays
+
+    Stalls(native_share=0.0).play(steps)
+
+
+def test_bulk_producer_keeps_writing_directly(relays):
+    async def steps(world):
+        await world.start_writer(lambda log, _: log.append(bytes(40_000)), 6)
+        world.stall(0.02)
+        await asyncio.sleep(1)
+        assert 0 < len(relays) < 15
+
+    Stalls(native_share=0.0).play(steps)
