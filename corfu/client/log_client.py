@@ -318,15 +318,17 @@ class LogClient(Log):
         end: Offset | None = None,
         *,
         whole: Iterable[StreamId] = (),
+        lists_open: bool = False,
         timeout: float | None = None,
     ) -> AsyncGenerator[list[Value], None]:
         """Yield the entries of all streams, as `Backend.scan` does. For gateways.
 
         Records may be omitted, except from entries of the streams in `whole`. The entries of a
         large append are yielded as they are stored. Offsets that only the archive has are TRIMMED.
+        With `lists_open`, offsets that writers still hold may be yielded as EMPTY; see `Filter`.
         """
         self.internals.enter()
-        only = Filter(frozenset(), whole=frozenset(whole))
+        only = Filter(frozenset(), whole=frozenset(whole), lists_open=lists_open)
         return self._backend.scan(start, end, self.internals.timeout_seconds(timeout), only)
 
     async def trim_counting(self, offset: int, *, timeout: float | None = None) -> TrimReached:
