@@ -48,12 +48,12 @@ BUGS = (
                 Broker,
                 "_send",
                 (
-                    "await self._replayer.wait_until(offset + 1)",
+                    "await self._replayer.wait_for_entry(offset)",
                     "own = sent.batches\n"
                     "            if planted.when(sent.results is None and len(own) == 1):\n"
                     "                partitions = state.topics[own[0].generation].partitions\n"
                     "                sent.results = [partitions[own[0].partition].end]\n"
-                    "            await self._replayer.wait_until(offset + 1)",
+                    "            await self._replayer.wait_for_entry(offset)",
                 ),
             ),
         ),
@@ -209,7 +209,7 @@ BUGS = (
         edits=(
             edit(
                 GatewayState,
-                "skip_to_floor",
+                "skip_partitions_to",
                 ("partition.skip_to_floor(floor)", "partition.skip_to_floor(planted(0))"),
                 ("self.highest = floor,", "self.highest = planted(1),"),
             ),

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import count, groupby
 from typing import NamedTuple, TypeVar, cast
 
@@ -60,6 +61,8 @@ from corfu.gateway.kafka.state.commands import (
     ReleaseSlots,
     encode_command,
 )
+from corfu.gateway.kafka.state.conflicts import Resource, named_resources
+from corfu.gateway.kafka.state.deferred import DeferredOperation
 from corfu.gateway.kafka.state.errors import Code, LevelTooLowError
 from corfu.gateway.kafka.state.levels import UPGRADE_ADVICE, member_label
 from corfu.gateway.kafka.state.listeners import Listener, default_listener_name
@@ -72,6 +75,7 @@ from .archive_watch import skip_uncounted, watch_archive
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
 from .full_disk import TRIAL_S, FullDiskDetector
 from .recovery import BrokerSettings, RecoveringReplayer
+from .replay import ABANDONED
 from .scheduler import SliceScheduler
 from .standby import wait_on_standby
 from .stream_removal import run_stream_removal
@@ -79,6 +83,9 @@ from .topics import discover_topics, repair_shapes, stale_shapes
 from .trim_limit import TrimLimitPublisher
 
 V = TypeVar("V")
+
+BatchResult = int | Code | DeferredOperation
+"""A batch's first offset or error code, or a placeholder to pass to `on_batch_result`."""
 
 _COMMANDS_PER_ENTRY_MAX = 4096
 """Limits the size of an entry's headers, in which every command has a label."""
@@ -144,7 +151,9 @@ class Broker:
         scheduler: Limits the work that clients cause in one turn of the event loop.
         shape_requests: Limits concurrent directory requests about topics.
         on_slots: Callbacks that receive the gained and the lost slots. One of the sets is empty.
-        on_applied: Callbacks that run after each entry that belongs to a stream.
+        on_applied: Callbacks that run after each entry that belongs to a stream, and again after
+            each of its deferred operations.
+        applied_count: How often those callbacks have run. It shows whether the state has changed.
     """
 
     def __init__(
@@ -186,6 +195,7 @@ class Broker:
         self.shape_requests = asyncio.Semaphore(_SHAPE_REQUESTS_MAX)
         self.on_slots: list[Callable[[frozenset[int], frozenset[int]], None]] = []
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
+        self.applied_count = 0
         self.settings = settings or BrokerSettings()
         self._replayer = RecoveringReplayer(log, self.member, wall_ms, self.settings)
         self._replayer.on_applied.append(self._on_applied)
@@ -265,6 +275,21 @@ class Broker:
         """Wait until the state is current. See `StateReplayer.catch_up`."""
         await self._replayer.catch_up()
 
+    async def catch_up_on(
+        self,
+        topics: Iterable[str] = (),
+        groups: Iterable[str] = (),
+        resources: Iterable[Resource] = (),
+    ) -> None:
+        """Like `catch_up`, but without waiting for the writers of unrelated streams.
+
+        Afterwards the list of topics, all configs and the leaders are current, and so are these
+        topics' partitions, these groups and these other resources.
+        """
+        await self._replayer.catch_up(
+            lambda: named_resources(self.state, topics, groups).union(resources)
+        )
+
     async def run(self) -> None:
         """Replay the log, hold slots and write commands until `stop` is called.
 
@@ -303,6 +328,8 @@ class Broker:
 
     async def write(self, command: GatewayCommand[V], slot: int | None = None) -> V:
         """Append a command and return its result. Commands are applied once, in call order.
+
+        Only commands that commute (`state/conflicts.py`) may return in another order.
 
         Raises:
             FencedError: This gateway does not lead `slot` at the command's log position.
@@ -346,6 +373,20 @@ class Broker:
         partition's slot, or of `slot` if one is given. A batch for which `fits_entry` is false must
         be the only one, and becomes a large append. KAFKA_STORAGE_ERROR means a full disk.
         """
+        results: list[int | Code] = []
+        for result in await self.begin_append(batches, slot):
+            if isinstance(result, DeferredOperation):
+                future: asyncio.Future[int | Code] = asyncio.get_running_loop().create_future()
+                on_batch_result(result, future.set_result)
+                results.append(await shielded(future))
+            else:
+                results.append(result)
+        return results
+
+    async def begin_append(
+        self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None = None
+    ) -> list[BatchResult]:
+        """Like `append`, but do not wait for the batches that replay has deferred."""
         if len(batches) != 1 or not self._is_large(batches[0][1]):
             return await self._append(batches, slot)
         # The log client sends one large append at a time. Waiting there would use up the lease.
@@ -357,7 +398,7 @@ class Broker:
 
     async def _append(
         self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None
-    ) -> list[int | Code]:
+    ) -> list[BatchResult]:
         deadline = self.now() + self.log.settings.timeout_s
         while True:
             labels, records, errors = [], [], []
@@ -372,7 +413,7 @@ class Broker:
                 results = results[:] or [Code.REQUEST_TIMED_OUT] * len(labels)
                 for index, error in errors:
                     results.insert(index, error)
-                return cast("list[int | Code]", results)
+                return cast("list[BatchResult]", results)
             if self.now() >= deadline:
                 return [Code.NOT_LEADER_OR_FOLLOWER] * len(batches)
 
@@ -452,8 +493,7 @@ class Broker:
             return [UnavailableError(str(error)) for _ in records]
         finally:
             self._untrack(sent)
-        unknown = "the gateway state was rebuilt during the write"
-        return sent.results or [UnavailableError(unknown, "unknown") for _ in records]
+        return sent.results or [ABANDONED] * len(records)
 
     def _track(
         self, records: Sequence[bytes], headers: bytes, batches: Sequence[BatchLabel] = ()
@@ -490,7 +530,7 @@ class Broker:
         else:
             value = replace(value, offset=offset)
             if sent.entry is None or not self._replayer.apply_if_next(value, sent.batches):
-                await self._replayer.wait_until(offset + 1)
+                await self._replayer.wait_for_entry(offset)
         if sent.results is None and self.state is not state:
             sent.results = []
 
@@ -508,6 +548,7 @@ class Broker:
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         value = applied.value
+        self.applied_count += 1
         sent = self._in_flight.get(value.timestamp_us)
         if sent is not None and sent.value.headers == value.headers:
             if value.records is not sent.value.records:
@@ -613,7 +654,8 @@ class Broker:
         drained: GatewayState | None = None
         while True:
             self._changed.clear()
-            await self._replayer.wait_until(0)
+            # A leader's state must not be older than one that it has shown to clients.
+            await self._replayer.wait_until(self._replayer.replaced_at)
             state = self.state
             node = state.nodes.get(self.node)
             if state is not drained:
@@ -693,11 +735,23 @@ class Broker:
                     await replayer.checkpoint()
 
 
+def on_batch_result(deferred: DeferredOperation, callback: Callable[[int | Code], None]) -> None:
+    """Pass a deferred batch's first offset or error code to a callback, once it is known."""
+    deferred.when_finished(
+        lambda result: callback(result if isinstance(result, int) else Code.REQUEST_TIMED_OUT)
+    )
+
+
 def _resolve(queued: _QueuedCommand, result: object) -> None:
     future = queued.result
     if future is None or future.done():
         return
-    if result is FENCED:
+    if isinstance(result, DeferredOperation):
+        result.when_finished(partial(_resolve, queued))
+    elif result is ABANDONED:
+        unknown = "the gateway state was rebuilt during the write"
+        future.set_exception(UnavailableError(unknown, "unknown"))
+    elif result is FENCED:
         future.set_exception(FencedError())
     elif isinstance(result, WireError):
         future.set_exception(UnavailableError(f"the command was skipped: {result}"))

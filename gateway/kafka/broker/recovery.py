@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError
 from corfu.formats.compression import dictionary_id
 from corfu.formats.disk_reserve import Reserve
 from corfu.formats.entry import encode_entry
@@ -30,18 +31,23 @@ from corfu.formats.value import Value
 from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import RequestRebuild, apply_entry, encode_command
+from corfu.gateway.kafka.state.deferred import complete
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.model import GatewayState, InternalStreams, ParsedEntry
 from corfu.gateway.kafka.state.partitions import ApplyContext
 from corfu.gateway.kafka.state.topics import TopicSpec, stream_of
 from corfu.messages import INTERNAL_STREAMS, Retention
-from corfu.types import Position, State
+from corfu.types import Offset, Position, State
 
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline
+from .open_offsets import read_final
 from .replay import StateReplayer
 
 _REBUILD_WAIT_S = 30.0
 """How long a rebuild waits for a live gateway that may have replayed further."""
+
+_OPEN_WAIT_S = 2.0
+"""How long a checkpoint waits for open offsets. On a full disk they cannot be filled."""
 
 _SMALL_BYTES, _BYTES_PER_WORK = 16 << 10, 64
 """A larger state is checkpointed less often, so that checkpoints stay a small part of the log."""
@@ -101,11 +107,12 @@ class RecoveringReplayer(StateReplayer):
         log, names = self.log, INTERNAL_STREAMS
         await log.directory.open_gateways(request_deadline(log))
         ids = await log.directory.stream_ids(names, request_deadline(log), create=True)
-        self.state = GatewayState(
+        state = GatewayState(
             cluster=bytes.fromhex(log.cluster),
             streams=InternalStreams(*ids),
             dictionaries=list(self.dictionaries),
         )
+        self._set_state(state)
 
     async def run(self) -> None:
         """Replay the log and keep the floor ahead of all partitions, until cancelled."""
@@ -114,7 +121,8 @@ class RecoveringReplayer(StateReplayer):
     def apply_if_next(self, value: Value, batches: Sequence[BatchLabel]) -> bool:
         """Apply an entry that this gateway just appended, if it is next in log order.
 
-        `batches` are its valid labels, if it has batches. Returns True if the entry was applied.
+        `batches` are its valid labels, if it has batches. Returns True if each operation of the
+        entry was applied or deferred.
         """
         if not self.is_replaying or value.offset != self.state.at:
             return False
@@ -125,7 +133,7 @@ class RecoveringReplayer(StateReplayer):
 
     # The offset floor.
 
-    def _apply(self, parsed: ParsedEntry) -> bool:
+    def _is_below_floor(self, parsed: ParsedEntry) -> bool:
         pointer = self.checkpoints.pointer
         headroom = pointer.floor - self.state.highest - parsed.offsets
         # A later era skipped to the floor of this era, so its current floor gives no headroom here.
@@ -133,9 +141,9 @@ class RecoveringReplayer(StateReplayer):
             return False
         if headroom < self._settings.floor_step // 2:
             self._floor_is_near.set()
-        return super()._apply(parsed)
+        return True
 
-    async def _prepare_apply(self, parsed: ParsedEntry) -> None:
+    async def _raise_floor_for(self, parsed: ParsedEntry) -> None:
         await self._raise_floor(self.state.highest + parsed.offsets)
         if self.checkpoints.pointer.era != self.state.era:
             self._set_replaying(False)
@@ -191,7 +199,10 @@ class RecoveringReplayer(StateReplayer):
         """Like `checkpoint`, but without catching up. On a full disk it may use `reserve`."""
         if not self.is_replaying:
             return
-        new = await self._write(self.state, reserve)
+        state = await self._complete_copy() if self.deferred.by_offset else self.state
+        if state is None:
+            return
+        new = await self._write(state, reserve)
 
         def moved(pointer: CheckpointPointer) -> CheckpointPointer:
             is_newer = pointer.era == new.era and pointer.at < new.at
@@ -199,6 +210,41 @@ class RecoveringReplayer(StateReplayer):
             return new._replace(floor=pointer.floor, level=level) if is_newer else pointer
 
         await self.checkpoints.update(moved)
+
+    async def _complete_copy(self) -> GatewayState | None:
+        """Return a state that equals a prefix of the log, or None if there is no newer one.
+
+        The current state may never be such a prefix, and replay must not pause to make it one.
+        """
+        state, packed, unapplied = self.state, self.state.pack(), self.deferred.unapplied()
+        try:
+            async with asyncio.timeout(_OPEN_WAIT_S):
+                await self.wait_until(state.at)
+        except TimeoutError:
+            return await self._replay_from_checkpoint(self.deferred.applied_until)
+        if self.state is not state:
+            return None
+        copy = GatewayState.unpack(packed)
+        complete(copy, unapplied)
+        return copy
+
+    async def _replay_from_checkpoint(self, end: Offset) -> GatewayState | None:
+        """Advance the newest checkpoint in log order, as far towards `end` as can be read."""
+        pointer = self.checkpoints.pointer
+        if not self.is_replaying or pointer.era != self.state.era or pointer.at >= end:
+            return None
+        if (state := await self.checkpoints.read(pointer.last_part)) is None:
+            return None
+        heads = self.log.heads(state.at, end, whole=[state.streams.notes], timeout=_OPEN_WAIT_S)
+        with suppress(UnavailableError):
+            async with aclosing(heads):
+                async for values in heads:
+                    for value in values:
+                        if value.state is not State.DATA:
+                            return None
+                        apply_entry(state, state.parse_entry(value, self._codec))
+                        await asyncio.sleep(0)
+        return state if state.at > pointer.at else None
 
     async def _write(self, state: GatewayState, reserve: Reserve) -> CheckpointPointer:
         settings, packed = self._settings, state.pack()
@@ -245,11 +291,13 @@ class RecoveringReplayer(StateReplayer):
 
     async def _rebuild(self, draft: GatewayState, pointer: CheckpointPointer) -> None:
         """End the era, and replay what is left of the log until no gateway can do better."""
-        log, own = self.log, RequestRebuild(pointer.era, self._member, draft.at)
+        log, own = self.log, RequestRebuild(pointer.era, self._member, self.deferred.applied_until)
         LOG.info("counting the log from offset %d", max(draft.at, self.trim_mark))
         headers = encode_headers([Label(draft.streams.notes, headers=Reserve.STATE.headers)])
         entry = encode_entry([encode_command(own)], self._wall_ms() * 1000, headers)
         await log.append_entry(entry, timeout=REQUEST_TIMEOUT_S)
+        if self.deferred.by_offset:
+            await self._complete_at_floor(draft, pointer.floor)
         rebuild = _StateRebuild(self, draft, pointer)
         await retry_until_available(log, rebuild.advance)
         for _ in range(int(_REBUILD_WAIT_S / POLL_INTERVAL_S)):
@@ -262,6 +310,17 @@ class RecoveringReplayer(StateReplayer):
             await log.endpoint.sleep(POLL_INTERVAL_S)
             await retry_until_available(log, rebuild.advance)
         rebuild.finish()
+
+    async def _complete_at_floor(self, draft: GatewayState, floor: int) -> None:
+        """Apply the deferred operations to a draft, although an open offset may be unreadable.
+
+        Such an offset held no command and no batch of a transaction, so only partitions miss it.
+        """
+        for offset, opened in self.deferred.open.items():
+            value = await read_final(self.log, offset, draft.streams.notes)
+            opened.parsed = self.state.parse_entry(value, self._codec)
+        draft.skip_partitions_to(floor)
+        complete(draft, self.deferred.unapplied())
 
 
 class _StateRebuild:

@@ -1,7 +1,7 @@
 """Keeps a gateway state up to date by loading the newest checkpoint and replaying the log.
 
 The replayer only reads, so monitoring tools can use it too. `recovery.py` adds the writes that a
-gateway needs.
+gateway needs. Replay passes offsets that writers hold open; see `state/deferred.py`.
 """
 
 from __future__ import annotations
@@ -9,19 +9,29 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import aclosing
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.formats.compression import EntryCodec
+from corfu.formats.filters import open_streams
 from corfu.formats.value import Value
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import AppliedEntry, apply_entry
+from corfu.gateway.kafka.state.conflicts import Resource
+from corfu.gateway.kafka.state.deferred import DeferredEntries, DeferredOperation
 from corfu.gateway.kafka.state.model import GatewayState, ParsedEntry
 from corfu.types import Offset, State
 
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointStore
+from .open_offsets import OpenOffsetReader
+
+ABANDONED = object()
+"""The result of a deferred operation whose outcome is hidden, because the state is replaced."""
+
+_YIELD_EVERY_DEFERRED = 16
+"""Replay yields after this many deferred operations, so that a backlog delays no other topic."""
 
 _YIELD_EVERY_ENTRIES = 256
 """Replay yields to clients and heartbeats after applying this many entries in a row."""
@@ -47,15 +57,23 @@ class StateReplayer:
 
     Attributes:
         state: The current state. It is replaced by a checkpoint when entries cannot be read.
+        deferred: What the state lacks of the entries below `state.at`.
+        replaced_at: The highest `at` of any replaced state, which a checkpoint may be behind.
         is_replaying: False while waiting for such a checkpoint.
         on_replaying_changed: Called when `is_replaying` changes.
-        on_applied: Callbacks that run after each entry that belongs to a stream.
+        on_applied: Callbacks that run after each entry that belongs to a stream, and again after
+            each of its deferred operations.
         may_throttle: Returns True if replay may pause briefly while nobody waits for it.
     """
 
     def __init__(self, log: LogClient) -> None:
         self.log = log
         self.state = GatewayState()
+        self.deferred = DeferredEntries(self.state)
+        self.replaced_at = Offset(0)
+        self._open_offsets = OpenOffsetReader(log)
+        self._deferred_changed = asyncio.Event()
+        self._may_have_diverged = False
         self.is_replaying = False
         self.on_replaying_changed: Callable[[], None] = lambda: None
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
@@ -87,32 +105,64 @@ class StateReplayer:
             await retry_until_available(self.log, self._load_state)
             self._set_replaying(True)
             self._wake()
-            await run_until_first(
-                self._replay(None), retry_until_available(self.log, self._replay_to_target)
-            )
+            self._wake_deferred()
+            try:
+                await run_until_first(
+                    self._replay(None),
+                    retry_until_available(self.log, self._replay_to_target),
+                    self._replay_deferred(),
+                )
+            finally:
+                await self._open_offsets.cancel_all()
             self._set_replaying(False)
+            for each in self.deferred.unapplied():
+                if isinstance(each, DeferredOperation):
+                    each.finish(ABANDONED)
 
-    async def catch_up(self) -> None:
+    async def catch_up(self, resources: Callable[[], Collection[Resource]] | None = None) -> None:
         """Wait until the state includes every append that completed before this call.
+
+        With `resources`, operations on other resources may remain deferred. It is called at most
+        once, when the topics are current.
 
         Raises:
             UnavailableError: The wait timed out.
         """
         tail = await self.log.tail(timeout=REQUEST_TIMEOUT_S)
-        if self.is_replaying and self.state.at >= tail:
+        if self.is_replaying and self.deferred.applied_until >= tail:
             return
         self._target = max(self._target, tail)
         self._has_target.set()
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                await self.wait_until(tail)
+                if resources is None:
+                    await self.wait_until(tail)
+                    return
+                await self._wait_until_read(tail)
+                if self.deferred.by_offset:
+                    wanted = resources()
+                    await self._wait_while(tail, lambda: self.deferred.affects(wanted, tail))
         except TimeoutError:
+            reached = self.deferred.applied_until
             raise UnavailableError(
-                f"the log ends at {tail}, and could be read only up to {self.state.at}"
+                f"the log ends at {tail}, and could be read only up to {reached}"
             ) from None
 
     async def wait_until(self, end: int) -> None:
         """Wait until all entries below the log offset `end` have been applied."""
+        await self._wait_while(end, lambda: self.deferred.applied_until < end)
+
+    async def wait_for_entry(self, offset: Offset) -> None:
+        """Wait until each operation of an entry has been applied or deferred."""
+        await self._wait_while(offset + 1, lambda: offset in self.deferred.open)
+
+    async def _wait_while(self, end: int, is_deferred: Callable[[], bool]) -> None:
+        await self._wait_until_read(end)
+        while is_deferred():
+            await self._deferred_changed.wait()
+            await self._wait_until_read(end)
+
+    async def _wait_until_read(self, end: int) -> None:
         if not self.is_replaying or self.state.at < end:
             future = asyncio.get_running_loop().create_future()
             heapq.heappush(self._waiting, (end, next(self._numbers), future))
@@ -127,14 +177,22 @@ class StateReplayer:
     async def _load(self) -> bool:
         """Load the newest checkpoint, and return True, if it is readable and ahead of us."""
         pointer = await self.checkpoints.refresh()
-        if (pointer.era, pointer.at) <= (self.state.era, self.state.at):
+        reached = -1 if self._may_have_diverged else self.deferred.applied_until
+        if (pointer.era, pointer.at) <= (self.state.era, reached):
             return False
         loaded = await self.checkpoints.read(pointer.last_part)
         if loaded is None and await self.checkpoints.refresh() != pointer:
             # A trim may have followed a newer checkpoint while this one was being read.
             return await self._load()
-        self.state = loaded or self.state
+        if loaded is not None:
+            self._set_state(loaded)
         return loaded is not None
+
+    def _set_state(self, state: GatewayState) -> None:
+        self.replaced_at = max(self.replaced_at, self.state.at)
+        # The last offsets before that one may belong to no stream; see `_replay_to_target`.
+        self._target = max(self._target, self.replaced_at)
+        self.state, self.deferred, self._may_have_diverged = state, DeferredEntries(state), False
 
     async def _replay_to_target(self) -> None:
         """Replay up to a tail that a caller waits for.
@@ -152,7 +210,7 @@ class StateReplayer:
         """Apply all entries below `end`, or until replay stops. Calls may run concurrently."""
         state = self.state
         while self.is_replaying and (end is None or state.at < end):
-            heads = self.log.heads(state.at, end, whole=[state.streams.notes])
+            heads = self.log.heads(state.at, end, whole=[state.streams.notes], lists_open=True)
             async with aclosing(heads):
                 async for values in heads:
                     if not await self._apply_all(values):
@@ -184,27 +242,119 @@ class StateReplayer:
         """Apply the entries that are new. Return False if the current read must be restarted."""
         state = self.state
         work = 0
-        for value in values:
+        for index, listed in enumerate(values):
+            value = listed
             if value.state is not State.DATA:
-                # One value represents a whole trimmed range. If it starts below the state's offset,
-                # read again from that offset.
-                if value.offset >= state.at:
-                    LOG.warning("cannot count offset %d: it is %s", value.offset, value.state.name)
-                    self._set_replaying(False)
-                return False
+                if value.state is State.EMPTY:
+                    if self._pass_open(value):
+                        continue
+                    await self._await_open(values, index)
+                    value = values[index]
+                if value.state is not State.DATA:
+                    await self._stop_at_unreadable(value)
+                    return False
             while self.is_replaying and value.offset >= state.at:
                 parsed = state.parse_entry(value, self._codec)
-                if not self._apply(parsed):
-                    await self._prepare_apply(parsed)
+                if self._apply(parsed):
+                    break
+                if self.deferred.blocks(parsed):
+                    await self._deferred_changed.wait()
+                else:
+                    await self._raise_floor_for(parsed)
             work += 1 + value.record_count // _RECORDS_PER_ENTRY
             if work >= _YIELD_EVERY_ENTRIES:
                 work = 0
                 await asyncio.sleep(0)
         return self.is_replaying
 
+    def _pass_open(self, value: Value) -> bool:
+        """Pass an open offset, or return False if replay must wait for its value."""
+        if self.is_replaying and value.offset >= self.state.at:
+            if not self.deferred.can_pass(streams := open_streams(value)):
+                return False
+            self.deferred.pass_open(value.offset, streams)
+            self._open_offsets.start(value.offset, self.state.streams.notes)
+            self._wake()
+        return True
+
+    async def _await_open(self, values: list[Value], start: int) -> None:
+        """Replace the open offsets that cannot be passed, from an index on, with their values.
+
+        They are read concurrently, so that those of a killed gateway share one hole timeout.
+        """
+        notes, can_pass = self.state.streams.notes, self.deferred.can_pass
+        indexes = {
+            value.offset: index
+            for index, value in enumerate(values[start:], start)
+            if value.state is State.EMPTY and not can_pass(open_streams(value))
+        }
+        reader = OpenOffsetReader(self.log)
+        try:
+            for offset in indexes:
+                reader.start(offset, notes)
+            for _ in indexes:
+                value = await reader.next()
+                values[indexes[value.offset]] = value
+        finally:
+            await reader.cancel_all()
+
+    async def _stop_at_unreadable(self, value: Value) -> None:
+        """Stop replay at a trimmed or lost offset, after applying all entries before it."""
+        # One value represents a whole trimmed range. If it starts below the state's offset, the
+        # caller reads again from that offset.
+        while self.deferred.by_offset and value.offset >= self.state.at:
+            await self._deferred_changed.wait()
+        if value.offset >= self.state.at:
+            self._stop(value.offset, value.state.name)
+
+    def _stop(self, offset: Offset, reason: str) -> None:
+        LOG.warning("cannot count offset %d: it is %s", offset, reason)
+        self._set_replaying(False)
+
+    async def _replay_deferred(self) -> None:
+        """Apply the entries of open offsets, and the operations that have waited for them."""
+        while self.is_replaying:
+            value = await self._open_offsets.next()
+            if value.state is not State.DATA:
+                self._stop(value.offset, value.state.name)
+            elif applied := self.deferred.resolve(self.state.parse_entry(value, self._codec)):
+                self._announce(applied)
+                await self._apply_ready()
+            else:
+                self._may_have_diverged = True
+                self._stop(value.offset, "for a topic that its token did not name")
+
+    async def _apply_ready(self) -> None:
+        deferred, count = self.deferred, 0
+        while self.is_replaying and deferred.ready:
+            first = next(iter(deferred.ready))
+            if not self._is_below_floor(first.parsed):
+                await self._raise_floor_for(first.parsed)
+                continue
+            self._announce(deferred.apply_ready(first))
+            count += 1
+            if not count % _YIELD_EVERY_DEFERRED:
+                self._wake_deferred()
+                await asyncio.sleep(0)
+        self._wake_deferred()
+
+    def _wake_deferred(self) -> None:
+        self._deferred_changed.set()
+        self._deferred_changed.clear()
+
     def _apply(self, parsed: ParsedEntry) -> bool:
-        """Apply the next entry, or return False if `_prepare_apply` must run first."""
-        applied = apply_entry(self.state, parsed)
+        """Apply the next entry, or return False if it must wait for the floor or for others."""
+        if not self._is_below_floor(parsed):
+            return False
+        if not self.deferred.by_offset:
+            self._announce(apply_entry(self.state, parsed))
+        elif self.deferred.blocks(parsed):
+            return False
+        else:
+            self._announce(self.deferred.apply(parsed))
+        return True
+
+    def _announce(self, applied: AppliedEntry) -> None:
         if applied.problem:
             self._log_problem(applied)
         if applied.value.headers:
@@ -214,10 +364,13 @@ class StateReplayer:
             self._set_replaying(False)
         elif self._waiting:
             self._wake()
+
+    def _is_below_floor(self, parsed: ParsedEntry) -> bool:
+        """Return True: a read-only replayer exposes no offsets, so it ignores the floor."""
         return True
 
-    async def _prepare_apply(self, parsed: ParsedEntry) -> None:
-        """Do nothing: a read-only replayer exposes no offsets, so it need not raise the floor."""
+    async def _raise_floor_for(self, parsed: ParsedEntry) -> None:
+        """Make `_is_below_floor` true for an entry, or stop replay."""
 
     def _log_problem(self, applied: AppliedEntry) -> None:
         if applied.problem and applied.problem != self._problem:

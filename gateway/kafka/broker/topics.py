@@ -8,7 +8,7 @@ command is written, and repaired afterwards. Every call may raise UnavailableErr
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -26,6 +26,7 @@ from corfu.gateway.kafka.state.commands import (
     CreateTopicIfCurrent,
     DeleteTopic,
 )
+from corfu.gateway.kafka.state.conflicts import UNNAMED_TOPICS, Resource
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
 from corfu.messages import IS_GUARDED, KeyHash, Shape, StreamPolicy, is_internal
@@ -67,11 +68,14 @@ class StateWriter(StreamRemover, Protocol):
     async def catch_up(self) -> None:
         """Wait until the state includes every append that completed before this call."""
 
+    async def catch_up_on(self, *, resources: Iterable[Resource] = ()) -> None:
+        """Like `catch_up`, but only for the list of topics, configs, leaders and `resources`."""
+
 
 async def discover_topics(broker: StateWriter) -> None:
     """Catch up, and create a topic for each native stream that does not have one yet."""
     directory = broker.log.directory
-    await asyncio.gather(_learn_streams(broker), broker.catch_up())
+    await asyncio.gather(_learn_streams(broker), broker.catch_up_on(resources=[UNNAMED_TOPICS]))
     await _name_guarded_streams(broker)
     # A stream with a shape needs a name only if it has native records. Otherwise the gateway that
     # created it will write its command. The cached name may be that of a removed stream.

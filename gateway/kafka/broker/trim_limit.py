@@ -42,7 +42,9 @@ _STANDBY_POLLS = 3
 """Gateways that do not lead slot 0 look for requests this many times less often."""
 
 
-def needed_from(state: GatewayState, pointer: CheckpointPointer) -> TrimLimit:
+def needed_from(
+    state: GatewayState, pointer: CheckpointPointer, applied_until: Offset
+) -> TrimLimit:
     """Return the lowest offset that a gateway needs to continue from the checkpoint.
 
     A transaction that was copied after the checkpoint needs nothing, since replay finds the copies.
@@ -58,7 +60,7 @@ def needed_from(state: GatewayState, pointer: CheckpointPointer) -> TrimLimit:
     )
     uncopied = (batch for batches in transactions.uncopied.values() for batch in batches.values())
     # A state that is behind the checkpoint does not know the batches in between.
-    checkpointed = Offset(min(pointer.at, state.at))
+    checkpointed = Offset(min(pointer.at, applied_until))
     oldest = min((batch.at.offset for batch in (*open_batches, *uncopied)), default=checkpointed)
     if oldest < checkpointed:
         return TrimLimit(oldest, LimitReason.TRANSACTION)
@@ -111,7 +113,7 @@ class TrimLimitPublisher:
         state, pointer = self._replayer.state, self._replayer.checkpoints.pointer
         if not self._replayer.is_replaying or state.era != pointer.era:
             return
-        needed = needed_from(state, pointer)
+        needed = needed_from(state, pointer, self._replayer.deferred.applied_until)
         if not self._is_raised_by(needed):
             return
         # First, because retention may pass a topic's records once the limit is raised.

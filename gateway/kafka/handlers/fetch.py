@@ -154,13 +154,13 @@ class FetchHandler:
             # Another gateway may have shown the client a newer state than ours. Unless we can catch
             # up, do not return an error that makes the consumer reset its offset.
             with suppress(UnavailableError):
-                await self._broker.catch_up()
+                await self._broker.catch_up_on(each.topic for each in topics)
                 fetch = _new_fetch(request, budget, idle)
                 await budget.run(self._resolve(fetch, topics, Code.OFFSET_OUT_OF_RANGE))
         try:
-            applied = self._broker.state.at
+            applied = self._broker.applied_count
             await budget.run(self._advance(fetch, fetch.parts))
-            if self._broker.state.at != applied:
+            if self._broker.applied_count != applied:
                 # Partitions may have grown between the steps, before `_wait` watches them.
                 fetch.notified = dict.fromkeys(fetch.parts)
             if (fetch.parts or idle) and (fetch.bytes_needed > 0 or _is_reading(fetch)):

@@ -214,7 +214,7 @@ class GroupAdminHandler:
         self, request: OffsetDeleteRequest, context: RequestContext
     ) -> OffsetDeleteResponse:
         """Handle OffsetDelete."""
-        await self._coordinator.catch_up(context)
+        await self._coordinator.catch_up(context, [request.group_id])
         budget, wanted = context.budget, dict[str, dict[int, Code]]()
         async for requested in budget.paced(request.topics, ITEM_US):
             codes = wanted.setdefault(requested.name, {})

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import uuid
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 
 from corfu.errors import UnavailableError
@@ -285,10 +285,10 @@ class KafkaGroupHandler:
             }
         return self._topics
 
-    async def catch_up(self, context: RequestContext) -> None:
-        """Apply everything that other gateways have acknowledged, or raise RefusedError."""
+    async def catch_up(self, context: RequestContext, groups: Iterable[str] = ()) -> None:
+        """Bring the list of topics and some groups up to date, or raise RefusedError."""
         try:
-            await self._broker.catch_up()
+            await self._broker.catch_up_on(groups=groups)
         except UnavailableError as error:
             # After the other coordinator errors, librdkafka never repeats an OffsetFetch. After
             # this one, clients retry here, unless they lose the connection.
@@ -428,7 +428,7 @@ class KafkaGroupHandler:
 
         librdkafka does not repeat the request after NOT_COORDINATOR, and then never consumes.
         """
-        await self.catch_up(context)
+        await self.catch_up(context, (each.group_id for each in request.groups))
         responses = []
         distinct = {each.group_id: each async for each in context.budget.paced(request.groups, 1)}
         for requested in distinct.values():
@@ -438,7 +438,7 @@ class KafkaGroupHandler:
                     roster.current_member(requested.member_id or "", None, requested.member_epoch)
                 response = await context.budget.run(
                     _committed_offsets(
-                        self._broker.state, requested, require_stable=request.require_stable
+                        self._broker, requested, require_stable=request.require_stable
                     )
                 )
             except RefusedError as error:
@@ -502,10 +502,10 @@ def _check_committer(group: ActiveKafkaGroup, request: OffsetCommitRequest, vers
 
 
 def _committed_offsets(
-    state: GatewayState, requested: OffsetFetchRequest.Group, *, require_stable: bool
+    broker: Broker, requested: OffsetFetchRequest.Group, *, require_stable: bool
 ) -> Steps[OffsetFetchResponse.Group]:
     """Describe a group's offsets. Each is read in the same step as whether it is stable."""
-    group, wanted = requested.group_id, requested.topics
+    state, group, wanted = broker.state, requested.group_id, requested.topics
     yield ITEM_US
     stored = state.groups.named.get(group, KafkaGroup()).commits
     unstable: set[PartitionKey] = set()
@@ -521,8 +521,9 @@ def _committed_offsets(
             responses.append(response := OffsetFetchResponse.Partition(number, metadata=""))
             if (topic := state.topic(each.name)) is None:
                 continue
-            if read_at != state.at:
-                read_at, stored = state.at, state.groups.named.get(group, KafkaGroup()).commits
+            if read_at != broker.applied_count:
+                read_at = broker.applied_count
+                stored = state.groups.named.get(group, KafkaGroup()).commits
                 unstable = state.transactions.unstable_offsets(group) if require_stable else set()
             if (topic.generation, number) in unstable:
                 response.error_code = Code.UNSTABLE_OFFSET_COMMIT

@@ -6,7 +6,7 @@ Every response reflects all appends and trims that completed before the request 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from corfu.errors import UnavailableError
 from corfu.formats.batches import BadBatchError, visit_records
@@ -55,7 +55,7 @@ class OffsetHandler:
         self, request: ListOffsetsRequest, context: RequestContext
     ) -> ListOffsetsResponse:
         """Handle ListOffsets: find the start, the end, a timestamp, or the maximum timestamp."""
-        await self._catch_up()
+        await self._catch_up(each.name for each in request.topics)
         named = await context.budget.count(
             (t.name, p.partition_index) for t in request.topics for p in t.partitions
         )
@@ -85,7 +85,7 @@ class OffsetHandler:
         self, request: DeleteRecordsRequest, context: RequestContext
     ) -> DeleteRecordsResponse:
         """Handle DeleteRecords: hide records from Kafka clients. The archive frees their space."""
-        await self._catch_up()
+        await self._catch_up(each.name for each in request.topics)
         topics = []
         async for topic in context.budget.paced(request.topics, _PARTITION_US):
             parts = [
@@ -99,7 +99,7 @@ class OffsetHandler:
         self, request: DescribeProducersRequest, context: RequestContext
     ) -> DescribeProducersResponse:
         """Handle DescribeProducers: report each partition's idempotent producers."""
-        await self._catch_up()
+        await self._catch_up(each.name for each in request.topics)
         topics, seen = [], set()
         async for topic in context.budget.paced(request.topics, _PARTITION_US):
             parts = []
@@ -115,7 +115,7 @@ class OffsetHandler:
         self, request: OffsetForLeaderEpochRequest, context: RequestContext
     ) -> OffsetForLeaderEpochResponse:
         """Handle OffsetForLeaderEpoch: report that nothing was truncated, for any epoch."""
-        await self._catch_up()
+        await self._catch_up(each.topic for each in request.topics)
         response, topics = OffsetForLeaderEpochResponse.Partition, []
         async for topic in context.budget.paced(request.topics, _PARTITION_US):
             parts = [
@@ -131,9 +131,9 @@ class OffsetHandler:
             topics.append(OffsetForLeaderEpochResponse.Topic(topic.topic, parts))
         return OffsetForLeaderEpochResponse(topics)
 
-    async def _catch_up(self) -> None:
+    async def _catch_up(self, topics: Iterable[str]) -> None:
         try:
-            await self._broker.catch_up()
+            await self._broker.catch_up_on(topics)
         except UnavailableError as error:
             raise RefusedError(Code.NOT_LEADER_OR_FOLLOWER, str(error)) from error
 

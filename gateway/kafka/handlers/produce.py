@@ -11,9 +11,10 @@ connection's later requests wait until it has ended.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -34,7 +35,7 @@ from corfu.formats.batches import (
 from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
 from corfu.gateway.core.access import Principal
 from corfu.gateway.core.tasks import run_until_first
-from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.broker import Broker, on_batch_result
 from corfu.gateway.kafka.broker.full_disk import FULL_DISK_TEXT
 from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
 from corfu.gateway.kafka.broker.topics import check_writable
@@ -45,6 +46,8 @@ from corfu.gateway.kafka.messages import (
     RequestContext,
 )
 from corfu.gateway.kafka.state.commands import AppliedEntry, CreateIndexPage, next_index_command
+from corfu.gateway.kafka.state.conflicts import Kind
+from corfu.gateway.kafka.state.deferred import DeferredOperation
 from corfu.gateway.kafka.state.errors import Code, LevelTooLowError, RefusedError
 from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
@@ -245,7 +248,8 @@ class ProduceHandler:
         if Code in map(type, await context.budget.run(self._find_all(request, tenant))):
             # If the log is unavailable, use the current state; the client will retry.
             with suppress(UnavailableError):
-                await self._broker.catch_up()
+                producer = Kind.TRANSACTIONAL_ID, request.transactional_id or ""
+                await self._broker.catch_up_on(resources=[producer])
         if before is not None:
             await before.wait()
         found = await context.budget.run(self._find_all(request, tenant))
@@ -333,16 +337,44 @@ class ProduceHandler:
                 self._wake()
             if entry:
                 batches = [(each.label, bytes(each.batch)) for each in entry]
-                results = await self._broker.append(batches)
+                results = await self._broker.begin_append(batches)
+                deferred = []
                 for each, result in zip(entry, results, strict=True):
-                    each.complete(result)
+                    if isinstance(result, DeferredOperation):
+                        deferred.append((each, result))
+                    else:
+                        each.complete(result)
+                if deferred:
+                    keys = self._await_deferred(keys, deferred)
             elif unverified := [key for key in keys if self._queues[key]]:
                 await self._catch_up_for(unverified)
-            for key in keys:
-                if self._queues[key]:
-                    self._ready.append(key)
-                else:
-                    del self._queues[key]
+            self._release(keys)
+
+    def _release(self, keys: list[PartitionKey]) -> None:
+        """Allow the next entry of partitions whose batches in flight all have their results."""
+        for key in keys:
+            if self._queues[key]:
+                self._ready.append(key)
+            else:
+                del self._queues[key]
+
+    def _await_deferred(
+        self, keys: list[PartitionKey], deferred: list[tuple[_QueuedBatch, DeferredOperation]]
+    ) -> list[PartitionKey]:
+        """Complete batches once replay applies them. Return the partitions that need not wait."""
+        left = Counter((each.label.generation, each.label.partition) for each, _ in deferred)
+
+        def complete(batch: _QueuedBatch, result: int | Code) -> None:
+            batch.complete(result)
+            key = batch.label.generation, batch.label.partition
+            left[key] -= 1
+            if not left[key]:
+                self._release([key])
+                self._wake()
+
+        for batch, operation in deferred:
+            on_batch_result(operation, partial(complete, batch))
+        return [key for key in keys if key not in left]
 
     def _build_entry(self) -> tuple[list[PartitionKey], list[_QueuedBatch]]:
         """Dequeue the next entry's batches. Also return the partitions that must wait for it."""
@@ -408,7 +440,9 @@ class ProduceHandler:
         waiting = [each for key in keys for each in self._queues[key]]
         try:
             await self._refused.wait()
-            await self._broker.catch_up()
+            await self._broker.catch_up_on(
+                resources=[(Kind.STREAM, each.label.topic) for each in waiting]
+            )
         except UnavailableError:
             for key in keys:
                 while self._queues[key]:

@@ -455,12 +455,12 @@ class TransactionHandler:
 
         if len(known := await look_up()) == len(wanted):
             return known
-        await self._catch_up()
+        await self._catch_up(topics_only=True)
         return await look_up()
 
-    async def _catch_up(self) -> None:
+    async def _catch_up(self, *, topics_only: bool = False) -> None:
         try:
-            await self._broker.catch_up()
+            await (self._broker.catch_up_on() if topics_only else self._broker.catch_up())
         except UnavailableError as error:
             raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS, str(error)) from error
 

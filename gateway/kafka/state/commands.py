@@ -7,7 +7,7 @@ byte format is in docs/reference/formats.md. This module does no I/O.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Generic, NamedTuple, TypeVar
 
@@ -15,7 +15,7 @@ from msgspec import DecodeError, Struct, field, msgpack
 from msgspec.structs import replace
 
 from corfu.errors import WireError
-from corfu.formats.labels import NO_STREAM, SLOTS
+from corfu.formats.labels import SLOTS, BatchLabel, Columns
 from corfu.formats.value import Value
 from corfu.gateway.core.usage import KeyUsage, add_usage
 from corfu.messages import KeyHash, name_problem
@@ -69,8 +69,6 @@ _NO_SLOT = 0xFFFF
 _NODE_MAX = 2**31 - 1
 _HISTORY_MAX = 256
 """Limit on tracked writers, and on nodes without slots. The oldest are forgotten first."""
-
-_WORK_BYTES = 32 << 10
 
 _EXTENT_BYTES_MAX = 90
 """Upper bound on one encoded extent in a `CreateIndexPage`, and on the command's other fields."""
@@ -148,13 +146,18 @@ def decode_command(record: bytes) -> DecodedCommand:
     return DecodedCommand(command, None if slot == _NO_SLOT else slot, fence)
 
 
+def command_type_of(record: bytes) -> type[GatewayCommand[object]] | None:
+    """Return the type that a record declares, if it is known, without decoding the command."""
+    return COMMAND_TYPES.get(_HEADER.unpack_from(record)[1]) if len(record) > _HEADER.size else None
+
+
 @cache
 def _decoder(number: int) -> msgpack.Decoder[GatewayCommand[object]]:
     return msgpack.Decoder(COMMAND_TYPES[number])
 
 
 class AppliedEntry(Struct):
-    """The outcome of applying one log entry.
+    """The outcome of applying one log entry, or one deferred operation of it.
 
     Attributes:
         results: One result per batch or command; empty for a duplicate entry of commands.
@@ -170,29 +173,71 @@ class AppliedEntry(Struct):
     problem: str = ""
 
 
-def apply_entry(state: GatewayState, parsed: ParsedEntry) -> AppliedEntry:
+class NativeRecords(Struct, frozen=True):
+    """A native entry's records of one stream."""
+
+    value: Value
+    columns: Columns
+    stream: StreamId
+
+
+Operation = BatchLabel | NativeRecords | GatewayCommand[object]
+"""The smallest part of an entry that can be applied on its own."""
+
+Defer = Callable[[Operation, ApplyContext], object]
+"""Returns None to have an operation applied now, or else a placeholder for its result."""
+
+
+def apply_entry(
+    state: GatewayState, parsed: ParsedEntry, defer: Defer | None = None
+) -> AppliedEntry:
     """Apply the next log entry to the state. May raise NewerFormatError."""
     value, columns = parsed.value, parsed.columns
     applied = AppliedEntry(value, problem=parsed.problem)
     time_ms = value.timestamp_us // 1000
-    first_stream = NO_STREAM if columns is None else columns.runs[0][0]
-    if columns is None:
+    if columns is not None and columns.runs[0][0] == state.streams.notes:
+        _apply_commands(state, applied, columns.keys[0] or b"", time_ms, defer)
+    elif defer is not None:
+        results = [defer(*each) or apply_operation(state, *each) for each in operations_of(parsed)]
+        applied.results = results if columns is None else []
+    elif columns is None:
         applied.results = [
             state.apply_batch(label, ApplyContext(Position(value.offset, index), time_ms))
             for index, label in enumerate(parsed.batches)
         ]
-    elif first_stream == state.streams.notes:
-        _apply_commands(state, applied, columns.keys[0] or b"", time_ms)
     else:
-        state.append_native(value, columns)
-    if parsed.offsets and first_stream != state.streams.checkpoints:
-        state.work += 1 + value.entry_bytes // _WORK_BYTES
+        state.append_native(value, columns, dict(columns.runs))
+    state.add_work(parsed)
     state.at = Offset(value.offset + 1)
     applied.grown, state.grown = state.grown, []
     return applied
 
 
-def _apply_commands(state: GatewayState, applied: AppliedEntry, key: bytes, time_ms: int) -> None:
+def operations_of(parsed: ParsedEntry) -> list[tuple[Operation, ApplyContext]]:
+    """Split an entry of batches or native records into its operations."""
+    value, columns = parsed.value, parsed.columns
+    operations: Sequence[Operation] = parsed.batches
+    if columns is not None:
+        operations = [NativeRecords(value, columns, stream) for stream in dict(columns.runs)]
+    return [
+        (operation, ApplyContext(Position(value.offset, index), value.timestamp_us // 1000))
+        for index, operation in enumerate(operations)
+    ]
+
+
+def apply_operation(state: GatewayState, operation: Operation, at: ApplyContext) -> object:
+    """Apply one operation, and return its result. A command's fence must have been checked."""
+    if isinstance(operation, BatchLabel):
+        return state.apply_batch(operation, at)
+    if isinstance(operation, NativeRecords):
+        state.append_native(operation.value, operation.columns, [operation.stream])
+        return None
+    return operation.apply(state, at)
+
+
+def _apply_commands(
+    state: GatewayState, applied: AppliedEntry, key: bytes, time_ms: int, defer: Defer | None
+) -> None:
     writer = CommandWriter()
     if len(key) == SERIAL.size:
         member, serial = SERIAL.unpack(key)
@@ -213,10 +258,12 @@ def _apply_commands(state: GatewayState, applied: AppliedEntry, key: bytes, time
             applied.problem = str(error)
             applied.results.append(error)
             continue
+        at = ApplyContext(Position(applied.value.offset, index), time_ms)
         if slot is not None and state.is_fenced(slot, fence):
             applied.results.append(FENCED)
+        elif defer is not None and (placeholder := defer(command, at)):
+            applied.results.append(placeholder)
         else:
-            at = ApplyContext(Position(applied.value.offset, index), time_ms)
             applied.results.append(command.apply(state, at))
             applied.commands.append(command)
             if state.level > LATEST_LEVEL:

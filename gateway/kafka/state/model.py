@@ -10,7 +10,7 @@ not rename them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
@@ -55,6 +55,8 @@ from .topics import GENERATION_STEP, NATIVE_PARTITIONS, PARTITIONS_MAX, Topic, T
 from .transactions import Transactions
 
 NO_NODE = -1
+
+_WORK_BYTES = 32 << 10
 
 
 def slot_of_name(name: str) -> int:
@@ -118,7 +120,8 @@ class GatewayState(Struct, kw_only=True, dict=True):
     """The topics, partitions, producers, groups, transactions and leaders of all gateways.
 
     Attributes:
-        at: All entries below this log offset have been applied.
+        at: All entries below this log offset have been applied. A replayer's state may lack some
+            operations (`deferred.py`), but no change of topics, configs or leaders.
         era: The number of state rebuilds so far; see `CheckpointPointer`.
         level: The gateway level, which selects the rules for applying entries; see `levels.py`.
         level_offsets: The log offset from which each level applies, for levels above the first.
@@ -305,9 +308,9 @@ class GatewayState(Struct, kw_only=True, dict=True):
         self.record_growth(label.generation, label.partition)
         return result
 
-    def append_native(self, value: Value, columns: Columns) -> None:
-        """Assign partition offsets to the records of a native entry."""
-        for stream in dict(columns.runs):
+    def append_native(self, value: Value, columns: Columns, streams: Iterable[StreamId]) -> None:
+        """Assign partition offsets to a native entry's records of some of its streams."""
+        for stream in streams:
             # A native writer has cached this stream's id, so the stream must stay.
             self.deleted.waiting.pop(stream, None)
             if (topic := self.native_topic(stream)) is not None:
@@ -319,6 +322,12 @@ class GatewayState(Struct, kw_only=True, dict=True):
                     if topic.name:
                         self.grown.append((topic.generation, number))
 
+    def add_work(self, parsed: ParsedEntry) -> None:
+        """Add an entry's cost to `work`, unless it is part of a checkpoint."""
+        first_stream = NO_STREAM if parsed.columns is None else parsed.columns.runs[0][0]
+        if parsed.offsets and first_stream != self.streams.checkpoints:
+            self.work += 1 + parsed.value.entry_bytes // _WORK_BYTES
+
     def record_growth(self, generation: int, partition: int) -> None:
         """Record that the entry being applied has changed a partition."""
         self.highest = max(self.highest, self.topics[generation].partitions[partition].end)
@@ -328,23 +337,32 @@ class GatewayState(Struct, kw_only=True, dict=True):
         """Continue after unreadable entries at `floor`, an offset that no client has seen."""
         if not floor:
             return
-        self.first_offset, self.highest = floor, max(self.highest, floor)
-        for topic in (*self.topics.values(), *self.unnamed.values()):
-            for partition in topic.partitions:
-                partition.skip_to_floor(floor)
+        self.skip_partitions_to(floor)
         self.groups.reset_after_rebuild()
         self.transactions.reset_after_rebuild(self, at)
         self.grown.clear()
 
+    def skip_partitions_to(self, floor: int) -> None:
+        """Like `skip_to_floor`, but leave groups and transactions unchanged."""
+        self.first_offset, self.highest = floor, max(self.highest, floor)
+        for topic in (*self.topics.values(), *self.unnamed.values()):
+            for partition in topic.partitions:
+                partition.skip_to_floor(floor)
+
     # Topics.
+
+    def needs_unnamed_topic(self, stream: StreamId) -> bool:
+        """Return True if a native record of this stream would create an unnamed topic."""
+        if stream in self.generations or stream in self.unnamed:
+            return False
+        return self.is_new(stream) and len(self.unnamed) < STREAMS_MAX
 
     def native_topic(self, stream: StreamId) -> Topic | None:
         """Return the topic for a stream's native records, or None if it was deleted.
 
         The first record of an unknown stream creates an unnamed topic.
         """
-        is_first = stream not in self.unnamed and self.is_new(stream)
-        if is_first and len(self.unnamed) < STREAMS_MAX:
+        if self.needs_unnamed_topic(stream):
             self.unnamed[stream] = self._new_topic(TopicSpec("", stream, NATIVE_PARTITIONS))
         return self.topic_of(stream) or self.unnamed.get(stream)
 

@@ -14,8 +14,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from operator import lt
+from typing import TypeVar
 
 import xxhash
+from msgspec import Struct
+from msgspec.structs import asdict, replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
@@ -69,6 +72,8 @@ RULES = {
     "copy": "native readers get each committed record once",
 }
 
+S = TypeVar("S", bound=Struct)
+
 _DESTRUCTIVE_FAULTS = "lost chain", "gateway_state_trimmed", "gateways_released"
 
 
@@ -100,6 +105,8 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         self._changes = TopicChanges()
         self._has_lost = False
         self._digests: dict[tuple[int, int], int] = {}
+        self._audited: dict[int, int] = {}
+        """The highest offset that any gateway has applied, by era."""
         self._fences: dict[int, list[int]] = {}
         """Slot fences of each era, as of the highest offset that any gateway has applied."""
         self._clients: list[Client] = []
@@ -213,7 +220,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
     def _watch(self, broker: Broker) -> None:
         def audit(applied: AppliedEntry) -> None:
             detect_jump()
-            if violation := self._find_violation(broker.state, applied):
+            if violation := self._find_violation(broker, applied):
                 where = f"at offset {applied.value.offset} of {broker.host}"
                 self._world.fail(RuleBroken(f"{violation}, {where}"))
 
@@ -226,11 +233,17 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         broker.on_applied.append(audit)
         broker.on_slots.append(detect_jump)
 
-    def _find_violation(self, state: GatewayState, applied: AppliedEntry) -> str | None:
-        place, digest = (state.era, state.at), xxhash.xxh3_64_intdigest(state.pack())
-        if place in self._digests:
-            return None if self._digests[place] == digest else "ledger: two gateways differ"
-        self._digests[place] = digest
+    def _find_violation(self, broker: Broker, applied: AppliedEntry) -> str | None:
+        state = broker.state
+        if broker._replayer.deferred.by_offset:
+            self._world.count("replay past an open offset")
+        else:
+            digest = xxhash.xxh3_64_intdigest(canonical_bytes(state))
+            if self._digests.setdefault((state.era, state.at), digest) != digest:
+                return "ledger: two gateways differ"
+        if applied.value.offset <= self._audited.get(state.era, -1):
+            return None
+        self._audited[state.era] = applied.value.offset
         if violation := self._levels.find_violation(state):
             return violation
         before = self._fences.get(state.era, [0] * len(state.fences))
@@ -254,6 +267,16 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         return super().kinds() | self._trims.kinds()
 
 
+def canonical_bytes(state: GatewayState) -> bytes:
+    """Serialize a state without the order of groups and transactions, which replay may vary."""
+
+    def ordered(tables: S) -> S:
+        return replace(tables, **{k: dict(sorted(v.items())) for k, v in asdict(tables).items()})
+
+    groups, transactions = ordered(state.groups), ordered(state.transactions)
+    return replace(state, groups=groups, transactions=transactions).pack()
+
+
 def _applied_fences(state: GatewayState, applied: AppliedEntry) -> list[tuple[int, int]]:
     """Return the hash slot and fence of each batch or command of an entry that took effect."""
     if applied.commands:
@@ -264,7 +287,7 @@ def _applied_fences(state: GatewayState, applied: AppliedEntry) -> list[tuple[in
     return [
         (state.topics[label.generation].slot(label.partition), label.fence)
         for label, result in zip(batch_labels(applied.value.headers), applied.results, strict=False)
-        if not isinstance(result, Code) and not label.flags & BATCH_COPY
+        if type(result) is int and not label.flags & BATCH_COPY
     ]
 
 

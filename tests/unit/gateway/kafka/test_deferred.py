@@ -1,0 +1,263 @@
+"""Replay past open offsets, compared with replay in log order on random logs."""
+
+import random
+from functools import cache
+
+import pytest
+from msgspec import inspect
+
+from corfu.formats.entry import encode_entry
+from corfu.formats.filters import streams_in
+from corfu.formats.labels import (
+    BATCH_COPY,
+    BATCH_JOINS,
+    BATCH_TRANSACTIONAL,
+    SLOTS,
+    BatchLabel,
+    Label,
+    encode_batch_headers,
+    encode_headers,
+)
+from corfu.formats.value import Value, data_value
+from corfu.gateway.kafka.state import commands as c
+from corfu.gateway.kafka.state import conflicts, deferred, model, partitions
+from corfu.gateway.kafka.state.deferred import DeferredEntries, DeferredOperation, complete
+from corfu.gateway.kafka.state.groups import CommittedOffset, GroupDeleted, OffsetsCommitted
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.transactions import EPOCH_MAX, ProducerIdentity
+from corfu.tools.lab.sim.kafka import canonical_bytes
+from corfu.types import State
+from tests.planted.planting import edit, plant
+from tests.size import sized
+from tests.unit.gateway.kafka.command_harness import (
+    CODEC,
+    STREAM,
+    TOPIC,
+    arbitrary,
+    batch_entry,
+    new_state,
+    write,
+)
+
+NOTES, PENDING = 1, 3
+TOPICS = {"t": STREAM, "u": STREAM + 1, "v": STREAM + 2}
+STREAMS = (*TOPICS.values(), *TOPICS.values(), 2, 20, 21, 22)
+COMMAND_TYPES = [inspect.type_info(each) for each in c.COMMAND_TYPES.values()]
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    monkeypatch.setattr(model, "STREAMS_MAX", 2)
+    monkeypatch.setattr(partitions, "PAGE_EXTENTS_MAX", 3)
+
+
+def first_state():
+    state = new_state()
+    state.raise_level(3, 0)
+    write(state, c.CreateTopic("u", TOPIC + 1, 2))
+    write(state, c.CreateTopic("v", TOPIC + 2, 2))
+    for name in "ab":
+        identity = write(state, c.InitTransactionalId(name, 20))
+    # This one soon gets a new producer id.
+    state.transactions.transactors["b"].identity = identity._replace(epoch=EPOCH_MAX)
+    return state
+
+
+def random_command(state, rng):
+    """Return a command that is likely to take effect in this state."""
+    topic, name, group = rng.choice([*TOPICS]), rng.choice("ab"), rng.choice("gh")
+    key = state.names.get(topic, 0), rng.randrange(2)
+    by = getattr(state.transactions.transactors.get(name), "identity", ProducerIdentity(0, 0))
+    commits = (CommittedOffset(*key, state.at),)
+    partition = model.find_partition(state, *key) or partitions.Partition()
+    if rng.random() < 0.05:
+        return arbitrary(rng.choice(COMMAND_TYPES), rng)
+    rare = [
+        c.ClaimSlots(1, 11, ((0, SLOTS, state.fences[0] + 1),)),
+        c.DeleteTopic(key[0]),
+        c.CreateTopic(topic, state.next_generation(TOPICS[topic]), 2),
+        c.CreateTopic("native", 20, 4),
+        c.CreatePartitions(key[0], 3),
+    ]
+    frequent = [
+        c.UpdateGroup(group, (OffsetsCommitted(commits),)),
+        c.UpdateGroup(group, (GroupDeleted(),)),
+        c.ConfigureGroup(group, {"x": state.at}),
+        c.CreateIndexPage(*key, 0, partition.levels[0][:2]),
+        c.DeleteRecords(*key, rng.choice((-1, partition.end))),
+        c.SkipRefusedBatch(*key, 7, 0, 0, 1),
+        c.AllocateProducerId(),
+        c.InitTransactionalId(name, 20),
+        c.ExpireTransaction(name),
+        *[c.AddToTransaction(name, by, ((topic, key[1]),), (group,) * rng.randrange(2))] * 2,
+        *[c.AddTransactionOffsets(name, by, group, commits, rng.random() < 0.8)] * 2,
+        *[c.EndTransaction(name, by, rng.random() < 0.8, rng.random() < 0.5)] * 4,
+    ]
+    return rng.choice(rare if rng.random() < 0.06 else frequent)
+
+
+def random_batch(state, rng):
+    key = state.names.get(rng.choice([*TOPICS]), TOPIC), rng.randrange(2)
+    producer, epoch, flags, origin = rng.choice((-1, 7)), 0, 0, 0
+    transactions = state.transactions
+    if transactions.uncopied and rng.random() < 0.5:
+        key = rng.choice([*transactions.uncopied])
+        flags, origin = BATCH_TRANSACTIONAL | BATCH_COPY, min(transactions.uncopied[key])
+    elif rng.random() < 0.5:
+        producer, epoch = rng.choice([*transactions.transactors.values()]).identity
+        flags = BATCH_TRANSACTIONAL | BATCH_JOINS * (rng.random() < 0.8)
+    known = (model.find_partition(state, *key) or partitions.Partition()).producers.get(producer)
+    sequence = known.expected if known and known.epoch == epoch and rng.random() < 0.9 else 0
+    topic, fence = key[0] % 2**32, state.fences[0] if rng.random() < 0.9 else 0
+    stream = PENDING if flags and not flags & BATCH_COPY else topic
+    producing = producer, epoch, sequence or 0, flags, origin
+    return BatchLabel(stream, 0, topic, *key, fence, 1, 1, 0, *producing)
+
+
+def random_entry(state, rng):
+    kind, some = rng.random(), range(rng.choice((1, 1, 2, 3)))
+    records = [b"x" for _ in some]
+    if kind < 0.3:
+        headers = encode_headers([Label(rng.choice(STREAMS), rng.choice((0, 600))) for _ in some])
+    elif kind < 0.6:
+        headers = encode_batch_headers([random_batch(state, rng) for _ in some])
+    else:
+        slot = rng.choice((None, None, None, 0))
+        records = [c.encode_command(random_command(state, rng), slot) for _ in some]
+        serial = c.SERIAL.pack(rng.randrange(2), state.at if rng.random() < 0.95 else 0)
+        headers = encode_headers([Label(NOTES, key=serial) for _ in some])
+    return encode_entry(records, 1000 * state.at, headers)
+
+
+@cache
+def ordered_replay(seed):
+    """Return a log with its tokens' streams, each entry's results, and the state at each offset."""
+    rng, state = random.Random(seed), first_state()
+    log, results, states = [], {}, {}
+    for _ in range(50):
+        entry = random_entry(state, rng)
+        is_junk = rng.random() < 0.05
+        value = Value(state.at, State.DATA) if is_junk else data_value(state.at, entry, CODEC)
+        log.append((value, streams_in(entry).streams | {*rng.sample(STREAMS, rng.randrange(2))}))
+        results[value.offset] = c.apply_entry(state, state.parse_entry(value, CODEC)).results
+        states[state.at] = canonical_bytes(state)
+    return log, results, states
+
+
+def check_seed(seed):
+    """Replay a log with random open offsets. Return how many entries overtook an earlier one."""
+    log, expected, states = ordered_replay(seed)
+    rng, state = random.Random(-seed), first_state()
+    entries, held, results, copies = DeferredEntries(state), [], {}, []
+    overtaken, eagerness = 0, rng.choice((0.1, 0.4, 0.7))
+
+    def advance():
+        if entries.ready and (not held or rng.random() < 0.7):
+            entries.apply_ready(rng.choice([*entries.ready]))
+        else:
+            assert held, "nothing can be applied"
+            value = held.pop(rng.randrange(len(held)))
+            results[value.offset] = entries.resolve(state.parse_entry(value, CODEC)).results
+
+    for value, streams in log:
+        if entries.can_pass(streams) and rng.random() < 0.3:
+            entries.pass_open(value.offset, streams)
+            held.append(value)
+        else:
+            while entries.blocks(parsed := state.parse_entry(value, CODEC)):
+                advance()
+            results[value.offset] = entries.apply(parsed).results
+            overtaken += bool(entries.by_offset) and value.offset not in entries.by_offset
+        while entries.by_offset and rng.random() < eagerness:
+            advance()
+        if not entries.by_offset or rng.random() < 0.2:
+            copies.append((state.pack(), entries.unapplied()))
+            check_unaffected(state, entries, GatewayState.unpack(states[state.at]))
+    while entries.by_offset:
+        advance()
+    assert not entries._queues
+    assert not entries._bytes
+    for packed, unapplied in [*copies, (state.pack(), [])]:
+        complete(copy := GatewayState.unpack(packed), unapplied)
+        is_prefix = canonical_bytes(copy) == states[copy.at]
+        assert is_prefix, f"seed {seed}: the states differ at {copy.at}"
+    for offset, found in results.items():
+        final = [each.result if isinstance(each, DeferredOperation) else each for each in found]
+        assert repr(final) == repr(expected[offset]), f"seed {seed}, offset {offset}"
+    return overtaken
+
+
+def check_unaffected(state, entries, ordered):
+    """Check what `Broker.catch_up_on` promises."""
+    assert (state.names, state.fences) == (ordered.names, ordered.fences)
+    for topic in TOPICS:
+        if not entries.affects(conflicts.named_resources(state, [topic], []), state.at):
+            assert state.topic(topic) == ordered.topic(topic)
+    for group in "gh":
+        if not entries.affects(conflicts.named_resources(state, [], [group]), state.at):
+            assert state.groups.named.get(group) == ordered.groups.named.get(group)
+            unstable = state.transactions.unstable_offsets(group)
+            assert unstable == ordered.transactions.unstable_offsets(group)
+
+
+@pytest.mark.sized
+def test_deferred_replay_has_the_states_results_and_checkpoints_of_ordered_replay():
+    seeds, overtaken = range(sized(15, 400, 20_000)), 0
+    for seed in seeds:
+        overtaken += check_seed(seed)
+        ordered_replay.cache_clear()
+    assert overtaken > 3 * len(seeds)
+
+
+BUGS = {
+    "no-barrier-commands": (conflicts, "is_barrier", "return not _RE", "return False and _RE"),
+    "unknown-producer-is-no-barrier": (conflicts, "is_barrier", "return any(", "return 0 and any("),
+    "index-page-overtakes": (
+        conflicts, "resources_of", "{(Kind.STREAM, stream_of(operation.generation))}", "set()"),
+    "commit-overtakes-transaction": (
+        conflicts, "resources_of", "return {(Kind.GROUP, operation.group)}", "return set()"),
+    "offsets-without-group": (
+        conflicts, "resources_of", "used = {(Kind.GROUP, operation.group)}", "used = set()"),
+    "marker-overtakes": (conflicts, "resources_of", "transaction.topics", "()"),
+    "end-without-groups": (conflicts, "resources_of", "transaction.groups", "()"),
+    "added-topics-ignored": (conflicts, "resources_of", "dict(operation.partitions)", "()"),
+    "unnamed-topics-in-any-order": (
+        conflicts, "stream_resources", "resources.add(UNNAMED_TOPICS)", "pass"),
+    "copy-overtakes-commit": (conflicts, "_batch_resources", " and label.origin in uncopied", ""),
+    "end-overtakes-batch": (conflicts, "_batch_resources", "_joins_transaction(state, label)", "0"),
+    "end-ignores-deferred-additions": (
+        DeferredEntries, "_defer_if_conflicting", "|= earlier.resources", "|= set()"),
+    "late-entry-queued-last": (DeferredEntries, "_replace", "insert(index, each)", "append(each)"),
+    "late-batches-reversed": (DeferredEntries, "_replace", "reversed(operations)", "operations"),
+    "first-in-one-queue": (DeferredEntries, "_replace", "= all(", "= not each.resources or any("),
+    "late-entry-adds-no-work": (DeferredEntries, "resolve", "state.add_work(parsed)", "pass"),
+}  # fmt: skip
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("name", BUGS)
+def test_planted_bug_is_found(name):
+    holder, function, *change = BUGS[name]
+    with plant([edit(holder, function, change)]), pytest.raises((AssertionError, KeyError)):
+        list(map(check_seed, range(500)))
+
+
+def parsed_batch(state, offset):
+    return state.parse_entry(data_value(offset, batch_entry(0), CODEC), CODEC)
+
+
+def test_entry_for_a_topic_outside_its_token_is_not_resolved():
+    entries = DeferredEntries(state := first_state())
+    entries.pass_open(state.at, [TOPICS["u"]])
+    assert entries.resolve(parsed_batch(state, state.at - 1)) is None
+
+
+def test_open_offsets_and_deferred_bytes_are_limited(monkeypatch):
+    monkeypatch.setattr(deferred, "OPEN_OFFSETS_MAX", 1)
+    monkeypatch.setattr(deferred, "DEFERRED_BYTES_MAX", 1)
+    entries = DeferredEntries(state := first_state())
+    entries.pass_open(state.at, [STREAM])
+    assert not entries.can_pass([STREAM])
+    assert not entries.blocks(parsed_batch(state, state.at))
+    entries.apply(parsed_batch(state, state.at))
+    assert entries.blocks(parsed_batch(state, state.at))
