@@ -18,7 +18,7 @@ from corfu.formats.compression import EntryCodec
 from corfu.formats.filters import open_streams
 from corfu.formats.value import Value
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
-from corfu.gateway.kafka.state.commands import AppliedEntry, apply_entry
+from corfu.gateway.kafka.state.commands import AppliedEntry
 from corfu.gateway.kafka.state.conflicts import Resource
 from corfu.gateway.kafka.state.deferred import DeferredEntries, DeferredOperation
 from corfu.gateway.kafka.state.model import GatewayState, ParsedEntry
@@ -344,14 +344,10 @@ class StateReplayer:
 
     def _apply(self, parsed: ParsedEntry) -> bool:
         """Apply the next entry, or return False if it must wait for the floor or for others."""
-        if not self._is_below_floor(parsed):
+        deferred = self.deferred
+        if (deferred.by_offset and deferred.blocks(parsed)) or not self._is_below_floor(parsed):
             return False
-        if not self.deferred.by_offset:
-            self._announce(apply_entry(self.state, parsed))
-        elif self.deferred.blocks(parsed):
-            return False
-        else:
-            self._announce(self.deferred.apply(parsed))
+        self._announce(deferred.apply(parsed))
         return True
 
     def _announce(self, applied: AppliedEntry) -> None:

@@ -133,6 +133,8 @@ class DeferredEntries:
 
     def apply(self, parsed: ParsedEntry) -> AppliedEntry:
         """Apply the next entry, except for the operations that conflict with unapplied ones."""
+        if not self.by_offset:
+            return apply_entry(self._state, parsed)
         applied = apply_entry(self._state, parsed, partial(self._defer_if_conflicting, parsed))
         if parsed.value.offset in self.by_offset:
             self._bytes += _memory_bytes(parsed)
