@@ -10,6 +10,7 @@ from corfu.gateway.kafka.broker.recovery import RecoveringReplayer
 from corfu.gateway.kafka.handlers.offsets import OffsetHandler
 from corfu.gateway.kafka.state import commands
 from corfu.gateway.kafka.state.commands import ClaimSlots
+from corfu.gateway.kafka.state.deferred import DeferredEntries
 from corfu.gateway.kafka.state.groups import KafkaGroups
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.transactions import Transactions
@@ -202,6 +203,26 @@ BUGS = (
             ),
         ),
         options=gateway_options("gateway_stops"),
+    ),
+    Bug(
+        name="checkpoint-with-open-offsets",
+        broken="A checkpoint lacks the operations that replay had deferred.",
+        edits=(
+            edit(RecoveringReplayer, "_complete_copy", ("complete(copy, unapplied)", "planted()")),
+        ),
+        options=gateway_options("gateway_stops", stalled_writers=3),
+    ),
+    Bug(
+        name="batch-overtakes-open-offset",
+        broken="Replay applies a topic's batches before an open offset of the same topic.",
+        edits=(
+            edit(
+                DeferredEntries,
+                "_defer_if_conflicting",
+                ("isdisjoint(resources)", "isdisjoint(resources) or planted()"),
+            ),
+        ),
+        options=gateway_options(stalled_writers=2, produce_gap_s=0.1, seconds=3.0),
     ),
     Bug(
         name="recount-without-a-jump",

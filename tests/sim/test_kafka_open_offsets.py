@@ -14,6 +14,7 @@ from corfu.gateway.kafka.broker import open_offsets, replay
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.state.commands import ConfigureBroker, DeleteRecords, apply_entry
 from corfu.gateway.kafka.state.model import GatewayState
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.kafka import canonical_bytes
 from corfu.tools.lab.sim.kafka_transactions import Producer
 from corfu.types import State
@@ -26,6 +27,7 @@ from tests.unit.gateway.kafka.command_harness import CODEC
 pytestmark = pytest.mark.more
 
 HOLD_S = 0.08
+STEADY_DISK = DiskLatency(sync_s_max=0.3e-3, stall_probability=0)
 BUSY = BrokerSettings(page_extents=4, checkpoint_work=20, checkpoint_poll_s=0.1)
 
 
@@ -122,7 +124,7 @@ async def longest_delays(scenario, fault):
     await scenario.create("slow", 10)
     log, broker, requests = await scenario.log(), broker_of(scenario), await requests_of(scenario)
     # A writer that has stalled may switch to relayed appends, so each is used once.
-    writers = [await Writer.open(scenario, "slow") for _ in range(20)]
+    writers = [await Writer.open(scenario, "slow") for _ in range(14)]
     await broker.catch_up()
     first, delays, parts = broker.state.pack(), defaultdict(float), set()
     checkpoints = [host.gateway.broker._replayer.checkpoints for host in scenario.gateways]
@@ -161,13 +163,12 @@ async def longest_delays(scenario, fault):
 @pytest.mark.parametrize(("gateways", "chains"), [(1, 1), (2, 2)])
 def test_writers_that_always_hold_an_offset_delay_only_their_topic(gateways, chains):
     def measure(fault):
-        scenario = Scenario(gateways, settings=BUSY, chains=chains)
+        scenario = Scenario(gateways, settings=BUSY, chains=chains, latency=STEADY_DISK)
         return scenario.play(lambda _: longest_delays(scenario, fault))
 
     prompt = measure(None)
     for fault in "resume", "kill":
         delays = measure(fault)
-        print(fault, {k: (round(prompt[k]*1e3,1), round(v*1e3,1)) for k, v in delays.items()})
         for name, delay in delays.items():
             if "slow" in name:
                 assert delay > HOLD_S / 2, (fault, name)

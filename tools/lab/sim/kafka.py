@@ -74,6 +74,8 @@ RULES = {
 
 S = TypeVar("S", bound=Struct)
 
+_STALLS_PER_CLIENT = 2
+
 _DESTRUCTIVE_FAULTS = "lost chain", "gateway_state_trimmed", "gateways_released"
 
 
@@ -130,6 +132,8 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
         self.launch("native", partial(_append_natively, log))
+        for number in range(self._world.options.stalled_writers):
+            self.launch(f"stalling{number}x", partial(_append_with_stalls, self._world))
         self.launch("configuring", self._changes.run)
         if self._world.options.gateway_upgrade:
             self.launch("upgrade", self._levels.upgrade)
@@ -304,6 +308,27 @@ async def _append_natively(log: LogClient, client: Client) -> None:
                 name, key = f"{client.name}{number}-0".encode(), client.rng.choice(KEYS)
                 await log.stream(TOPIC).append(name, key=key, timeout=4)
             await asyncio.sleep(client.rng.uniform(0, 0.3))
+
+
+async def _append_with_stalls(world: World, client: Client) -> None:
+    """Append to the topic natively, from clients that receive their tokens late.
+
+    A client that has stalled may switch to relayed appends, so each one stalls only a few times.
+    """
+    names = (f"{client.name}{number}-0".encode() for number in itertools.count())
+    while not client.ends:
+        log, address = world.client()[0], world.client_addresses[-1]
+        with suppress(AppendError, UnavailableError):
+            async with await log.open():
+                for stalls in range(_STALLS_PER_CLIENT + 1):
+                    # The first append learns the stream's id and shape.
+                    if stalls:
+                        world.network.pause(address)
+                        pause_s = client.rng.uniform(0.01, 0.3)
+                        world.loop.call_later(pause_s, world.network.resume, address)
+                    key = client.rng.choice(KEYS)
+                    await log.stream(TOPIC).append(next(names), key=key, timeout=4)
+        await asyncio.sleep(client.rng.uniform(0, 2))
 
 
 async def _read_partition(client: Client, partition: int) -> list[bytes]:
