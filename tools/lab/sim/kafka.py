@@ -14,8 +14,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from operator import lt
+from typing import TypeVar
 
 import xxhash
+from msgspec import Struct
+from msgspec.structs import asdict, replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
@@ -69,6 +72,10 @@ RULES = {
     "copy": "native readers get each committed record once",
 }
 
+S = TypeVar("S", bound=Struct)
+
+_STALLS_PER_CLIENT = 2
+
 _DESTRUCTIVE_FAULTS = "lost chain", "gateway_state_trimmed", "gateways_released"
 
 
@@ -100,6 +107,8 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         self._changes = TopicChanges()
         self._has_lost = False
         self._digests: dict[tuple[int, int], int] = {}
+        self._audited: dict[int, int] = {}
+        """The highest offset that any gateway has applied, by era."""
         self._fences: dict[int, list[int]] = {}
         """Slot fences of each era, as of the highest offset that any gateway has applied."""
         self._clients: list[Client] = []
@@ -123,6 +132,8 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
         self.launch("native", partial(_append_natively, log))
+        for number in range(self._world.options.stalled_writers):
+            self.launch(f"stalling{number}x", partial(_append_with_stalls, self._world))
         self.launch("configuring", self._changes.run)
         if self._world.options.gateway_upgrade:
             self.launch("upgrade", self._levels.upgrade)
@@ -213,7 +224,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
     def _watch(self, broker: Broker) -> None:
         def audit(applied: AppliedEntry) -> None:
             detect_jump()
-            if violation := self._find_violation(broker.state, applied):
+            if violation := self._find_violation(broker, applied):
                 where = f"at offset {applied.value.offset} of {broker.host}"
                 self._world.fail(RuleBroken(f"{violation}, {where}"))
 
@@ -226,11 +237,17 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         broker.on_applied.append(audit)
         broker.on_slots.append(detect_jump)
 
-    def _find_violation(self, state: GatewayState, applied: AppliedEntry) -> str | None:
-        place, digest = (state.era, state.at), xxhash.xxh3_64_intdigest(state.pack())
-        if place in self._digests:
-            return None if self._digests[place] == digest else "ledger: two gateways differ"
-        self._digests[place] = digest
+    def _find_violation(self, broker: Broker, applied: AppliedEntry) -> str | None:
+        state = broker.state
+        if broker._replayer.deferred.by_offset:
+            self._world.count("replay past an open offset")
+        else:
+            digest = xxhash.xxh3_64_intdigest(canonical_bytes(state))
+            if self._digests.setdefault((state.era, state.at), digest) != digest:
+                return "ledger: two gateways differ"
+        if applied.value.offset <= self._audited.get(state.era, -1):
+            return None
+        self._audited[state.era] = applied.value.offset
         if violation := self._levels.find_violation(state):
             return violation
         before = self._fences.get(state.era, [0] * len(state.fences))
@@ -254,6 +271,16 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         return super().kinds() | self._trims.kinds()
 
 
+def canonical_bytes(state: GatewayState) -> bytes:
+    """Serialize a state without the order of groups and transactions, which replay may vary."""
+
+    def ordered(tables: S) -> S:
+        return replace(tables, **{k: dict(sorted(v.items())) for k, v in asdict(tables).items()})
+
+    groups, transactions = ordered(state.groups), ordered(state.transactions)
+    return replace(state, groups=groups, transactions=transactions).pack()
+
+
 def _applied_fences(state: GatewayState, applied: AppliedEntry) -> list[tuple[int, int]]:
     """Return the hash slot and fence of each batch or command of an entry that took effect."""
     if applied.commands:
@@ -264,7 +291,7 @@ def _applied_fences(state: GatewayState, applied: AppliedEntry) -> list[tuple[in
     return [
         (state.topics[label.generation].slot(label.partition), label.fence)
         for label, result in zip(batch_labels(applied.value.headers), applied.results, strict=False)
-        if not isinstance(result, Code) and not label.flags & BATCH_COPY
+        if type(result) is int and not label.flags & BATCH_COPY
     ]
 
 
@@ -281,6 +308,27 @@ async def _append_natively(log: LogClient, client: Client) -> None:
                 name, key = f"{client.name}{number}-0".encode(), client.rng.choice(KEYS)
                 await log.stream(TOPIC).append(name, key=key, timeout=4)
             await asyncio.sleep(client.rng.uniform(0, 0.3))
+
+
+async def _append_with_stalls(world: World, client: Client) -> None:
+    """Append to the topic natively, from clients that receive their tokens late.
+
+    A client that has stalled may switch to relayed appends, so each one stalls only a few times.
+    """
+    names = (f"{client.name}{number}-0".encode() for number in itertools.count())
+    while not client.ends:
+        log, address = world.client()[0], world.client_addresses[-1]
+        with suppress(AppendError, UnavailableError):
+            async with await log.open():
+                for stalls in range(_STALLS_PER_CLIENT + 1):
+                    # The first append learns the stream's id and shape.
+                    if stalls:
+                        world.network.pause(address)
+                        pause_s = client.rng.uniform(0.01, 0.3)
+                        world.loop.call_later(pause_s, world.network.resume, address)
+                    key = client.rng.choice(KEYS)
+                    await log.stream(TOPIC).append(next(names), key=key, timeout=4)
+        await asyncio.sleep(client.rng.uniform(0, 2))
 
 
 async def _read_partition(client: Client, partition: int) -> list[bytes]:
