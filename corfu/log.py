@@ -44,7 +44,7 @@ from corfu.places import (
     time_us,
 )
 from corfu.queues.context import QueueOptions, queue_group
-from corfu.queues.work_queue import WorkQueue
+from corfu.queues.work_queue import SessionRunner, WorkQueue
 from corfu.read_batch import Batch, EntrySlice
 from corfu.scans import arrow
 from corfu.scans.record_labels import DecodedLabels
@@ -83,6 +83,7 @@ class Log(abc.ABC):
         self.internals = internals
         """The interface for this package's handles, gateways and tools. It is not public."""
         self._client_id = client_id
+        self._session_runner: SessionRunner | None = None
         self._opened = 0.0
         """The time at which the log was opened. Set by the code that opens it."""
         self._streams: dict[str, Stream] = {}
@@ -579,14 +580,14 @@ class Log(abc.ABC):
         on_lost: OnLost = "raise",
         name: str | None = None,
         idle_timeout: float | None = None,
+        prefetch: bool = True,
     ) -> WorkQueue:
         """Return a worker of a work queue, whose jobs are the records of some streams.
 
             async with log.queue("mailer", streams=["jobs"], tries=5, dead="jobs.dead") as queue:
-                async for job in queue:
-                    job.ack()
+                await queue.run(send_mail, parallel=8)
 
-        The workers of a queue share its jobs evenly, whatever their keys. Jobs may be finished in
+        Each job goes to a worker that is waiting for one, whatever its key. Jobs may be finished in
         any order, and each is delivered at least once. A record that retention or a trim removes
         before it is finished is dropped, with a warning. Workers need a writer's key.
 
@@ -594,8 +595,8 @@ class Log(abc.ABC):
             queue: The queue's name. The first worker creates the queue.
             streams: The streams to read. They must exist, and all workers must pass the same ones.
             tries: The maximum number of deliveries of a job, or None for no limit. A delivery
-                counts if it ends in `retry`, or if an exception leaves the `async with` block. It
-                also counts if the worker dies, except for the first few times.
+                counts if it ends in `retry` or fails in `run`. If an error or a crash ends the
+                worker, it counts only for a job that was alone in it.
             dead: The dead-letter stream, which gets each job that is rejected or runs out of tries
                 exactly once. See `Member.run` for its records. Without it, such jobs are discarded
                 with a warning.
@@ -603,6 +604,8 @@ class Log(abc.ABC):
             on_lost: What to do at an offset with no intact copy: "raise" or "skip".
             name: This worker's name in `corfu queue show`. The default is its host and process id.
             idle_timeout: End a loop over the worker when it has waited that many seconds for a job.
+            prefetch: Whether to claim jobs in batches while they take only milliseconds and many
+                are waiting. Pass False if such jobs are mixed with ones that hold the GIL for long.
 
         Raises:
             UsageError: On entering the `async with` block: the queue exists and reads different
@@ -610,9 +613,10 @@ class Log(abc.ABC):
         """
         own = self._group_options(queue_group(queue), streams, start, on_lost, name, idle_timeout)
         options = QueueOptions(
-            queue, own.streams, own.start, on_lost, own.idle_timeout, tries, dead
+            queue, own.streams, own.start, on_lost, own.idle_timeout, tries, dead, prefetch
         )
-        return WorkQueue(self.internals, options.checked(), self._group_connection(name))
+        checked, connection = options.checked(), self._group_connection(name)
+        return WorkQueue(self.internals, checked, connection, self._session_runner)
 
     def _group_options(
         self,

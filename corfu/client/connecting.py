@@ -31,12 +31,14 @@ from corfu.keys import TEXT_PREFIX, AccessKey, Role, parse_key
 from corfu.log import close_with_loop
 from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
+from corfu.queues.work_queue import SessionTask
+from corfu.retries import LASTING_ERRORS, RETRY_S_MIN, retry
 from corfu.runtime.endpoint import address_map_of, open_client_endpoint
 from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from corfu.runtime.key_files import KeyFile, find_key
-from corfu.runtime.loggers import log_opened
+from corfu.runtime.loggers import LOG, log_opened
 from corfu.runtime.program import UnclosedLogGuard, process_id
-from corfu.runtime.shared_loop import SharedLoop
+from corfu.runtime.shared_loop import Job, SharedLoop
 from corfu.types import Address, ClusterId
 
 
@@ -79,7 +81,28 @@ class ClusterLogOpener(LogOpener[LogClient]):
         log_opened(log.client_id, f"the log of cluster {log.cluster}")
         if self._trace is not None:
             self._trace(log, log.cluster)
+        log._session_runner = partial(self._run_queue_session, log)
         return log
+
+    async def _run_queue_session(self, log: LogClient, session: SessionTask) -> None:
+        """See `SessionRunner`."""
+        replicas = tuple(dict.fromkeys((*log._backend.cluster.replicas, *self._sequencers)))
+        opener = ClusterLogOpener(
+            replicas, self._settings, self._link, None, self._key, self._address_map
+        )
+
+        async def pause(error: Exception) -> None:
+            LOG.warning("%s", error)
+            await asyncio.sleep(RETRY_S_MIN)
+
+        async def run() -> None:
+            own = await retry(opener._open_client, pause, ends_on=LASTING_ERRORS)
+            try:
+                await session(own.internals, own._group_connection(None))
+            finally:
+                await own.close(timeout=0)
+
+        await _run_in(_QUEUE_LOOP, run)
 
     async def _open_client(self) -> LogClient:
         logs: list[LogClient] = []
@@ -170,6 +193,24 @@ def lease_clock() -> Callable[[], float]:
 
 
 _HEARTBEAT_LOOP = SharedLoop("corfu-heartbeats")
+_QUEUE_LOOP = SharedLoop("corfu-queues")
+
+
+async def _run_in(loop: SharedLoop, job: Job) -> None:
+    """Run a task in a background thread, until it ends or this call is cancelled."""
+    ended, finished = ThreadSafeEvent(), list[asyncio.Task[None]]()
+
+    def on_done(task: asyncio.Task[None]) -> None:
+        finished.append(task)
+        ended.notify()
+
+    cancel = loop.start(job, on_done)
+    try:
+        await ended.wait()
+    finally:
+        cancel()
+        await ended.wait()
+    finished[0].result()
 
 
 class ThreadHeartbeatRunner(HeartbeatRunner):
@@ -195,20 +236,8 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
 
     async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
         """See `HeartbeatRunner`."""
-        ended, finished = ThreadSafeEvent(), list[asyncio.Task[None]]()
-
-        def on_done(task: asyncio.Task[None]) -> None:
-            finished.append(task)
-            ended.notify()
-
         known = (cluster.replicas, cluster.layout.cluster, cluster.settings)
-        cancel = _HEARTBEAT_LOOP.start(lambda: self._run_on_own_socket(heartbeats, *known), on_done)
-        try:
-            await ended.wait()
-        finally:
-            cancel()
-            await ended.wait()
-        finished[0].result()
+        await _run_in(_HEARTBEAT_LOOP, lambda: self._run_on_own_socket(heartbeats, *known))
 
     async def _run_on_own_socket(
         self,

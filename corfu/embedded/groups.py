@@ -40,6 +40,7 @@ class LocalGroup:
 
     def __init__(self, stored: StoredGroup) -> None:
         self.streams = stored.streams
+        self.member_ids: set[MemberId] = set()
         self._fence = stored.fence
         self._cursors = [cursor for length, cursor in stored.cursors for _ in range(length)]
         self._owners: list[tuple[_Member, int] | None] = [None] * GROUP_SLOTS
@@ -177,6 +178,7 @@ class LocalGroupConnection:
         """See `GroupConnection`."""
         due = ThreadSafeEvent()
         member = source.wake_heartbeat = due.notify
+        self._group.member_ids.add(self.member)
         try:
             while True:
                 due.clear()
@@ -193,3 +195,8 @@ class LocalGroupConnection:
                         await due.wait()
         finally:
             self._group.remove(member)
+            self._group.member_ids.discard(self.member)
+
+    async def list_members(self, name: str, deadline: float) -> frozenset[MemberId]:
+        """See `GroupConnection`. The group must be the opened one."""
+        return frozenset(self._group.member_ids)

@@ -556,6 +556,7 @@ class LocalLog(Log):
         super().__init__(internals, client_id)
         self._opened = loop.time()
         self._new_lock = new_lock
+        self._members_made = 0
         self._lease_clock = lease_clock or loop.time
         self.lifetime: AsyncGenerator[None, None] | None = None
         """Keeps alive the generator that calls `close_with_loop` when the loop ends."""
@@ -573,11 +574,11 @@ class LocalLog(Log):
 
     def _group_connection(self, _label: str | None) -> LocalGroupConnection:
         backend = self._backend
+        self._members_made += 1
         return LocalGroupConnection(
             backend.coordinator,
             self._lease_clock,
             self._new_lock(),
             lambda: Position(backend.known.trim_mark, 0),
-            # Members of an embedded log can die only together, so they need no ids of their own.
-            MemberId(int.from_bytes(self._client_id[:8]) or 1),
+            MemberId((int.from_bytes(self._client_id[:8]) >> 1) + self._members_made),
         )

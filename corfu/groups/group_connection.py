@@ -13,8 +13,10 @@ from corfu.groups.heartbeat import HeartbeatLoop, HeartbeatRunner, HeartbeatSour
 from corfu.messages import (
     DONE_PREFIX,
     MEMBER_LABEL_MAX,
+    GetGroup,
     GroupDone,
     GroupId,
+    GroupIs,
     GroupRefused,
     MemberId,
     OpenGroup,
@@ -49,6 +51,9 @@ class GroupConnection(Protocol):
 
     async def send_heartbeats(self, source: HeartbeatSource, admitted: Callable[[], None]) -> None:
         """Keep a member in the opened group. See `HeartbeatLoop.run_until_left`."""
+
+    async def list_members(self, name: str, deadline: float) -> frozenset[MemberId]:
+        """Return the members of a group that have neither left nor timed out."""
 
 
 class ClusterGroupConnection:
@@ -96,6 +101,16 @@ class ClusterGroupConnection:
             await heartbeats.run_until_left(admitted)
 
         await self._runner.run(send, self._cluster)
+
+    async def list_members(self, name: str, deadline: float) -> frozenset[MemberId]:
+        """See `GroupConnection`."""
+        message = GetGroup(self._cluster.endpoint.new_request(), name)
+        answer = await self._directory.ask(message, deadline, f"group {name}")
+        if isinstance(answer, GroupRefused):
+            raise error_of(answer)
+        if not isinstance(answer, GroupIs):
+            raise UnavailableError(f"group {name}: the leader answered {type(answer).__name__}")
+        return frozenset(each.member for each in answer.members)
 
     async def _open(self, message: OpenGroup, deadline: float) -> None:
         directory, name = self._directory, message.name

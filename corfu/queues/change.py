@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice
 
+from corfu.messages import RangeCursor
 from corfu.queues.claims import (
     CLAIM_PREFIX,
     FINISHED,
@@ -16,7 +18,14 @@ from corfu.queues.claims import (
     job_key,
     worker_key,
 )
-from corfu.queues.ranges import FENCE_KEY, NO_WORKER, RANGE_KEYS, QueueRange, RangeChange
+from corfu.queues.ranges import (
+    FENCE_KEY,
+    NO_WORKER,
+    RANGE_KEYS,
+    QueueRange,
+    RangeChange,
+    share_ranges,
+)
 from corfu.queues.rows import PARKED_PREFIX, parked_value, rows_per_write
 from corfu.queues.state import Unfinished
 from corfu.queues.view import QueueView
@@ -58,7 +67,7 @@ class QueueChange:
 
     def park(self, position: Position, job: Unfinished, claim: Claim = NO_CLAIM) -> None:
         """Store a job as unfinished."""
-        self._set(PARKED_PREFIX, position, parked_value(self.view.fence, job))
+        self.rows[job_key(PARKED_PREFIX, position)] = parked_value(self.view.fence, job)
         self.set_claim(position, claim)
 
     def finish(self, position: Position) -> None:
@@ -121,7 +130,7 @@ class QueueChange:
             rows[SPANS_KEY] = encode_spans(view.fence, self.spans) if self.spans[1:] else None
             rows |= {RANGE_KEYS[each.first]: None for each in view.ranges if each.is_shared}
             rows |= {RANGE_KEYS[each.first]: each.encode() for each in self._shared_ranges()}
-        return RangeChange(list(dict.fromkeys([*self._reads, *rows])), list(rows.items()), [])
+        return RangeChange(list(dict.fromkeys([*self._reads, *rows])), list(rows.items()))
 
     def _set(self, prefix: bytes, position: Position, value: bytes | None) -> None:
         if self.view.rows.get(key := job_key(prefix, position)) != value:
@@ -140,3 +149,14 @@ class QueueChange:
             else:
                 merged.append(each._replace(cursor=cursor, dropped=0 if merged else dropped))
         return merged
+
+
+def share_slots(view: QueueView, wanted: Sequence[RangeCursor], fence: int) -> RangeChange | None:
+    """Return the transaction that shares more slots, or None if that must wait.
+
+    Spans apply to all shared slots, so the new slots' jobs between them would count as finished.
+    """
+    if not wanted or view.spans[1:]:
+        return None
+    reads, rows = share_ranges(view.rows, wanted, fence)
+    return RangeChange([*reads, SPANS_KEY], [*rows, (SPANS_KEY, None)])

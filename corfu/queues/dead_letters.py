@@ -8,7 +8,7 @@ from typing import NamedTuple
 from corfu.errors import UsageError
 from corfu.formats.labels import NewRecord
 from corfu.groups.dead_letters import dead_letter, dead_letter_without_contents
-from corfu.runtime.loggers import LOG
+from corfu.runtime.loggers import warn_always
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
 
@@ -17,22 +17,17 @@ _LETTERS_MAX, _DATA_BYTES_MAX, _LABEL_BYTES_MAX = 200, 512 << 10, 16_000
 
 
 class _Letter(NamedTuple):
-    number: int
     record: StreamRecord
     reason: str
     copy: NewRecord
+    has_contents: bool = True
 
 
 class DeadLetters:
-    """Dead letters in the order of their rejection.
-
-    Attributes:
-        added: How many were ever added.
-    """
+    """Dead letters in the order of their rejection."""
 
     def __init__(self, queue: str, dead: str | None) -> None:
         """Without a stream `dead`, the jobs are finished with only a warning."""
-        self.added = 0
         self._queue = queue
         self._dead = dead
         self._letters: dict[Position, _Letter] = {}
@@ -42,16 +37,10 @@ class DeadLetters:
         """The positions of the jobs whose letters are not stored yet."""
         return self._letters
 
-    @property
-    def stored(self) -> int:
-        """The number of leading letters that are stored."""
-        return next((each.number for each in self._letters.values()), self.added)
-
     def add(self, record: StreamRecord, reason: str) -> None:
         """Give up on a job."""
         copy = dead_letter(self._dead or "", self._queue, record, reason)
-        self._letters[record.position] = _Letter(self.added, record, reason, copy)
-        self.added += 1
+        self._letters[record.position] = _Letter(record, reason, copy)
 
     def next_batch(self) -> list[Position]:
         """Return the positions of the oldest letters, as many as fit one write."""
@@ -66,26 +55,29 @@ class DeadLetters:
             batch.append(position)
         return batch
 
-    def records(
-        self, positions: Iterable[Position], refusal: UsageError | None = None
-    ) -> list[NewRecord]:
-        """Return the records to append. After a `refusal`, they omit the jobs' contents."""
-        dead, queue, letters = self._dead, self._queue, map(self._letters.__getitem__, positions)
-        if dead is None:
-            return []
-        if refusal is None:
-            return [each.copy for each in letters]
-        return [
-            dead_letter_without_contents(
-                dead, queue, each.record, each.reason, refusal, _LABEL_BYTES_MAX
-            )
-            for each in letters
-        ]
+    def records(self, positions: Iterable[Position]) -> list[NewRecord]:
+        """Return the records to append."""
+        return [] if self._dead is None else [self._letters[each].copy for each in positions]
 
-    def remove(self, positions: Iterable[Position]) -> None:
-        """Forget the letters that were stored."""
-        for position in positions:
+    def omit_contents(self, positions: Iterable[Position], refusal: UsageError) -> bool:
+        """Shorten letters whose append was refused. Return False if none can be shortened."""
+        whole = [each for each in positions if self._letters[each].has_contents]
+        if self._dead is None:
+            return False
+        for position in whole:
+            record, reason, *_ = self._letters[position]
+            copy = dead_letter_without_contents(
+                self._dead, self._queue, record, reason, refusal, _LABEL_BYTES_MAX
+            )
+            self._letters[position] = _Letter(record, reason, copy, has_contents=False)
+        return bool(whole)
+
+    def remove(self, stored: Iterable[Position], ended: Iterable[Position]) -> None:
+        """Forget the letters that were stored, and those of other jobs that have ended."""
+        for position in stored:
             reason = self._letters.pop(position).reason
             if self._dead is None:
                 text = "queue %s has no dead-letter stream, and discards job %s: %s"
-                LOG.warning(text, self._queue, position, reason)
+                warn_always(text, self._queue, position, reason)
+        for position in ended:
+            self._letters.pop(position, None)

@@ -24,13 +24,13 @@ class Outcomes:
     """The jobs that the program has finished, until the queue's event loop applies that.
 
     Attributes:
-        retries: Jobs, each with its due time.
+        retries: Jobs, each with its due time and the error of this try, which may be empty.
         rejections: Jobs, each with the reason.
     """
 
     def __init__(self, wall_time: Callable[[], float]) -> None:
         self.acks: deque[Job] = deque()
-        self.retries: deque[tuple[Job, float]] = deque()
+        self.retries: deque[tuple[Job, float, str]] = deque()
         self.rejections: deque[tuple[Job, str]] = deque()
         self.wall_time = wall_time
         self.wake: Callable[[], None] = no_op
@@ -41,7 +41,7 @@ class Job(Struct, gc=False, eq=False):
     """A delivery of a record by a `WorkQueue`. Call one of `ack`, `retry` and `reject`, once.
 
     They return at once, and any thread may call them. The outcome is stored within about 0.1 s, or
-    by `WorkQueue.flush`. Until then, a crash or a lost lease has the record delivered again.
+    by `WorkQueue.flush`. Until then, a crash has the record delivered again.
 
     Attributes:
         record: The record. Its fields are also attributes of the job.
@@ -95,18 +95,20 @@ class Job(Struct, gc=False, eq=False):
 
         If this was its last try, it becomes a dead letter instead.
         """
-        delay_s = checked_delay(after, "after")
-        outcomes = self._finish()
-        outcomes.retries.append((self, outcomes.wall_time() + delay_s))
-        outcomes.wake()
+        self._retry(checked_delay(after, "after"), "")
 
     def reject(self, reason: str | BaseException = "rejected by the worker") -> None:
         """Make the job a dead letter now. `reason` becomes its header `corfu.error`."""
         if isinstance(reason, BaseException):
-            reason = f"{type(reason).__name__}: {reason}"
+            reason = error_text(reason)
         elif not isinstance(reason, str):
             raise UsageError(f"reason must be a str or an exception, not {type(reason).__name__}")
         self._finish().rejections.append((self, reason))
+
+    def _retry(self, delay_s: float, reason: str) -> None:
+        outcomes = self._finish()
+        outcomes.retries.append((self, outcomes.wall_time() + delay_s, reason))
+        outcomes.wake()
 
     def _finish(self) -> Outcomes:
         outcomes, self._outcomes = self._outcomes, None
@@ -120,62 +122,74 @@ class Job(Struct, gc=False, eq=False):
         return outcomes
 
 
-class PendingJobs:
-    """Jobs that wait for their delivery. Retried and delayed ones come before new ones."""
-
-    def __init__(self) -> None:
-        self.due: deque[Job] = deque()
-        self.new: deque[Job] = deque()
-
-    def __bool__(self) -> bool:
-        return bool(self.due or self.new)
-
-    def clear(self) -> list[Job]:
-        """Remove and return all jobs, while other threads may still take some."""
-        removed: list[Job] = []
-        for jobs in (self.due, self.new):
-            with suppress(IndexError):
-                while True:
-                    removed.append(jobs.popleft())
-        return removed
+def error_text(error: BaseException) -> str:
+    """Return an error as the reason in a dead letter. A group stands for its members."""
+    if isinstance(error, BaseExceptionGroup):
+        return "; ".join(map(error_text, error.exceptions))
+    return f"{type(error).__name__}: {error}"
 
 
-class JobBuffer(PendingJobs):
-    """The jobs that the program's loops may take.
+class JobBuffer:
+    """The jobs of the worker's last claim, which the program's loops may take.
 
     Attributes:
-        lease_until: No job is delivered from this time on, by the lease clock.
-        refill_at: `wake` is called once, when a delivery leaves at most this many jobs in a deque.
-        wake: Wakes the tasks that fill the buffer. Any thread may call it.
+        singles: The jobs that have claim rows. They are delivered first.
+        batch: The jobs of the worker's span, in log order.
+        deliver_until: No job is delivered from this time on, by the lease clock.
+        expects_jobs: False if the last attempt to claim jobs has found none.
+        wake: Wakes the task that fills the buffer. Any thread may call it.
         waiters: The functions that wake the loops which are waiting for a job.
         failure: The error that loops raise once the buffer is empty.
     """
 
     def __init__(self) -> None:
-        super().__init__()
-        self.lease_until = -math.inf
-        self.refill_at = -1
+        self.singles: deque[Job] = deque()
+        self.batch: deque[Job] = deque()
+        self.deliver_until = -math.inf
+        self.expects_jobs = True
         self.wake: Callable[[], None] = no_op
         self.waiters: dict[Callable[[], None], None] = {}
         self.failure: Exception | None = None
 
+    def __bool__(self) -> bool:
+        return bool(self.singles or self.batch)
+
     def poll(self, now: float) -> Job | None:
-        """Return the next job, or None if there is none or the lease has expired."""
-        jobs = self.due or self.new
-        if not jobs or now >= self.lease_until:
+        """Return the next job, or None if there is none or the claim has expired."""
+        jobs = self.singles or self.batch
+        if not jobs or now >= self.deliver_until:
             return None
         try:
             job = jobs.popleft()
         except IndexError:
             return None
-        if len(jobs) <= self.refill_at:
-            self.refill_at = -1
+        if not jobs and self.waiters:
             self.wake()
         return job
 
-    def notify(self) -> None:
-        """Wake all waiting loops."""
-        for waiter in list(self.waiters):
+    def fill(self, singles: list[Job], batch: list[Job], until: float) -> None:
+        """Add the jobs of a claim, and wake a loop for each."""
+        self.deliver_until = until
+        self.singles += singles
+        self.batch += batch
+        self.notify(len(singles) + len(batch))
+
+    def clear(self) -> tuple[list[Position], int]:
+        """Remove all jobs. Return the single ones, and the number of the others.
+
+        Other threads may still take jobs, but from the other end.
+        """
+        singles: list[Job] = []
+        batch: list[Job] = []
+        for jobs, removed in ((self.batch, batch), (self.singles, singles)):
+            with suppress(IndexError):
+                while True:
+                    removed.append(jobs.pop())
+        return [each.position for each in singles], len(batch)
+
+    def notify(self, count: int | None = None) -> None:
+        """Wake the first `count` waiting loops, or all."""
+        for waiter in list(self.waiters)[:count]:
             self.waiters.pop(waiter, None)
             waiter()
 

@@ -1,6 +1,6 @@
-"""A queue worker's membership of its consumer group, which assigns it hash slots. No I/O.
+"""A queue worker's membership of its consumer group. No I/O.
 
-The group decides only who should deliver which slots. The queue's table decides what is finished.
+The group decides which workers are alive, and which hash slots older workers may own.
 The cursors that a worker reports give the group its lag, and a new queue its start.
 """
 
@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 from corfu.groups.assignment import HeartbeatPayload
 from corfu.groups.reader_state import ORIGIN, no_op
-from corfu.messages import GroupHeartbeatReply, RangeCursor, SlotRange
-from corfu.queues.jobs import JobBuffer
+from corfu.messages import GroupHeartbeatReply, RangeCursor
+from corfu.queues.ranges import slot_bits
 from corfu.types import Position
 
 
 class SlotAssignment(NamedTuple):
-    """The slots that a worker should serve, as bits, and their highest fence in the group."""
+    """The slots that a worker should keep, as bits, and their highest fence in the group."""
 
     slots: int = 0
     fence: int = 0
@@ -30,63 +30,59 @@ class QueueMembership:
 
     Attributes:
         assigned: The assignment as of the latest reply.
+        target: The slots that the worker should own, as bits.
+        lease_number: Increases when a lease is renewed after it has expired.
+        on_reply: Called after each reply, in the thread of the heartbeats.
     """
 
-    def __init__(
-        self, now: Callable[[], float], lock: AbstractContextManager[object], buffer: JobBuffer
-    ) -> None:
+    def __init__(self, now: Callable[[], float], lock: AbstractContextManager[object]) -> None:
         self.now = now
         self.wake_heartbeat: Callable[[], None] = no_op
+        self.on_reply: Callable[[], None] = no_op
         self.assigned = SlotAssignment()
+        self.target = self.lease_number = 0
+        self.lease_s = math.inf
         self._lock = lock
-        self._buffer = buffer
         self._ranges: tuple[RangeCursor, ...] = ()
         self._lease_until = -math.inf
-        self._served = SlotAssignment()
-        """The assignment of the running session. Its slots are not released."""
         self._progress = SlotAssignment(), ORIGIN
         self._is_leaving = False
 
-    def may_serve(self, assignment: SlotAssignment) -> bool:
-        """Return True if this is the present assignment, and its lease has not expired."""
-        with self._lock:
-            return assignment == self.assigned and self.now() < self._lease_until
+    @property
+    def cursor(self) -> Position:
+        """The group's lowest cursor in this worker's slots."""
+        return min((each.cursor for each in self._ranges), default=ORIGIN)
 
-    def begin(self) -> tuple[SlotAssignment, list[RangeCursor]]:
-        """Begin to serve the present assignment. Return it, and its ranges in the group."""
+    def lease_until(self, number: int) -> float:
+        """Return the end of a lease. A later one is void for its jobs, which may have moved."""
         with self._lock:
-            self._served = self.assigned
-            self._publish_lease()
-            return self.assigned, list(self._parts(self.assigned.slots))
+            return self._lease_until if number == self.lease_number else -math.inf
 
-    def end(self) -> None:
-        """End the session, and release the slots that are no longer assigned."""
+    def leased_ranges(self, slots: int) -> list[RangeCursor]:
+        """Return the assigned ranges among some slots, or none if the lease has expired."""
         with self._lock:
-            self._served = SlotAssignment()
-            self._publish_lease()
-        self.wake_heartbeat()
+            is_leased = self.now() < self._lease_until
+            return list(self._parts(self.assigned.slots & slots)) if is_leased else []
 
-    def report(self, cursor: Position) -> None:
-        """Record that the table reflects all records of the served slots below `cursor`."""
-        self._progress = self._served, cursor
+    def report(self, served: SlotAssignment, cursor: Position) -> None:
+        """Record that the table reflects all records of some slots below `cursor`."""
+        self._progress = served, cursor
 
     def leave(self) -> None:
-        """Give up the assignment permanently. Its slots are released when the session ends."""
+        """Give up the assignment permanently."""
         with self._lock:
             self._is_leaving, self.assigned = True, SlotAssignment()
-            self._publish_lease()
-        self._buffer.wake()
         self.wake_heartbeat()
 
     def heartbeat(self) -> HeartbeatPayload:
         """See `HeartbeatSource`."""
         with self._lock:
-            kept, (served, cursor) = self.assigned.slots | self._served.slots, self._progress
+            kept, (served, cursor) = self.assigned.slots, self._progress
 
             def updated(part: RangeCursor) -> RangeCursor:
                 # A higher fence means a reset, or another owner in between.
                 is_served = part.fence <= served.fence and part.cursor <= cursor
-                if is_served and not _bits(part) & ~served.slots:
+                if is_served and not slot_bits([part]) & ~served.slots:
                     return part._replace(fence=served.fence, cursor=cursor)
                 return part
 
@@ -97,37 +93,25 @@ class QueueMembership:
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """See `HeartbeatSource`."""
         with self._lock:
-            target = 0 if self._is_leaving else _bits(reply.target)
-            self._ranges, self._lease_until = reply.ranges, sent + reply.lease_ms / 1e3
-            parts = list(self._parts(target))
-            self.assigned = SlotAssignment(
-                sum(map(_bits, parts)),
-                max((part.fence for part in parts), default=0),
-            )
-            self._publish_lease()
-            kept = self.assigned.slots | self._served.slots
-            must_release = any(self._parts(~kept))
-        self._buffer.wake()
-        self._buffer.notify()
+            self.target = 0 if self._is_leaving else slot_bits([reply.target])
+            self.lease_number += self.now() >= self._lease_until
+            self.lease_s = reply.lease_ms / 1e3
+            self._ranges, self._lease_until = reply.ranges, sent + self.lease_s
+            parts = list(self._parts(self.target))
+            fence = max((part.fence for part in parts), default=0)
+            self.assigned = SlotAssignment(slot_bits(parts), fence)
+            must_release = any(self._parts(~self.target))
+        self.on_reply()
         if must_release:
             self.wake_heartbeat()
-
-    def _publish_lease(self) -> None:
-        # A renewed lease is void for the buffered jobs if another worker had their slots meanwhile.
-        is_current = self._served.slots and self._served == self.assigned
-        self._buffer.lease_until = self._lease_until if is_current else -math.inf
 
     def _parts(self, slots: int) -> Iterator[RangeCursor]:
         """Yield the parts of the owned ranges whose slots have a bit in `slots`."""
         for owned in self._ranges:
-            left = slots & _bits(owned)
+            left = slots & slot_bits([owned])
             while left:
                 lowest = left & -left
                 # The carry runs through the lowest run of ones, and sets the bit after it.
                 after = (left + lowest) & ~left
                 yield owned._replace(first=lowest.bit_length() - 1, end=after.bit_length() - 1)
                 left &= -after
-
-
-def _bits(slots: RangeCursor | SlotRange) -> int:
-    return (1 << slots.end) - (1 << slots.first)

@@ -1,9 +1,9 @@
-"""How the workers of a native queue share it: hash slot ranges with fences and cursors. No I/O.
+"""The cursors of a native queue, which are stored by hash slot range. No I/O.
 
-A record's slot is a hash of its position. Each range has a row in the queue's table. A worker
-*claims* its slots by rewriting their rows with a new fence, and only then loads their parked rows.
-Every claim and reset writes the row `FENCE_KEY`, which every write reads, so no write is committed
-after a later claim of its slots (rule `queue-fence-first`).
+A record's slot is a hash of its position. Normally one *shared* range has all slots, and all
+workers claim jobs from it. An older worker instead owns the slots that its group assigns to it.
+Each reset and each change of ownership writes the row `FENCE_KEY`, which every write reads, so no
+write is committed after a later fence (rule `queue-fence-first`).
 
 A trim may remove any rows that were written below the trim mark. That loses nothing, because those
 rows describe only records that the trim has removed too.
@@ -12,15 +12,15 @@ rows describe only records that the trim has removed too.
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
 from corfu.errors import WireError
 from corfu.messages import GROUP_SLOTS, RangeCursor, SlotRange
-from corfu.queues.rows import PARKED_PREFIX, Row, decode_parked, encode_parked, rows_per_write
-from corfu.queues.state import QueueCursor, QueueState, QueueWrite, Unfinished
+from corfu.queues.rows import PARKED_PREFIX, Row, decode_parked
+from corfu.queues.state import Unfinished
 from corfu.types import OFFSET_MAX, Position
 
 FENCE_KEY = b"F"
@@ -31,14 +31,12 @@ RANGE_KEYS = tuple(b"R%b" % first.to_bytes(2) for first in range(GROUP_SLOTS))
 NO_WORKER = 0
 
 UNSET = Position(OFFSET_MAX, 0)
-"""The cursor of a removed queue. A claim replaces it with the start of the new group."""
+"""The cursor of a removed queue. A worker replaces it with the start of the new group."""
 
 SHARED = 2**64 - 1
 """The value of `QueueRange.writes` in a range that all workers serve."""
 
 _RANGE = struct.Struct(">QIHQQQQIQ")
-_ROWS_MAX = rows_per_write(b"", 30_000)
-"""This leaves room for 1,024 range rows, and for the labels of dead letters."""
 
 
 class QueueRange(NamedTuple):
@@ -46,10 +44,10 @@ class QueueRange(NamedTuple):
 
     Attributes:
         cursor: The records of these slots below this position are finished or parked.
-        fence: The fence of the last claim or reset. Fences increase.
-        worker: The id of the owner, or `NO_WORKER` once it has stored everything and left.
+        fence: The fence of the last change of ownership, or reset. Fences increase.
+        worker: The id of the older worker that owns it, or `NO_WORKER`.
         reset_fence: The fence of the queue's last reset. Parked rows of lower fences are obsolete.
-        writes: The number of the owner's writes under this fence.
+        writes: The number of the owner's writes under this fence, or `SHARED`.
         deaths: How many owners in a row have ended without releasing the range.
         dropped: A part of the queue's number of dropped records, which is the sum over all ranges.
     """
@@ -117,21 +115,16 @@ def _replaced(
 
 
 class RangeChange(NamedTuple):
-    """A claim or a reset: a transaction that depends on the rows `reads`.
-
-    Attributes:
-        ranges: The ranges that have the new fence.
-    """
+    """A transaction that depends on the rows `reads`."""
 
     reads: Sequence[bytes]
     rows: list[Row]
-    ranges: list[QueueRange]
 
 
-def claim_ranges(
-    rows: Mapping[bytes, bytes], wanted: Iterable[RangeCursor], fence: int, worker: int
+def share_ranges(
+    rows: Mapping[bytes, bytes], wanted: Iterable[RangeCursor], fence: int
 ) -> RangeChange:
-    """Return the claim of some slots. Those without a stored cursor get the one in `wanted`."""
+    """Make some slots shared. Those without a stored cursor get the one in `wanted`."""
     ranges, has_gap = stored_ranges(rows), False
     reset_fence = max((each.reset_fence for each in ranges), default=0)
     for first, end, _, start in wanted:
@@ -139,18 +132,18 @@ def claim_ranges(
         for old in [part for each in ranges for part in each.clipped(first, end)]:
             parts = _replaced(parts, old.first, old.end, [old])
         has_gap |= not all(each.fence for each in parts)
-        claimed = [
+        shared = [
             each._replace(
                 cursor=start if each.cursor == UNSET else each.cursor,
                 fence=fence,
-                worker=worker,
+                worker=NO_WORKER,
                 reset_fence=reset_fence,
-                writes=0,
-                deaths=each.deaths + (each.worker not in (NO_WORKER, worker)),
+                writes=SHARED,
+                deaths=0,
             )
             for each in parts
         ]
-        ranges = _replaced(ranges, first, end, claimed)
+        ranges = _replaced(ranges, first, end, shared)
     change = _change(rows, ranges, fence)
     # The owner of a trimmed row may be writing it again, under a key that this client cannot know.
     return change._replace(reads=(FENCE_KEY, *RANGE_KEYS)) if has_gap else change
@@ -168,9 +161,7 @@ def _change(rows: Mapping[bytes, bytes], ranges: list[QueueRange], fence: int) -
     changed: list[Row] = [(FENCE_KEY, fence.to_bytes(8))]
     changed += [(key, values.get(key)) for key in RANGE_KEYS if values.get(key) != rows.get(key)]
     # Each write of an owner changes all its rows, so reading the changed ones detects it.
-    return RangeChange(
-        [key for key, _ in changed], changed, [each for each in ranges if each.fence == fence]
-    )
+    return RangeChange([key for key, _ in changed], changed)
 
 
 def parked_records(
@@ -190,83 +181,3 @@ def parked_records(
             else:
                 parked[position] = record
     return parked, obsolete
-
-
-class RangeWrite(NamedTuple):
-    """One write of a worker: a transaction that depends on the rows `reads`."""
-
-    reads: Sequence[bytes]
-    rows: list[Row]
-    changes: QueueWrite
-
-
-class OwnedRanges:
-    """The ranges that one worker has claimed, and the one `QueueState` that serves them all.
-
-    The state starts at the lowest cursor. A range keeps its own cursor until the state's has passed
-    it, and adjacent ranges are then merged (rule `queue-merge-at-equal-cursors`).
-
-    Attributes:
-        deaths: The value of `QueueRange.deaths` that the next write stores.
-    """
-
-    def __init__(
-        self, ranges: list[QueueRange], rows: Mapping[bytes, bytes], taken: Iterable[Position] = ()
-    ) -> None:
-        """Load the result of a claim, from rows that were read after it was committed."""
-        self.fence = ranges[0].fence
-        self.deaths = max(each.deaths for each in ranges)
-        self._ranges = ranges
-        self._cursors = [UNSET] * GROUP_SLOTS
-        """The claimed cursor of each slot. The slots of other workers have the highest position."""
-        for each in ranges:
-            self._cursors[each.first : each.end] = [each.cursor] * (each.end - each.first)
-        parked, obsolete = parked_records(rows, ranges)
-        self._known_until = max([*self._cursors, *parked])
-        cursor = QueueCursor(min(self._cursors), self.fence, sum(each.dropped for each in ranges))
-        self.state = QueueState(cursor, parked, obsolete, taken)
-
-    def is_new(self, position: Position) -> bool:
-        """Return True if a record that the reader has reached must be added to the state."""
-        return position >= self._cursors[position_slot(position)] and not self.state.get(position)
-
-    def are_all_new(self, start: Position) -> bool:
-        """Return True if `is_new` holds for every record from `start` on."""
-        return start > self._known_until
-
-    def next_write(
-        self, finish: Collection[Position] = (), *, force: bool = False, release: bool = False
-    ) -> RangeWrite | None:
-        """See `QueueState.next_write`. `release` marks the ranges as having no owner."""
-        changes = self.state.next_write(_ROWS_MAX, finish=finish, force=force or release)
-        if changes is None or changes.cursor is None:
-            return None
-        old = self._ranges
-        new = old[0]._replace(
-            worker=NO_WORKER if release else old[0].worker,
-            writes=old[0].writes + 1,
-            deaths=self.deaths,
-            dropped=0,
-        )
-        merged: list[QueueRange] = []
-        for each in old:
-            cursor = max(each.cursor, changes.cursor.position)
-            if merged and (merged[-1].end, merged[-1].cursor) == (each.first, cursor):
-                merged[-1] = merged[-1]._replace(end=each.end)
-            else:
-                merged.append(new._replace(first=each.first, end=each.end, cursor=cursor))
-        merged[0] = merged[0]._replace(dropped=changes.cursor.dropped)
-        self._ranges = merged
-        rows: dict[bytes, bytes | None] = {RANGE_KEYS[each.first]: None for each in old}
-        rows |= {RANGE_KEYS[each.first]: each.encode() for each in merged}
-        reads = FENCE_KEY, RANGE_KEYS[merged[0].first]
-        return RangeWrite(reads, [*rows.items(), *encode_parked(b"", changes)], changes)
-
-    def is_fenced(self, rows: Mapping[bytes, bytes]) -> bool:
-        """Return True if a later claim or reset has taken any of the slots."""
-        later = [each for each in stored_ranges(rows) if each.fence > self.fence]
-        return any(each.clipped(own.first, own.end) for each in later for own in self._ranges)
-
-    def is_stored(self, rows: Mapping[bytes, bytes]) -> bool:
-        """Return True if the table has the latest write, whose outcome may have been unknown."""
-        return rows.get(RANGE_KEYS[self._ranges[0].first]) == self._ranges[0].encode()

@@ -13,7 +13,7 @@ from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import OnLost
 from corfu.queues.table import until_available
-from corfu.runtime.loggers import LOG
+from corfu.runtime.loggers import warn_always
 from corfu.stream_records import StreamBatch, StreamRecord
 from corfu.types import Offset, Position
 
@@ -51,7 +51,7 @@ class QueueReader:
                         yield batch
             except TrimmedError as error:
                 if error.trim_mark > expected.offset:
-                    LOG.warning("queue %s skips any jobs that were trimmed: %s", self._name, error)
+                    warn_always("queue %s skips any jobs that were trimmed: %s", self._name, error)
                 start, rules = _after_trim(start, error), KEPT
                 yield StreamBatch([], start)
 

@@ -1,32 +1,25 @@
-"""The table of a native queue, and the transactions that claim, write and reset it."""
+"""The table of a native queue, and the transactions with which tools change and reset it."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from copy import copy
 from typing import TypeVar
 
 from corfu.errors import LostError
-from corfu.formats.labels import NewRecord
 from corfu.log_internals import LogInternals
-from corfu.manual_transaction import ManualTransaction
-from corfu.messages import QUEUE_PREFIX, RangeCursor
+from corfu.messages import QUEUE_PREFIX
 from corfu.places import OnLost
 from corfu.queues.change import QueueChange
+from corfu.queues.claims import CLAIM_PREFIX, SPANS_KEY, fence_of
 from corfu.queues.ranges import (
     FENCE_KEY,
-    OwnedRanges,
-    QueueRange,
     RangeChange,
-    RangeWrite,
-    claim_ranges,
-    parked_records,
     reset_ranges,
     stored_ranges,
 )
-from corfu.queues.rows import encode_parked, rows_per_write
-from corfu.queues.state import QueueWrite
+from corfu.queues.rows import PARKED_PREFIX, rows_per_write
 from corfu.queues.view import QueueView
 from corfu.retries import LASTING_ERRORS, ConsumerBackoff, retry
 from corfu.table_reader import Rows
@@ -35,10 +28,6 @@ from corfu.transactions import Caller, Transaction, run_transaction
 from corfu.types import Position
 
 T = TypeVar("T")
-
-
-class SlotsLostError(Exception):
-    """A worker no longer owns its slots, so its transaction was not committed."""
 
 
 async def until_available(log: LogInternals, name: str, attempt: Callable[[], Awaitable[T]]) -> T:
@@ -68,50 +57,6 @@ class QueueTable:
         log = self._log
         return self._checked(await read_rows(log, self._table.name, "skip", log.deadline(None)))
 
-    async def claim(
-        self,
-        wanted: Sequence[RangeCursor],
-        worker: int,
-        may_claim: Callable[[], bool],
-        taken: Iterable[Position],
-    ) -> OwnedRanges:
-        """Fence the previous owners of some slots, and then load them. Raises SlotsLostError."""
-
-        async def attempt(tx: Transaction) -> list[QueueRange]:
-            rows = await self._read(tx)
-            # Whoever claims after this check conflicts with this transaction.
-            if not may_claim():
-                raise SlotsLostError
-            change = claim_ranges(rows, wanted, self._next_fence(), worker)
-            await self._write(tx, change)
-            return change.ranges
-
-        ranges = await until_available(self._log, self._name, lambda: self._transact(attempt))
-        return OwnedRanges(ranges, await until_available(self._log, self._name, self.rows), taken)
-
-    async def store(
-        self, owned: OwnedRanges, write: RangeWrite, letters: Sequence[NewRecord], *, large: bool
-    ) -> None:
-        """Commit a write and its dead letters in one append, exactly once.
-
-        Raises:
-            SlotsLostError: Another worker or a reset has taken the slots.
-            UsageError: The dead letters are too large. Nothing was written.
-        """
-
-        async def attempt() -> None:
-            with ManualTransaction(self._log) as tx:
-                rows = await self._read(tx)
-                if owned.is_stored(rows):
-                    return
-                if owned.is_fenced(rows):
-                    raise SlotsLostError
-                await self._write(tx, write)
-                tx.append_records(letters)
-                await tx.commit(large=large)
-
-        await until_available(self._log, self._name, attempt)
-
     async def change(self, function: Callable[[QueueChange], T]) -> T:
         """Commit what `function` adds to a change, and return its result. It may be repeated."""
 
@@ -134,17 +79,21 @@ class QueueTable:
         return await self._transact(attempt)
 
     async def delete_obsolete_rows(self, progress: Callable[[int, int], None]) -> None:
-        """Delete the parked rows from before a reset, unless a worker has taken over that work."""
+        """Delete the rows from before a reset, unless a worker has taken over that work."""
 
-        async def attempt(tx: Transaction, positions: list[Position]) -> bool:
+        async def attempt(tx: Transaction, keys: list[bytes]) -> bool:
             if any(each.fence != each.reset_fence for each in stored_ranges(await self._read(tx))):
                 return False
-            for key, _ in encode_parked(b"", QueueWrite(None, dict.fromkeys(positions), [], 0)):
-                tx.delete(self._table, key)
+            for key in keys:
+                value = await tx.get(self._table, key)
+                if value is not None and fence_of(value) < fence:
+                    tx.delete(self._table, key)
             return True
 
         rows, size = await self.rows(), rows_per_write(b"")
-        _, obsolete = parked_records(rows, stored_ranges(rows))
+        fence = max((each.reset_fence for each in stored_ranges(rows)), default=0)
+        fenced = (key for key in rows if key.startswith((PARKED_PREFIX, CLAIM_PREFIX, SPANS_KEY)))
+        obsolete = [key for key in fenced if fence_of(rows[key]) < fence]
         for at in range(0, len(obsolete), size):
             progress(at, len(obsolete))
             if not await self._transact(attempt, obsolete[at : at + size]):
@@ -159,7 +108,7 @@ class QueueTable:
         await tx.get(self._table, FENCE_KEY)
         return self._checked(self._log.tables.rows[self._table.name])
 
-    async def _write(self, tx: Transaction, change: RangeChange | RangeWrite) -> None:
+    async def _write(self, tx: Transaction, change: RangeChange) -> None:
         # The table is loaded, so these reads do not wait, and see the same rows as `_read` did.
         for key in change.reads:
             await tx.get(self._table, key)

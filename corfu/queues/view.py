@@ -6,6 +6,7 @@ import heapq
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from operator import attrgetter
 
 from corfu.messages import GROUP_SLOTS
@@ -51,6 +52,7 @@ class QueueView:
         spans: The spans of the shared slots, in log order. The last has no end and no worker.
         parked: The unfinished jobs that have rows.
         held: The positions of each worker's claims.
+        crashed: The parked jobs that were in progress in a crash.
         finished: The jobs that are marked as finished, because no cursor had passed them.
         obsolete: The keys of the rows that any worker may delete.
     """
@@ -136,8 +138,8 @@ class QueueView:
                 heapq.heappush(frontier, (heap[child], child))
 
     def next_due(self, now: float) -> float:
-        """Return the first due time after `now` of a job that may be claimed, or infinity."""
-        return next((due for due, _ in self.claimable() if due > now), math.inf)
+        """Return the first due time after `now`, or infinity if it follows many that are due."""
+        return next((due for due, _ in islice(self.claimable(), 100) if due > now), math.inf)
 
     def _is_claimable(self, due: float, position: Position) -> bool:
         job = self.parked.get(position)
@@ -158,6 +160,7 @@ class QueueView:
     def _index_all(self) -> None:
         self.parked: dict[Position, Unfinished] = {}
         self.held: dict[int, dict[Position, None]] = {}
+        self.crashed: dict[Position, None] = {}
         self.finished: dict[Position, None] = {}
         self.workers: dict[int, WorkerRow] = {}
         self.obsolete: dict[bytes, None] = {}
@@ -196,6 +199,8 @@ class QueueView:
         job = self.parked[position] = decode_parked(parked_key, parked)[3]
         if claim != NO_CLAIM:
             self._claims[position] = claim
+        if claim.crashes:
+            self.crashed[position] = None
         if claim.worker != NO_WORKER:
             self.held.setdefault(claim.worker, {})[position] = None
         elif is_shared:
@@ -203,6 +208,7 @@ class QueueView:
 
     def _forget(self, position: Position) -> None:
         self.parked.pop(position, None)
+        self.crashed.pop(position, None)
         self.finished.pop(position, None)
         if (worker := self._claims.pop(position, NO_CLAIM).worker) != NO_WORKER:
             del self.held[worker][position]

@@ -5,26 +5,37 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import math
+from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Self
 
-from corfu.errors import AccessError, UnavailableError, UsageError
+from corfu.errors import AccessError, ChangedError, NotAwaitedError, UnavailableError, UsageError
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.log_internals import JoinedWorker, LogInternals
 from corfu.member import Waker, start_position, wait_for_admission
+from corfu.policy_arguments import Duration
 from corfu.queues.context import QueueOptions, WorkerContext, queue_group
 from corfu.queues.jobs import Job
+from corfu.queues.runner import Backoff, JobHandler, JobRunner
 from corfu.queues.session import QueueSession
-from corfu.queues.table import SlotsLostError
+from corfu.queues.table import QueueTable
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
 from corfu.streams import Stream
-from corfu.types import Position
 
 _YIELD_INTERVAL_S = 0.002
 """The longest time that a loop which never awaits can keep the worker's tasks from running."""
+
+_CLAIM_WAIT_S = 1.0
+"""How long an idle timeout is extended while jobs are being claimed."""
+
+SessionTask = Callable[[LogInternals, GroupConnection], Coroutine[object, object, None]]
+
+SessionRunner = Callable[[SessionTask], Coroutine[object, object, None]]
+"""Runs a worker's session with a client of its own, in a thread that jobs cannot block."""
 
 
 class WorkQueue:
@@ -40,8 +51,13 @@ class WorkQueue:
     """
 
     def __init__(
-        self, log: LogInternals, options: QueueOptions, connection: GroupConnection
+        self,
+        log: LogInternals,
+        options: QueueOptions,
+        connection: GroupConnection,
+        session_runner: SessionRunner | None,
     ) -> None:
+        self._session_runner = session_runner
         self._log = log
         self._options = options
         self._connection = connection
@@ -50,8 +66,9 @@ class WorkQueue:
         self._now = connection.now
         self._is_entered = self._is_stopped = False
         self._tasks: tuple[asyncio.Task[None], asyncio.Task[None]] | None = None
-        """The heartbeats and the sessions, while the worker is in its group."""
+        """The heartbeats and the session, while the worker is in its group."""
         self._yield_at = 0.0
+        self._reported_losses = 0
 
     def __repr__(self) -> str:
         return f"<WorkQueue {self._options.name!r}>"
@@ -73,7 +90,7 @@ class WorkQueue:
         return job
 
     def stop(self) -> None:
-        """End all loops over this worker. Jobs in progress may still be finished.
+        """End `run` and all loops over this worker. Jobs in progress stay with it.
 
         This may be called from another thread or a signal handler.
         """
@@ -81,32 +98,74 @@ class WorkQueue:
         if (tasks := self._tasks) is not None:
             call_soon_if_open(tasks[0].get_loop(), self._buffer.notify)
 
+    async def run(
+        self,
+        handle: JobHandler,
+        *,
+        parallel: int = 1,
+        backoff: Backoff = 1.0,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Call `handle` for each job until `stop`, and then wait for the calls in progress.
+
+        A job is acknowledged when its call returns, and retried when it raises, unless the handler
+        has called `ack`, `retry` or `reject`. After its last try, it becomes a dead letter with the
+        error. Cancelling `run` cancels the handlers and stops the worker, and uses up no tries.
+
+        Args:
+            handle: An `async` function, or an ordinary one, which blocks the event loop.
+            parallel: The maximum number of jobs in progress.
+            backoff: The delay after a job's first failure. It doubles with each further one, up to
+                ten minutes. A function instead gets `job.deliveries`, and returns the delay.
+            timeout: Cancel a call after this time, and count it as a failure. Only a call that
+                awaits can be cancelled.
+        """
+        self._log.enter()
+        runner = self._new_runner(handle, parallel, backoff, timeout)
+        tasks = [asyncio.create_task(self._work(runner)) for _ in range(runner.parallel)]
+        try:
+            await asyncio.wait(tasks)
+        except asyncio.CancelledError:
+            self.stop()
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            raise
+        if runner.failures:
+            raise runner.failures[0]
+
     async def flush(self, *, timeout: float | None = None) -> None:
         """Wait until the outcomes so far are durable, including their dead letters.
 
         An acknowledged job is then never delivered again, unless the queue is reset.
 
         Raises:
-            ChangedError: An outcome since the last call was discarded, because this worker had lost
-                the job's slot or the queue was reset.
+            ChangedError: An outcome since the last call was discarded, because the queue was reset,
+                an older worker has taken the job, or a `retry` came after this worker's timeout.
             UnavailableError: The outcomes were not stored in time, and may still be.
         """
         log, context = self._log, self._context
         deadline = log.deadline(timeout)
-        _, sessions = self._check_entered()
-        stored = asyncio.get_running_loop().create_future()
-        context.flushes.append(stored)
-        context.wake()
+        _, session = self._check_entered()
+        event = ThreadSafeEvent()
+        stored = asyncio.create_task(event.wait())
+        context.flushes.append(event.notify)
+        self._buffer.wake()
         try:
             await asyncio.wait(
-                (stored, sessions), timeout=deadline - log.now(), return_when="FIRST_COMPLETED"
+                (stored, session), timeout=deadline - log.now(), return_when="FIRST_COMPLETED"
             )
         finally:
             stored.cancel()
-        if stored.cancelled():
+        if not event.is_set():
             late = f"queue {self._options.name}: the outcomes were not stored in time"
-            raise (sessions.done() and self._buffer.failure) or UnavailableError(late, "unknown")
-        stored.result()
+            raise (session.done() and self._buffer.failure) or UnavailableError(late, "unknown")
+        if (losses := context.lost_outcomes) > self._reported_losses:
+            self._reported_losses = losses
+            raise ChangedError(
+                f"queue {self._options.name}: this worker has lost jobs, or the queue was reset, "
+                "so some jobs will be delivered again"
+            )
 
     async def __aenter__(self) -> Self:
         log, options, context = self._log, self._options, self._context
@@ -121,14 +180,13 @@ class WorkQueue:
         self._is_entered = True
         ids = await log.backend.stream_ids(options.streams, deadline, create=False)
         start = await start_position(log, ids, options.start)
-        await context.table.create()
+        await QueueTable(log, options.name).create()
         if options.dead is not None:
             await Stream(log, options.dead).create()
         group = queue_group(options.name)
         await self._connection.open_group(group, options.streams, start, deadline)
         log.enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
-        context.start(loop)
         heartbeats = self._connection.send_heartbeats(context.membership, admitted.notify)
         self._tasks = background_task(loop, heartbeats), background_task(loop, self._serve())
         for task in self._tasks:
@@ -145,7 +203,9 @@ class WorkQueue:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._context.has_raised = isinstance(error, Exception)
+        is_ours = error is self._buffer.failure or isinstance(error, NotAwaitedError)
+        if isinstance(error, Exception | SystemExit) and not is_ours:
+            self._context.exit_error = error
         problem = await self._leave(self._log.timeout_s if error is None else self._log.close_s)
         if problem is not None and error is None:
             raise problem
@@ -160,70 +220,61 @@ class WorkQueue:
             raise UsageError("the worker is not in its queue: use it inside its `with` block")
         return self._tasks
 
-    async def _wait_for_job(self, event: Waker) -> Job | None:
-        """Return the next job, or None at the end."""
+    def _new_runner(
+        self, handle: JobHandler, parallel: int, backoff: Backoff, timeout: Duration | None
+    ) -> JobRunner:
+        self._check_entered()
+        return JobRunner(self._options.name, handle, parallel, backoff, timeout)
+
+    async def _wait_for_job(self, event: Waker, runner: JobRunner | None = None) -> Job | None:
+        """Return the next job, or None at the end. The loops of a runner are idle only together."""
         buffer, notify = self._buffer, event.notify
-        idle_until = self._now() + (self._options.idle_timeout or math.inf)
+        idle_since, idle_s = self._now(), self._options.idle_timeout or math.inf
         while not self._is_stopped:
             self._log.check()
             self._check_entered()
             if (job := buffer.poll(now := self._now())) is not None:
                 return job
             buffer.raise_failure()
-            if now >= idle_until:
+            if runner is not None:
+                idle_since = now if runner.running else max(idle_since, runner.active_at)
+            if (left_s := idle_since + idle_s - now) <= 0:
+                left_s = min(idle_s, left_s + _CLAIM_WAIT_S) if buffer.expects_jobs else 0
+            if left_s <= 0:
                 break
             buffer.waiters[notify] = None
             try:
                 # Another thread may have changed any of these before it could see this waiter.
-                has_job = buffer and now < buffer.lease_until
+                has_job = buffer and now < buffer.deliver_until
                 if not (has_job or buffer.failure or self._is_stopped):
                     buffer.wake()
-                    await event.wait_at_most(idle_until - now)
+                    await event.wait_at_most(left_s)
             finally:
                 buffer.waiters.pop(notify, None)
         return None
 
-    async def _serve(self) -> None:
-        """Run a session for each assignment, until the worker closes."""
-        context, membership = self._context, self._context.membership
-        in_progress: set[Position] = set()
-        while True:
-            # Even a closing worker must store the outcomes of the jobs that it has taken over.
-            has_work = membership.assigned.slots and (in_progress or not context.is_closing)
-            if has_work and membership.may_serve(membership.assigned):
-                in_progress = await self._run_session(in_progress)
-                continue
-            in_progress = set()
-            context.discard_outcomes()
-            if context.is_closing:
-                return
-            await context.wait()
-
-    async def _run_session(self, in_progress: set[Position]) -> set[Position]:
-        context, membership = self._context, self._context.membership
-        assignment, ranges = membership.begin()
-
-        def may_claim() -> bool:
-            return bool(ranges) and membership.may_serve(assignment)
-
-        def is_over() -> bool:
-            return context.is_closing or membership.assigned != assignment
-
+    async def _work(self, runner: JobRunner) -> None:
+        """One of the loops of `run`."""
+        event = ThreadSafeEvent()
         try:
-            owned = await context.table.claim(
-                ranges, self._connection.member, may_claim, in_progress
-            )
-            session = QueueSession(context, owned)
-            return await session.run(is_over, min(each.cursor for each in ranges))
-        except SlotsLostError:
-            if context.has_lost_outcomes:
-                text = (
-                    "queue %s: a reset or another worker has taken slots, so jobs may be repeated"
-                )
-                LOG.warning(text, self._options.name)
-            return set()
-        finally:
-            membership.end()
+            while (job := await self._wait_for_job(event, runner)) is not None:
+                runner.running.add(job)
+                runner.finish(job, await _call_handler(runner, job), now := self._now())
+                if now > self._yield_at:
+                    await asyncio.sleep(0)
+                    self._yield_at = self._now() + _YIELD_INTERVAL_S / runner.parallel
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - `run` raises it
+            runner.failures.append(error)
+            self.stop()
+
+    async def _serve(self) -> None:
+        async def serve(log: LogInternals, connection: GroupConnection) -> None:
+            await QueueSession(self._context, log, connection).run()
+
+        if self._session_runner is None:
+            await serve(self._log, self._connection)
+        else:
+            await self._session_runner(serve)
 
     def _on_task_ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
@@ -234,22 +285,43 @@ class WorkQueue:
         """Store the outcomes, leave the group and end all tasks. Return why any may be unstored."""
         if self._tasks is None:
             return None
-        context, (heartbeats, sessions) = self._context, self._tasks
-        self._is_stopped = context.is_closing = True
+        context, (heartbeats, session) = self._context, self._tasks
         context.outcomes.is_open = False
-        context.wake()
+        self._is_stopped = context.is_closing = True
+        self._buffer.wake()
         self._buffer.notify()
         try:
-            await asyncio.wait((heartbeats, sessions), timeout=timeout_s)
+            await asyncio.wait((heartbeats, session), timeout=timeout_s)
         finally:
             heartbeats.cancel()
-            sessions.cancel()
-            await asyncio.wait((heartbeats, sessions))
+            session.cancel()
+            await asyncio.wait((heartbeats, session))
             if self._tasks is not None:
                 self._tasks = None
                 self._log.workers.remove(self._callbacks())
-        if sessions.cancelled():
+        if session.cancelled():
             text = f"queue {self._options.name}: the last outcomes were not stored in time"
             LOG.warning("%s; those jobs may be delivered again", text)
             return UnavailableError(f"{text}; those jobs may be delivered again", "unknown")
-        return error if isinstance(error := sessions.exception(), Exception) else None
+        return error if isinstance(error := session.exception(), Exception) else None
+
+
+async def _call_handler(runner: JobRunner, job: Job) -> BaseException | None:
+    """Call the handler of `run`, and return the error with which the job has failed, if any."""
+    limit = None if runner.timeout_s is None else asyncio.timeout(runner.timeout_s)
+    try:
+        result = runner.handle(job)
+        if result is not None and inspect.isawaitable(result):
+            if limit is None:
+                await result
+            else:
+                async with limit:
+                    await result
+    except asyncio.CancelledError as error:
+        # The handler may have awaited something that was cancelled.
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise
+        return error
+    except Exception as error:  # noqa: BLE001 - the job is retried
+        return runner.timeout_error() if limit is not None and limit.expired() else error
+    return None

@@ -417,6 +417,7 @@ class SyncLog:
         on_lost: OnLost = "raise",
         name: str | None = None,
         idle_timeout: float | None = None,
+        prefetch: bool = True,
     ) -> SyncWorkQueue:
         """See `Log.queue`."""
         self._thread.check()
@@ -429,6 +430,7 @@ class SyncLog:
             on_lost=on_lost,
             name=name,
             idle_timeout=idle_timeout,
+            prefetch=prefetch,
         )
         return SyncWorkQueue(self._thread, worker)
 

@@ -1,9 +1,5 @@
 """Test helpers: jobs and workers of a queue in a simulated cluster."""
 
-import asyncio
-
-from corfu.queues.table import SlotsLostError
-
 
 async def with_jobs(scenario, count, **options):
     log = await scenario.log()
@@ -22,13 +18,9 @@ async def ack_all(queue):
 
 
 async def ack_one_half(log):
-    """Finish the jobs of half the slots. The owner of the others leaves without claiming them."""
-
-    async def fail_to_claim(*_):
-        await asyncio.sleep(0.1)
-        raise SlotsLostError
+    """Finish the jobs of half the slots. The owner of the others leaves without sharing them."""
 
     other = worker(log)
-    other._context.table.claim = fail_to_claim
+    other._context.membership.leased_ranges = lambda _slots: []
     async with other, worker(log) as queue:
         return await ack_all(queue)

@@ -1,0 +1,112 @@
+"""`QueueFollower`: keeps a worker's `QueueView` current, and commits changes that depend on it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+
+from corfu.backend import TombstoneCheck
+from corfu.errors import ChangedError
+from corfu.formats.conditions import Condition, written_keys
+from corfu.formats.labels import NewRecord, new_record
+from corfu.guarded import check_one_append
+from corfu.log_internals import LogInternals
+from corfu.messages import QUEUE_PREFIX
+from corfu.places import OnLost
+from corfu.queues.ranges import RangeChange
+from corfu.queues.table import QueueTable
+from corfu.queues.view import QueueView
+from corfu.table_reader import GAP_ERRORS, TableReader
+from corfu.types import Offset
+
+
+class QueueFollower:
+    """Follows a queue's table, so that a claim needs no read and idle workers see released jobs.
+
+    Attributes:
+        view: The rows, which reflect exactly the entries below `offset`.
+    """
+
+    def __init__(
+        self, log: LogInternals, name: str, on_lost: OnLost, on_change: Callable[[], None]
+    ) -> None:
+        self.view = QueueView({})
+        self.offset = Offset(0)
+        self._log = log
+        self._name = QUEUE_PREFIX + name
+        self._table = QueueTable(log, name, on_lost)
+        self._on_change = on_change
+        self._reads: set[bytes] = set()
+        """The keys on which the commit in flight depends."""
+        self._has_conflict = False
+
+    async def load(self) -> None:
+        """Read all rows. Raises the errors of `QueueTable.rows`."""
+        rows = await self._table.rows()
+        if self._log.tables.offset > self.offset:
+            self.view, self.offset = QueueView(rows), self._log.tables.offset
+            self._has_conflict = True
+            self._on_change()
+
+    async def follow(self) -> None:
+        """Apply the table's changes until this call is cancelled."""
+        while True:
+            await self._read(None)
+
+    async def reach(self, until: Offset) -> None:
+        """Apply the changes below a granted offset."""
+        while self.offset < until:
+            await self._read(until)
+
+    async def catch_up(self) -> None:
+        """Apply all changes that were committed before this call."""
+        await self.reach((await self._log.backend.edges(self._log.deadline(None))).tail)
+
+    async def commit(
+        self, change: RangeChange, letters: Sequence[NewRecord] = (), *, large: bool = False
+    ) -> Offset:
+        """Append a change of the present view with its dead letters. Return the offset after it.
+
+        Raises:
+            ChangedError: A row that it depends on has changed. Nothing was written.
+            UsageError: The dead letters are too large. Nothing was written.
+            AppendError: See `Log.append`.
+        """
+        log, guarded = self._log, self._log.backend.guarded
+        rows = (new_record(self._name, value, key, (), None) for key, value in change.rows)
+        records = (*rows, *letters)
+        check_one_append(records, large=large)
+        self._reads, self._has_conflict = set(change.reads), False
+        written = {guarded[name].id: keys for name, keys in written_keys(records, guarded).items()}
+        read = {guarded[self._name].id: change.reads}
+        condition = Condition(self.offset, read, written, partial(self._check_log, self._reads))
+        positions = await log.backend.append_if(records, condition, log.deadline(None))
+        return Offset(positions[0].offset + 1)
+
+    async def _check_log(self, reads: set[bytes], _start: Offset, until: Offset, _deadline: float) -> Offset:
+        await self.reach(until)
+        # The changes are no longer tracked for an earlier commit that has timed out.
+        if self._has_conflict or reads is not self._reads:
+            raise ChangedError("another worker has changed the queue")
+        return self.offset
+
+    async def _read(self, until: Offset | None) -> None:
+        """Read up to an offset, or load the rows again after a gap. Calls may overlap."""
+        table = self._log.backend.guarded[self._name]
+        reader = TableReader(self._log.scanner, (table,), self.offset, TombstoneCheck.ALL)
+        with suppress(*GAP_ERRORS):
+            async with aclosing(reader.batches(until)) as batches:
+                async for records in batches:
+                    if not reader.is_snapshot:
+                        break
+                    new = [each for each in records if each.position.offset >= self.offset]
+                    self.offset = max(self.offset, reader.offset)
+                    if new:
+                        self._has_conflict |= any(each.key in self._reads for each in new)
+                        self.view.apply([(each.key or b"", each.data) for each in new])
+                        self._on_change()
+            if reader.is_snapshot:
+                self.offset = max(self.offset, reader.offset)
+                return
+        await self.load()

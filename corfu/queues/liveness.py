@@ -1,0 +1,49 @@
+"""Decides from a group's members which of a queue's workers are dead. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+
+from corfu.queues.claims import WorkerRow
+from corfu.queues.view import ALL_SLOTS, QueueView
+
+
+class WorkerLiveness:
+    """One worker's knowledge of the others (rule `queue-evict-only-dead`)."""
+
+    def __init__(self, worker: int) -> None:
+        self._worker = worker
+        self._absent_since: dict[tuple[int, WorkerRow], float] = {}
+        self._dead: dict[int, WorkerRow] = {}
+
+    def others(self, view: QueueView) -> dict[int, WorkerRow]:
+        """Return the rows of the other workers."""
+        return {worker: row for worker, row in view.workers.items() if worker != self._worker}
+
+    def must_poll(self, view: QueueView, slots: int) -> bool:
+        """Return True if the members must be listed although this worker's slots are unchanged.
+
+        A death usually gives slots to some worker. For the other cases, the owner of slot 0 polls,
+        or all do if that may be an older worker.
+        """
+        has_duty = slots & 1 or view.shared != ALL_SLOTS
+        is_any_busy = any(each in view.held or view.span_of(each) for each in self.others(view))
+        return bool(self._absent_since or (has_duty and is_any_busy))
+
+    def on_members(
+        self, rows: Mapping[int, WorkerRow], members: Container[int], now: float, lease_s: float
+    ) -> None:
+        """Apply a list of the group's members that was requested after `rows` were read."""
+        absent = [each for each in rows.items() if each[0] not in members]
+        self._absent_since = {each: self._absent_since.get(each, now) for each in absent}
+        # A new leader lists a member without slots only after its next heartbeat.
+        self._dead = {
+            worker: row
+            for (worker, row), since in self._absent_since.items()
+            if row.has_slots or now - since >= lease_s
+        }
+
+    def next_dead(self, view: QueueView) -> int | None:
+        """Return a worker to evict, if any. One that has written since is alive."""
+        dead = (worker for worker, row in self._dead.items() if view.workers.get(worker) == row)
+        return next(dead, None)
