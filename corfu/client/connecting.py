@@ -97,6 +97,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
 
         async def run() -> None:
             own = await retry(opener._open_client, pause, ends_on=LASTING_ERRORS)
+            own.internals.reads = log.internals.reads
             try:
                 await session(own.internals, own._group_connection(None))
             finally:

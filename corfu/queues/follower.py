@@ -84,7 +84,9 @@ class QueueFollower:
         positions = await log.backend.append_if(records, condition, log.deadline(None))
         return Offset(positions[0].offset + 1)
 
-    async def _check_log(self, reads: set[bytes], _start: Offset, until: Offset, _deadline: float) -> Offset:
+    async def _check_log(
+        self, reads: set[bytes], _start: Offset, until: Offset, _deadline: float
+    ) -> Offset:
         await self.reach(until)
         # The changes are no longer tracked for an earlier commit that has timed out.
         if self._has_conflict or reads is not self._reads:

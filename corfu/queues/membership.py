@@ -32,6 +32,7 @@ class QueueMembership:
         assigned: The assignment as of the latest reply.
         target: The slots that the worker should own, as bits.
         lease_number: Increases when a lease is renewed after it has expired.
+        keeps_slots: Whether the worker's row may state that it has slots. It then keeps some.
         on_reply: Called after each reply, in the thread of the heartbeats.
     """
 
@@ -42,6 +43,7 @@ class QueueMembership:
         self.assigned = SlotAssignment()
         self.target = self.lease_number = 0
         self.lease_s = math.inf
+        self.keeps_slots = False
         self._lock = lock
         self._ranges: tuple[RangeCursor, ...] = ()
         self._lease_until = -math.inf
@@ -64,6 +66,18 @@ class QueueMembership:
             is_leased = self.now() < self._lease_until
             return list(self._parts(self.assigned.slots & slots)) if is_leased else []
 
+    def keep_slots(self) -> bool:
+        """Return True if the worker has slots. It then keeps some until `release_slots`."""
+        with self._lock:
+            self.keeps_slots |= bool(self.assigned.slots)
+            return bool(self.assigned.slots)
+
+    def release_slots(self) -> None:
+        """Allow the release of the last slots, once the worker's row states that it has none."""
+        if self.keeps_slots:
+            self.keeps_slots = False
+            self.wake_heartbeat()
+
     def report(self, served: SlotAssignment, cursor: Position) -> None:
         """Record that the table reflects all records of some slots below `cursor`."""
         self._progress = served, cursor
@@ -77,7 +91,7 @@ class QueueMembership:
     def heartbeat(self) -> HeartbeatPayload:
         """See `HeartbeatSource`."""
         with self._lock:
-            kept, (served, cursor) = self.assigned.slots, self._progress
+            kept, (served, cursor) = self._kept(), self._progress
 
             def updated(part: RangeCursor) -> RangeCursor:
                 # A higher fence means a reset, or another owner in between.
@@ -100,10 +114,14 @@ class QueueMembership:
             parts = list(self._parts(self.target))
             fence = max((part.fence for part in parts), default=0)
             self.assigned = SlotAssignment(slot_bits(parts), fence)
-            must_release = any(self._parts(~self.target))
+            must_release = any(self._parts(~self._kept()))
         self.on_reply()
         if must_release:
             self.wake_heartbeat()
+
+    def _kept(self) -> int:
+        must_keep = self.keeps_slots and not self._is_leaving
+        return self.assigned.slots or (slot_bits(self._ranges) if must_keep else 0)
 
     def _parts(self, slots: int) -> Iterator[RangeCursor]:
         """Yield the parts of the owned ranges whose slots have a bit in `slots`."""

@@ -18,12 +18,6 @@ from corfu.queues.view import ALL_SLOTS
 from corfu.queues.window import RecordWindow
 from corfu.types import Position
 
-BACKLOG_MIN = 64
-"""The last jobs of a backlog are never prefetched, because other workers are about to be idle."""
-
-SPAN_JOBS_MIN = 32
-"""A worker that prefetches at least this many jobs claims a span, instead of writing their rows."""
-
 SUSPECT_CRASHES, ISOLATION_S = 2, 10.0
 """After this many crashes, jobs run alone for this long in total. Each further crash doubles it."""
 
@@ -60,6 +54,12 @@ class JobSelection:
         has_suspects: Whether the worker holds, or waits for, a job that may crash workers.
     """
 
+    BACKLOG_MIN = 64
+    """The last jobs of a backlog are never prefetched, since other workers will be idle."""
+
+    SPAN_JOBS_MIN = 32
+    """A worker that prefetches at least this many jobs claims a span, without rows."""
+
     def __init__(
         self, write: WorkerWrite, held: HeldJobs, window: RecordWindow, demand: Demand
     ) -> None:
@@ -88,8 +88,8 @@ class JobSelection:
     def _share_of_backlog(self) -> int:
         due = takewhile(lambda job: job[0] <= self._demand.now, self._view.claimable())
         backlog = sum(len(self._window.indexes(each.start, each.end)) for each in self._spans)
-        backlog += len(list(islice(due, BACKLOG_MIN + JOBS_PER_CHANGE)))
-        spare = backlog - self._demand.waiting - BACKLOG_MIN
+        backlog += len(list(islice(due, self.BACKLOG_MIN + JOBS_PER_CHANGE)))
+        spare = backlog - self._demand.waiting - self.BACKLOG_MIN
         return max(0, spare // max(1, len(self._view.workers)))
 
     def _must_isolate(self, position: Position) -> bool:
@@ -137,7 +137,7 @@ class JobSelection:
         """Claim the first jobs of a span. Return True if the next span may be used too."""
         window, write = self._window, self._write
         indexes = window.indexes(span.start, span.end)
-        is_large = min(self._prefetch, self._wanted, len(indexes)) >= SPAN_JOBS_MIN
+        is_large = min(self._prefetch, self._wanted, len(indexes)) >= self.SPAN_JOBS_MIN
         as_span = is_large and not span.is_abandoned and self._view.shared == ALL_SLOTS
         if as_span and self._are_all_ready(taken := indexes[: self._wanted]):
             write.batch = window.positions[taken.start : taken.stop]

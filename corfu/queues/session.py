@@ -155,8 +155,8 @@ class QueueSession:
         if write.is_complete and not is_closing and not is_hurried:
             self._claim(write, now)
         write.change.delete_obsolete_rows()
-        has_row = is_closing and held.worker in view.workers
-        has_work = bool(not write.change.is_empty or write.ended or held.in_doubt or has_row)
+        has_work = bool(not write.change.is_empty or write.ended or held.in_doubt)
+        has_work |= held.worker in view.workers if is_closing else self._is_row_outdated()
         # The last write deletes the worker's row, which shows whether letters were stored.
         is_last = is_closing and write.is_complete and not write.letters
         if is_due := has_work and (is_overdue or is_closing or self._is_urgent(write)):
@@ -168,6 +168,13 @@ class QueueSession:
         if not is_due and not self._is_done:
             await self._wait(now, has_work=has_work)
 
+    def _is_row_outdated(self) -> bool:
+        """Return True if the worker's row is wrong about whether it has slots, and that matters."""
+        membership = self._context.membership
+        if membership.keeps_slots:
+            return not membership.assigned.slots
+        return bool(self._held and membership.assigned.slots)
+
     def _is_urgent(self, write: WorkerWrite) -> bool:
         if write.claimed or write.batch or not write.is_complete or not write.change.room:
             return True
@@ -176,7 +183,7 @@ class QueueSession:
 
     async def _commit(self, write: WorkerWrite, *, is_last: bool) -> None:
         context, letters, began = self._context, self._delivery.letters, self._context.now()
-        has_slots = bool(context.membership.assigned.slots)
+        has_slots = context.membership.keep_slots()
         number = self._held.begin(write, has_slots=has_slots, is_last=is_last)
         change, records = write.change.build(), letters.records(write.letters)
         if records:
@@ -193,6 +200,8 @@ class QueueSession:
                 raise
             raise ChangedError("the dead letters were shortened") from refusal
         self._written_at = began
+        if not has_slots:
+            context.membership.release_slots()
         self._on_committed(write)
 
     async def _wait(self, planned_at: float, *, has_work: bool) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from corfu.queues import ranges
-from corfu.queues.membership import QueueMembership
-from corfu.queues.ranges import OwnedRanges
-from corfu.queues.session import QueueSession
-from corfu.queues.table import QueueTable
+from corfu.queues.change import QueueChange
+from corfu.queues.delivery import JobDelivery
+from corfu.queues.follower import QueueFollower
+from corfu.queues.held_jobs import HeldJobs
+from corfu.queues.liveness import WorkerLiveness
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
@@ -22,84 +23,88 @@ def _bug(name, broken, owner, method, *changes, **options):
 
 BUGS = (
     _bug(
-        "queue-no-fence",
-        "A worker writes although a later claim has taken its slots.",
-        *(OwnedRanges, "is_fenced"),
-        ("return any(", "return planted.when(bool(later)) and False and any("),
+        "queue-conflict-ignored",
+        "A worker commits a claim although another has changed the rows that it has read.",
+        *(QueueFollower, "_check_log"),
+        ("if self._has_conflict or", "if (planted.when(self._has_conflict) and False) or"),
     ),
     _bug(
-        "queue-load-before-fence",
-        "A worker takes the parked rows from what it has read before its claim.",
-        *(QueueTable, "claim"),
-        (
-            "    ranges = await until_available(",
-            "    early = planted(dict(self._log.tables.rows.get(self._table.name, {})))\n"
-            "    ranges = await until_available(",
-        ),
-        ("(ranges, await until_available(self._log, self._name, self.rows)", "(ranges, early"),
+        "queue-live-worker-evicted",
+        "A worker evicts the others although they are members of the group.",
+        *(WorkerLiveness, "on_members"),
+        ("if each[0] not in members", "if planted(True)"),
+        worker_fault_gap_s=NEVER_S,
     ),
     _bug(
-        "queue-two-appends-in-flight",
-        "A worker begins its next write while a slow one is still in flight.",
-        *(QueueSession, "_write"),
+        "queue-late-ack-discarded",
+        "Only the present holder of a job can finish it.",
+        *(HeldJobs, "_end"),
         (
-            "await context.table.store(owned, write, letters.records(finished), large=large)",
-            "store = context.table.store(owned, write, letters.records(finished), large=large)\n"
-            "        task = background_task(asyncio.get_running_loop(), store)\n"
-            "        task.add_done_callback(lambda _: task.cancelled() or task.exception())\n"
-            "        await asyncio.wait([task], timeout=0.02)\n"
-            "        planted.when(not task.done()) or task.result()",
+            "elif release is None:",
+            "elif release is None and planted.when(view.worker_of(position) != self.worker):\n"
+            "        write.loses_outcomes = True\n"
+            "    elif release is None:",
         ),
-        network=LOSSY,
+        seconds=3.0,
+    ),
+    _bug(
+        "queue-prefetch-never-expires",
+        "A blocked worker keeps the jobs that it has claimed in advance.",
+        *(JobDelivery, "deliver"),
+        ("min(lease_until, context.now() + hold_s)", "planted(math.inf)"),
+        job_burst=300,
+        seconds=0.1,
+        worker_fault_gap_s=NEVER_S,
+    ),
+    _bug(
+        "queue-error-blames-all",
+        "An error that ends a worker counts as a try of all its jobs.",
+        *(JobDelivery, "release_all"),
+        ("len(running) == 1", "planted(bool(running))"),
+        crashing_jobs=2,
+        worker_fault_gap_s=NEVER_S,
     ),
     _bug(
         "queue-cursor-written-separately",
         "A worker stores its cursor in one append, and the parked rows in the next.",
-        *(QueueTable, "store"),
+        *(QueueFollower, "commit"),
         (
-            "await self._write(tx, write)",
-            "parked = [row for row in write.rows if row[0].startswith(b'P')]\n"
-            "            cursors = [row for row in write.rows if row not in parked]\n"
-            "            await self._write(tx, write._replace(rows=cursors))",
-        ),
-        (
-            "await tx.commit(large=large)",
-            "await tx.commit(large=large)\n"
-            "            for key, value in planted(parked):\n"
-            "                await self._table._write(self._table._record(key, value), None)",
+            "    positions = await",
+            "    first = tuple(each for each in records if each.key == b'R\\0\\0')\n"
+            "    if planted.when(bool(first)):\n"
+            "        await log.backend.append_if(first, condition, log.deadline(None))\n"
+            "        condition = Condition.always(written)\n"
+            "    positions = await",
         ),
         network=LOSSY,
+        queue_workers=1,
     ),
     _bug(
         "queue-dead-letter-written-separately",
-        "A worker appends dead letters before the write that finishes their jobs.",
-        *(QueueTable, "store"),
+        "A worker appends dead letters apart from the write that finishes their jobs.",
+        *(QueueFollower, "commit"),
+        ("records = (*rows, *letters)", "records = tuple(rows)"),
         (
-            "tx.append_records(letters)",
-            "await self._log.append_all(tuple(planted(letters)), self._log.deadline(None))",
+            "    positions = await",
+            "    await log.append_all(tuple(planted(letters)), log.deadline(None))\n"
+            "    positions = await",
         ),
     ),
     _bug(
         "queue-reset-under-old-fence",
-        "A reset keeps the fence of the present owners, whose next write undoes it.",
+        "A reset leaves the earlier claims and outcomes valid.",
         *(ranges, "reset_ranges"),
-        ("GROUP_SLOTS, fence,", "GROUP_SLOTS, planted(1),"),
+        ("reset_fence=fence", "reset_fence=planted(0)"),
         queue_reset=True,
         queue_workers=1,
         worker_fault_gap_s=NEVER_S,
     ),
     _bug(
-        "queue-lease-renewed-for-old-jobs",
-        "A renewed lease lets a worker deliver jobs whose slots another worker has had meanwhile.",
-        *(QueueMembership, "_publish_lease"),
-        ("self._lease_until if is_current else -math.inf", "planted(math.inf)"),
-    ),
-    _bug(
         "queue-deaths-not-counted",
-        "After a worker's death, the next one delivers jobs without storing their counts first.",
-        *(QueueSession, "__init__"),
-        ("owned.deaths and context.options.tries", "planted.when(owned.deaths > 0) and False"),
-        crashing_jobs=1,
+        "A job that kills its workers uses up no tries.",
+        *(QueueChange, "evict"),
+        ("job.deliveries + 1", "planted(job.deliveries)"),
+        crashing_jobs=2,
         seconds=0.5,
     ),
 )

@@ -49,6 +49,7 @@ from .state import (
     HEARTBEAT_S,
     KAFKA_PREFIX,
     PARKED_PREFIX,
+    PASSED_PREFIX,
     PULSAR_PREFIX,
     MirroredGroup,
     MirrorSpec,
@@ -236,7 +237,7 @@ class Mirror:
             rows |= encode_queues(
                 {k: v for k, v in decode_queues(store.rows).items() if k == own}, limit
             )
-        await store.replace_rows((PARKED_PREFIX, CURSOR_PREFIX, PULSAR_PREFIX), rows)
+        await store.replace_rows((PARKED_PREFIX, PASSED_PREFIX, CURSOR_PREFIX, PULSAR_PREFIX), rows)
         await self._store_groups(snapshot.groups)
         if snapshot.kafka is not None:
             await store.replace_rows((KAFKA_PREFIX,), snapshot.kafka.rows(limit))

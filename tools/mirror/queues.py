@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing
+from itertools import pairwise
 from typing import NamedTuple
 
 from msgspec import msgpack
@@ -13,13 +15,12 @@ from corfu.messages import GROUP_SLOTS, QUEUE_GROUP_SUFFIX, QUEUE_PREFIX
 from corfu.queues.ranges import (
     FENCE_KEY,
     UNSET,
-    parked_records,
     position_slot,
     reset_ranges,
-    stored_ranges,
 )
 from corfu.queues.rows import Row, due_time, encode_parked
 from corfu.queues.state import PARKED_MAX, QueueCursor, QueueWrite, Unfinished
+from corfu.queues.view import ALL_SLOTS, QueueView
 from corfu.table_reader import Rows
 from corfu.tables import read_rows
 from corfu.transactions import Transaction
@@ -32,6 +33,7 @@ from .state import (
     BEGINNING,
     CURSOR_PREFIX,
     PARKED_PREFIX,
+    PASSED_PREFIX,
     MirroredGroup,
     internal_table,
     row_key,
@@ -58,18 +60,25 @@ class MirroredQueue(NamedTuple):
 
     cursors: SlotCursors
     parked: dict[Position, Unfinished]
+    passed: Sequence[tuple[Position, Position]] = ()
+    """Intervals `[start, end)` beyond the cursors, whose jobs are finished or parked too."""
 
 
 def encode_queues(queues: Mapping[QueueName, MirroredQueue], limit: Position) -> Rows:
     """Return the rows of queues for the mirror's table, with no cursor above `limit`."""
     rows = {}
-    for name, (cursors, parked) in queues.items():
+    for name, (cursors, parked, passed) in queues.items():
         limited = [(first, end, min(at, limit)) for first, end, at in cursors]
         rows[row_key(CURSOR_PREFIX, *name)] = msgpack.encode(limited)
         rows |= {
             # A mask can be wider than an integer of MessagePack.
             row_key(PARKED_PREFIX, *name, at): msgpack.encode((due, deliveries, f"{mask:x}"))
             for at, (due, deliveries, mask) in parked.items()
+        }
+        rows |= {
+            row_key(PASSED_PREFIX, *name, start): msgpack.encode(min(end, limit))
+            for start, end in passed
+            if start < limit
         }
     return rows
 
@@ -87,7 +96,10 @@ def decode_queues(rows: Rows) -> dict[QueueName, MirroredQueue]:
         if (topic, name) in queues:
             due, deliveries, mask = decode(row)
             queues[topic, name].parked[at] = Unfinished(due, deliveries, int(mask, 16))
-    return queues
+    passed: dict[QueueName, list[tuple[Position, Position]]] = {}
+    for key, row in rows_under(rows, PASSED_PREFIX, tuple[str, bytes, Position]).items():
+        passed.setdefault(key[:2], []).append((key[2], msgpack.decode(row, type=Position)))
+    return {name: each._replace(passed=passed.get(name, ())) for name, each in queues.items()}
 
 
 def _table_name(group: str) -> str:
@@ -97,11 +109,15 @@ def _table_name(group: str) -> str:
 async def read_queue(log: LogClient, name: str, group: MirroredGroup) -> MirroredQueue:
     """Return the source's queue of a group, which was read before this call."""
     rows = await read_rows(log.internals, _table_name(name), "skip", log.internals.deadline(None))
-    ranges = stored_ranges(rows)
+    view = QueueView(rows)
     # Slots that no worker has claimed start with the group. Later ranges override this one.
     cursors = [(0, GROUP_SLOTS, min(at for *_, at in group.cursors))]
-    cursors += [(each.first, each.end, each.cursor) for each in ranges if each.cursor != UNSET]
-    return MirroredQueue(cursors, parked_records(rows, ranges)[0])
+    cursors += [(each.first, each.end, each.cursor) for each in view.ranges if each.cursor != UNSET]
+    marked = (at for at in view.finished if not view.is_passed(at, view.spans))
+    passed = [(at, Position(at.offset, at.index + 1)) for at in marked]
+    if view.shared == ALL_SLOTS:
+        passed += [(a.end, b.start) for a, b in pairwise(view.spans) if a.end < b.start]
+    return MirroredQueue(cursors, view.parked, passed)
 
 
 async def promote_queue(
@@ -140,7 +156,13 @@ async def _translate(
     highest cursor are therefore parked, unless they are finished.
     """
     cursors = cursors_by_slot(queue.cursors)
-    lowest, highest, problem = min(cursors), max(cursors), ""
+    starts, ends = (sorted(each[side] for each in queue.passed) for side in (0, 1))
+    lowest, highest, problem = min(cursors), max([*cursors, *ends]), ""
+
+    def is_unread(at: Position) -> bool:
+        is_passed = bisect_right(starts, at) > bisect_right(ends, at)
+        return at >= cursors[position_slot(at)] and not is_passed
+
     found = await mirror.positions.translate([lowest, highest, *queue.parked])
     parked = {found.copies[at]: job for at, job in queue.parked.items() if at in found.copies}
     if found.unknown:
@@ -148,7 +170,7 @@ async def _translate(
     cursor = found.cursors[highest]
     async with aclosing(mirror.positions.pairs(lowest, highest)) as lists:
         async for pairs in lists:
-            unread = [e.target for e in pairs if e.source >= cursors[position_slot(e.source)]]
+            unread = [e.target for e in pairs if is_unread(e.source)]
             for at, record in (await records_at(mirror.log, streams, unread)).items():
                 parked.setdefault(at, Unfinished(due_time(record.headers)))
             if len(parked) > PARKED_MAX:

@@ -134,19 +134,11 @@ def test_malformed_rows_are_reported():
 
 def test_worker_that_still_has_its_trimmed_row_sees_a_later_claim():
     stale = {}
-    first = ranges.claim_ranges(stale, [RangeCursor(0, 1024, 0, at(0))], 1, worker=1)
-    apply(stale, first.rows)
-    owned = ranges.OwnedRanges(first.ranges, stale)
-    second = ranges.claim_ranges({}, [RangeCursor(500, 600, 0, at(7))], 9, worker=2)
+    apply(stale, ranges.share_ranges(stale, [RangeCursor(0, 1024, 0, at(0))], 1).rows)
+    second = ranges.share_ranges({}, [RangeCursor(500, 600, 0, at(7))], 9)
     assert ranges.RANGE_KEYS[0] in second.reads
-    assert not owned.is_fenced({})
     apply(stale, second.rows)
-    assert owned.is_fenced(stale)
-    assert [(r.first, r.worker) for r in ranges.stored_ranges(stale)] == [
-        (0, 1),
-        (500, 2),
-        (600, 1),
-    ]
+    assert [(r.first, r.fence) for r in ranges.stored_ranges(stale)] == [(0, 1), (500, 9), (600, 1)]
 
 
 def test_positions_are_spread_evenly_over_slot_ranges():

@@ -235,9 +235,10 @@ def _with_queue(options: Options, seed: int) -> Options:
         options,
         queue_workers=rng.choice((1, 2, 3, 4)),
         job_gap_s=rng.choice((0.05, 0.2)),
-        worker_fault_gap_s=rng.choice((0.2, 1.0)),
+        worker_fault_gap_s=rng.choice((0.2, 1.0, 1000.0)),
         crashing_jobs=rng.choice((0, 0, 1)),
         queue_reset=rng.random() < 0.25,
+        job_burst=rng.choice((0, 0, 300)),
         queue_mirror=generator("queue-mirror-option", seed).random() < 0.4,
     )
 

@@ -300,6 +300,8 @@ class Options:
 
     job_gap_s: float = 0.1
     worker_fault_gap_s: float = 0.5
+    job_burst: int = 0
+    """The size of a backlog of instant jobs, which makes workers prefetch."""
     crashing_jobs: int = 0
     """The most jobs that kill every worker to which they are delivered."""
 
