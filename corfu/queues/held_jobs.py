@@ -69,6 +69,11 @@ class WorkerWrite:
         self.is_complete = True
         self.loses_outcomes = False
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether it changes neither the rows nor the worker."""
+        return self.change.is_empty and not (self.ended or self.batch)
+
 
 class HeldJobs:
     """The jobs that a worker has claimed, until their outcomes are stored.

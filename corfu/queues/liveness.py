@@ -31,16 +31,19 @@ class WorkerLiveness:
         return bool(self._absent_since or (has_duty and is_any_busy))
 
     def on_members(
-        self, rows: Mapping[int, WorkerRow], members: Container[int], now: float, lease_s: float
+        self, rows: Mapping[int, WorkerRow], members: Container[int], now: float, expired: float
     ) -> None:
-        """Apply a list of the group's members that was requested after `rows` were read."""
+        """Apply a list of the group's members that was requested after `rows` were read.
+
+        A lease from before the time `expired` had ended when the list was requested.
+        """
         absent = [each for each in rows.items() if each[0] not in members]
         self._absent_since = {each: self._absent_since.get(each, now) for each in absent}
         # A new leader lists a member without slots only after its next heartbeat.
         self._dead = {
             worker: row
             for (worker, row), since in self._absent_since.items()
-            if row.has_slots or now - since >= lease_s
+            if row.has_slots or since <= expired
         }
 
     def next_dead(self, view: QueueView) -> int | None:

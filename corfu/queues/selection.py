@@ -111,8 +111,7 @@ class JobSelection:
             if position in change.jobs:
                 continue
             job, crashes = self._view.parked[position], self._view.claim(position).crashes
-            if position in self._held.singles:
-                # The worker was evicted, and is still running the job.
+            if self._is_running(position):
                 change.park(position, job, Claim(self._held.worker, crashes))
                 continue
             is_isolated = self._must_isolate(position)
@@ -128,6 +127,10 @@ class JobSelection:
             if is_isolated:
                 return False
         return True
+
+    def _is_running(self, position: Position) -> bool:
+        """Return True for an unclaimed job that the worker has had since before its eviction."""
+        return position in self._held.singles and position not in self._write.ended
 
     def _is_idle(self) -> bool:
         write = self._write
@@ -173,7 +176,7 @@ class JobSelection:
             return True
         if not change.room:
             return False
-        if position in self._held.singles:
+        if self._is_running(position):
             change.park(position, Unfinished(), Claim(worker))
             return True
         if (due := due_time(record.headers)) > self._demand.now:

@@ -155,7 +155,7 @@ class QueueSession:
         if write.is_complete and not is_closing and not is_hurried:
             self._claim(write, now)
         write.change.delete_obsolete_rows()
-        has_work = bool(not write.change.is_empty or write.ended or held.in_doubt)
+        has_work = not write.is_empty or bool(held.in_doubt)
         has_work |= held.worker in view.workers if is_closing else self._is_row_outdated()
         # The last write deletes the worker's row, which shows whether letters were stored.
         is_last = is_closing and write.is_complete and not write.letters
@@ -186,8 +186,9 @@ class QueueSession:
         has_slots = context.membership.keep_slots()
         number = self._held.begin(write, has_slots=has_slots, is_last=is_last)
         change, records = write.change.build(), letters.records(write.letters)
-        if records:
-            change.rows.append((DEAD_STREAM_PREFIX + records[0].stream.encode(), b"1"))
+        dead_key = DEAD_STREAM_PREFIX + (context.options.dead or "").encode()
+        if context.options.dead and (records or dead_key not in write.change.view.rows):
+            change.rows.append((dead_key, b"1"))
         try:
             large = self._connection.allows_large
             self._written_until = await self._table.commit(change, records, large=large)
@@ -236,7 +237,7 @@ class QueueSession:
         self._claiming_since = (self._claiming_since or now) if has_claims else None
         if waiting:
             buffer.expects_jobs = has_claims or self._window.is_full
-            if self._read_error is not None and write.change.is_empty:
+            if self._read_error is not None and write.is_empty:
                 buffer.fail(self._read_error)
 
     def _may_claim(self) -> bool:
@@ -311,9 +312,10 @@ class QueueSession:
                 self._assignment = assigned
             if is_new or liveness.must_poll(self._table.view, assigned.slots):
                 rows = liveness.others(self._table.view)
+                expired = context.now() - membership.lease_s
                 ask = partial(self._list_members, group)
                 members = await self._retrying(ask) if rows else frozenset()
-                liveness.on_members(rows, members, context.now(), membership.lease_s)
+                liveness.on_members(rows, members, context.now(), expired)
                 self._changed.set()
             await self._replied.wait_and_clear()
 

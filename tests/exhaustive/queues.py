@@ -244,16 +244,17 @@ def write(script, number, state):
     new = held.plan(view, sorted(worker.rejected), len(set(worker.buffer) - worker.singles))
     select(script, new, held, 0 if worker.buffer else script.writes[number][worker.writes])
     new.change.delete_obsolete_rows()
-    if new.change.is_empty and not new.ended:
+    if new.is_empty:
         return None
     lists = map(tuple, (new.passed, new.running)), map(tuple, (new.claimed, new.batch))
+    claims = *(each.position for each in new.claimed), *new.batch
     key = held.begin(new, has_slots=True)
     held.in_doubt[key] = Write(*lists[0], frozenset(new.ended), *lists[1])
     return with_pending(
         *(with_worker(state, number, held), new.change.build(), actor),
         letters=tuple(new.letters),
         finishes=frozenset(filter(view.is_shared, worker.acks | worker.rejected)),
-        claims=(*(each.position for each in new.claimed), *new.batch),
+        claims=tuple(each for each in claims if view.worker_of(each) != held.worker),
     )
 
 
@@ -429,6 +430,11 @@ def only_last_span_is_claimed():
     return _edited(JobSelection, "select", "in self._spans:", "in self._spans[-1:]:")
 
 
+def released_job_is_kept():
+    """An evicted worker takes a job back as running in the write that gives it up."""
+    return _edited(JobSelection, "_is_running", " and position not in self._write.ended", "")
+
+
 def write_in_doubt_is_forgotten():
     """A worker looks only for its latest write."""
     return _edited(HeldJobs, "begin", "self._writes += 1", "self._writes += 1; self.in_doubt = {}")
@@ -472,6 +478,7 @@ QUEUE_BUGS = {
         (returned_jobs_leave_no_span, "spans"),
         (cursor_passes_spans, "spans"),
         (only_last_span_is_claimed, "spans"),
+        (released_job_is_kept, "claims"),
         (write_in_doubt_is_forgotten, "unknown-outcomes"),
         (crash_blames_all, "crashes"),
         (suspects_run_together, "crashes"),

@@ -1,4 +1,4 @@
-"""Workers split and merge a queue's slot ranges correctly in every schedule."""
+"""Workers claim and finish a queue's jobs correctly in every schedule."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ MODELS = queues.models()
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.rule("queue-fence-first", "queue-merge-at-equal-cursors")
+@pytest.mark.rule(
+    "queue-fence-first", "queue-cursor-is-lower-bound", "queue-merge-at-equal-cursors"
+)
 @pytest.mark.parametrize("name", MODELS)
 def test_no_schedule_loses_or_repeats_a_finished_record(name):
     assert_keeps_rules(MODELS[name], sized(200, 1_500, STATES_MAX))

@@ -83,7 +83,7 @@ BUGS = (
     _bug(
         "promotion-without-parked-jobs",
         "A promotion translates only a queue's cursors.",
-        *(queues, "_translate", "if at < cursor}", "if planted(False)}"),
+        *(queues, "_translate", "return cursor, parked,", "return cursor, planted({}),"),
         queue_workers=2,
         queue_mirror=True,
         transactors=0,

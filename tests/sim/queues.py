@@ -17,6 +17,11 @@ async def ack_all(queue):
     return [int(job.data) async for job in queue if job.ack() is None]
 
 
+async def letters_of(log):
+    letters = log.stream("dead").scan()
+    return [(each.data, dict(each.headers)["corfu.error"]) async for each in letters]
+
+
 async def ack_one_half(log):
     """Finish the jobs of half the slots. The owner of the others leaves without sharing them."""
 

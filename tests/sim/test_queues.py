@@ -7,7 +7,7 @@ import pytest
 
 import corfu
 from corfu.messages import GROUP_SLOTS, SlotMapping
-from corfu.queues import session, state
+from corfu.queues import state
 from corfu.queues.ranges import stored_ranges
 from corfu.queues.table import QueueTable
 from corfu.tools.cli.clients.group_client import GroupClient
@@ -23,7 +23,7 @@ from corfu.tools.lab.sim.seed import simulate
 from corfu.types import Position
 from tests.sim.archive import archive_test, lose_the_chain
 from tests.sim.members import shape
-from tests.sim.queues import ack_all, ack_one_half, with_jobs, worker
+from tests.sim.queues import ack_all, ack_one_half, letters_of, with_jobs, worker
 from tests.size import sized
 from tests.unit.corfu.batching import entry_of
 
@@ -34,11 +34,6 @@ cluster_test = archive_test(archivers=0)
 
 async def status_of(log):
     return await queue_status(log, (await find_queue(GroupClient(log), "q")).summary)
-
-
-async def letters_of(log):
-    letters = log.stream("dead").scan()
-    return [(each.data, dict(each.headers)["corfu.error"]) async for each in letters]
 
 
 @cluster_test
@@ -69,7 +64,7 @@ async def test_exception_counts_as_a_try_and_cancellation_does_not(scenario):
     async def fail(error):
         async with worker(log, tries=2, dead="dead") as queue:
             counts.append((await anext(queue)).deliveries)
-            raise error
+            raise error("bad")
 
     for error in (asyncio.CancelledError, ValueError, asyncio.CancelledError, ValueError):
         with pytest.raises(error):
@@ -77,7 +72,7 @@ async def test_exception_counts_as_a_try_and_cancellation_does_not(scenario):
     async with worker(log, tries=2, dead="dead") as queue:
         assert await ack_all(queue) == []
     assert counts == [1, 1, 2, 2]
-    assert await letters_of(log) == [(b"0", b"not finished in 2 tries")]
+    assert await letters_of(log) == [(b"0", b"ValueError: bad")]
 
 
 @pytest.mark.rule("queue-merge-at-equal-cursors")
@@ -102,26 +97,7 @@ async def test_workers_share_a_hot_key_and_hand_over_without_repeating_a_job(sce
     assert merged.end == GROUP_SLOTS
 
 
-@cluster_test
-async def test_jobs_in_progress_stay_with_their_worker_unless_their_slots_move(scenario):
-    log = await with_jobs(scenario, 20)
-    async with worker(log) as first:
-        held, began = [job async for job in first], scenario.loop.time()
-        async with worker(await scenario.log(), idle_timeout=15) as second:
-            moved = [await anext(second)]
-            assert scenario.loop.time() - began >= session.HAND_OVER_S
-            moved += [job async for job in second]
-            assert 7 < len(moved) < 13
-            assert await ack_all(first) == []
-            for job in held + moved:
-                job.ack()
-            with pytest.raises(corfu.ChangedError, match="delivered again"):
-                await first.flush()
-            await second.flush()
-            assert (await status_of(log)).parked == 0
-
-
-@pytest.mark.rule("queue-counts-after-death")
+@pytest.mark.rule("queue-blame-alone")
 @archive_test(archivers=0, members=1)
 async def test_job_that_kills_workers_is_the_only_one_to_run_out_of_tries(scenario):
     log, done, deaths = await with_jobs(scenario, 12), set(), 0
@@ -148,8 +124,8 @@ async def test_job_that_kills_workers_is_the_only_one_to_run_out_of_tries(scenar
         process.run(asyncio.create_task, work(process))
         await asyncio.sleep(6)
         deaths += "all" not in done
-    assert (deaths, done) == (3, {*range(12), "all"} - {5})
-    assert await letters_of(log) == [(b"5", b"not finished in 2 tries")]
+    assert (deaths, done) == (4, {*range(12), "all"} - {5})
+    assert await letters_of(log) == [(b"5", b"not finished in 2 tries: its worker died")]
 
 
 @cluster_test
@@ -175,7 +151,7 @@ async def test_rows_and_dead_letters_beyond_one_entry_take_several_writes(scenar
         async for job in queue:
             job.reject("x" * 100)
     assert sorted(int(data) for data, _ in await letters_of(log)) == list(range(4000))
-    assert len(await QueueTable(log.internals, "q").rows()) == 2
+    assert len(await QueueTable(log.internals, "q").rows()) == 3
 
 
 @pytest.mark.rule("scan-before-trim")

@@ -150,7 +150,7 @@ async def promote_queue(
 async def _translate(
     mirror: PromotedMirror, streams: Sequence[str], queue: MirroredQueue
 ) -> tuple[Position, dict[Position, Unfinished], str]:
-    """Return one cursor for all slots, the parked jobs below it, and a problem.
+    """Return one cursor for all slots, the parked jobs, and a problem.
 
     A job's slot is a hash of its position, which differs here. The jobs between the lowest and the
     highest cursor are therefore parked, unless they are finished.
@@ -175,6 +175,7 @@ async def _translate(
                 parked.setdefault(at, Unfinished(due_time(record.headers)))
             if len(parked) > PARKED_MAX:
                 cursor = found.cursors[lowest]
+                parked = {at: job for at, job in parked.items() if at < cursor}
                 problem = "it repeats the jobs since its lowest cursor: too many are unfinished"
                 break
-    return cursor, {at: job for at, job in parked.items() if at < cursor}, problem
+    return cursor, parked, problem

@@ -1,4 +1,4 @@
-"""`corfu bench queue`: the throughput of one worker of a work queue."""
+"""`corfu bench queue`: the throughput of one worker of a work queue, and how several share jobs."""
 
 from __future__ import annotations
 
@@ -20,11 +20,15 @@ from corfu.tools.lab.bench.options import (
     temporary_cluster_options,
     work_option,
 )
+from corfu.tools.lab.bench.queue_mixed import JOBS, WORKERS, measure_mixed
 from corfu.tools.lab.bench.report import on_cluster, print_goals, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec, Target
 
-WORKLOADS = ("async", "blocking", "retries")
-GOALS = tuple(Goal(work, "jobs_per_s", 100_000, is_minimum=True) for work in WORKLOADS[:2])
+WORKLOADS = ("async", "blocking", "retries", "mixed")
+GOALS = (
+    *(Goal(work, "jobs_per_s", 100_000, is_minimum=True) for work in WORKLOADS[:2]),
+    Goal("mixed", "time_ratio", 1.15, is_minimum=False),
+)
 
 _STREAM = "bench.jobs"
 _RETRY_EVERY = 100
@@ -42,6 +46,7 @@ Workloads:
   async     a worker acknowledges each job of a backlog
   blocking  the same with corfu.sync
   retries   like async, but one job in {_RETRY_EVERY} is retried once
+  mixed     {WORKERS} workers run {JOBS} jobs of 10 ms to 10 s, compared with one queue in memory
 
 They share one temporary cluster. The time runs from the first job until all acknowledgements are
 stored. A missed goal does not change the exit status. That is 1 if a job is missing.
@@ -105,22 +110,35 @@ def _work_blocking(cluster: str, name: str, jobs: int) -> Figures:
 @work_option(WORKLOADS)
 @option("--jobs", default=2_000_000, help="Give the backlog N jobs.")
 @number_option("--size", 1_000_000, 100, "Give each job N bytes.", minimum=0)
+@option("--longest-ms", default=10_000, help="Scale the mixed jobs so that the longest takes N ms.")
 @temporary_cluster_options
 @output_option
-def queue(spec: ClusterSpec, wanted: list[str], jobs: int, size: int, output: str) -> None:
-    """Measure the jobs per second of one worker of a work queue."""
+def queue(
+    spec: ClusterSpec, wanted: list[str], jobs: int, size: int, longest_ms: int, output: str
+) -> None:
+    """Measure the jobs per second of a queue's worker, and how several share jobs."""
 
     async def measure_all(running: Target) -> dict[str, Figures]:
-        running.show_status("appending the jobs")
-        await _append_jobs(running.cluster, jobs, size)
+        if wanted != ["mixed"]:
+            running.show_status("appending the jobs")
+            await _append_jobs(running.cluster, jobs, size)
         results = {}
         for name in wanted:
             running.show_status(name)
             if name == "blocking":
                 results[name] = await asyncio.to_thread(_work_blocking, running.cluster, name, jobs)
+            elif name == "mixed":
+                results[name] = await measure_mixed(running.cluster, longest_ms / 1000)
             else:
                 results[name] = await _work(running.cluster, name, jobs)
         return results
 
     results = run_with_status(on_cluster(spec, measure_all))
-    print_goals("queue", {"jobs": jobs, "size": size}, spec, results, GOALS, output)
+    print_goals(
+        "queue",
+        {"jobs": jobs, "size": size, "longest_ms": longest_ms},
+        spec,
+        results,
+        GOALS,
+        output,
+    )
