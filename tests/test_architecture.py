@@ -107,7 +107,7 @@ PRIVATE_ACCESS = {
     # The blocking handles run the steps of `Member` and `WorkQueue` in the program's threads.
     "corfu.sync": """
         _begin_process _begin_run _create_stream _exit _loop_with _release_slots _running
-        _buffer _check_entered _is_stopped _options _wait_for_job
+        _buffer _check_entered _new_runner _session_runner _is_stopped _options _wait_for_job
     """,
     # The simulator audits the state of the code under test, and injects faults into it.
     "corfu.tools.lab.sim": """

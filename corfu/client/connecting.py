@@ -81,7 +81,6 @@ class ClusterLogOpener(LogOpener[LogClient]):
         log_opened(log.client_id, f"the log of cluster {log.cluster}")
         if self._trace is not None:
             self._trace(log, log.cluster)
-        log._session_runner = partial(self._run_queue_session, log)
         return log
 
     async def _run_queue_session(self, log: LogClient, session: SessionTask) -> None:
@@ -163,6 +162,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
             compiled=None if module is None else FastPathBinding(module, driver, self._link),
             retransmissions=lambda: driver.counters().retransmits,
             heartbeat_runner=ThreadHeartbeatRunner(self._link, self._key, self._address_map),
+            session_runner=lambda session: self._run_queue_session(logs[0], session),
             role=Role.ADMIN if self._key is None else self._key.role,
         )
         logs.append(log)

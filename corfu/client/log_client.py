@@ -35,6 +35,7 @@ from corfu.log_internals import LogInternals
 from corfu.messages import MemberId, TrimReached
 from corfu.places import checked_offset, trim_end
 from corfu.policy_arguments import Duration
+from corfu.queues.work_queue import SessionRunner
 from corfu.scans.seek import span_times
 from corfu.streams import GivenHeaders, Stream
 from corfu.types import Address, ClusterId, Offset, Position, StreamId
@@ -85,6 +86,7 @@ class LogClient(Log):
         compiled: FastPathBinding | None = None,
         retransmissions: Callable[[], int] = lambda: 0,
         heartbeat_runner: HeartbeatRunner | None = None,
+        session_runner: SessionRunner | None = None,
         role: Role = Role.ADMIN,
     ) -> None:
         """Create a client. Nothing is sent before `open`.
@@ -108,6 +110,7 @@ class LogClient(Log):
             retransmissions: Returns the endpoint's count of retransmissions.
             heartbeat_runner: Runs the heartbeats of group members. By default they use `endpoint`
                 and its clock.
+            session_runner: Runs the sessions of queue workers. By default they use this client.
             role: Role of the endpoint's key, if it has one.
         """
         self.settings = settings
@@ -144,6 +147,7 @@ class LogClient(Log):
             here=here,
         )
         super().__init__(internals, client_id)
+        self._session_runner = session_runner
         fast_path = appender.fast_path
         self._client = None if fast_path is None or role is Role.READER else fast_path.client
         if self._client is not None:

@@ -105,6 +105,7 @@ BUGS = (
         *(QueueChange, "evict"),
         ("job.deliveries + 1", "planted(job.deliveries)"),
         crashing_jobs=2,
+        queue_workers=1,
         seconds=0.5,
     ),
 )
