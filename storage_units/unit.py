@@ -21,6 +21,7 @@ from corfu.messages import (
     FEATURE_FILTERS,
     FEATURE_HEADS,
     FEATURE_OPEN,
+    FEATURE_PUSH,
     ArchiveUsed,
     Copy,
     Deliver,
@@ -502,7 +503,7 @@ class StorageUnit:
         return [Send(sender, used, ordered=False)]
 
     def _get_features(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
-        features = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS | FEATURE_OPEN
+        features = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS | FEATURE_OPEN | FEATURE_PUSH
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]
 
     def _ping(self, message: Ping, sender: Address, _now: float) -> list[Effect]:

@@ -288,6 +288,13 @@ READ_OPEN = 4
 It lists that offset as EMPTY, with the token's streams in place of an entry.
 """
 
+READ_PUSH = 8
+"""A `ReadFiltered` flag: after a reply of one part, the Read may stay parked for the next entries.
+
+Each push starts at the end of the previous one, and uses up some of `bytes_max`. An empty part ends
+the Read. The flag has no effect unless `end` is `OFFSET_MAX`.
+"""
+
 
 @numbered(21, Role.READER)
 class ReadFiltered(Read, frozen=True):

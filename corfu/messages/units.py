@@ -371,6 +371,9 @@ FEATURE_HEADS = 8
 FEATURE_OPEN = 256
 """A `FeaturesAre` bit: the unit supports the flag `READ_OPEN`."""
 
+FEATURE_PUSH = 1024
+"""A unit accepts `READ_PUSH`."""
+
 FEATURE_TOKEN_STREAMS = 512
 """A `FeaturesAre` bit: the replica accepts token requests that name their streams."""
 

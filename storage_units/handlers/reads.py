@@ -20,6 +20,7 @@ from corfu.messages import (
     READ_BURST,
     READ_HEADS,
     READ_OPEN,
+    READ_PUSH,
     TOKEN_STREAMS_MAX,
     Copy,
     Entry,
@@ -49,6 +50,18 @@ _SCAN_OFFSETS_MIN = 64
 
 _OPEN_MAX = 32
 """The most open offsets that one reply lists."""
+
+_PUSH_OVERHEAD_BYTES = 2048
+"""What a push costs beyond its entries: about the memory of a datagram in the reader's socket."""
+
+
+def _credit_after(parked: ParkedRead, size: int, now: float) -> int:
+    """Return a Read's byte limit after a push of `size` bytes, or 0 if that reply ends the Read.
+
+    Rule `pushes-use-credit`.
+    """
+    left = min(parked.message.bytes_max, ENTRY_BYTES_MAX) - size - _PUSH_OVERHEAD_BYTES
+    return left if parked.pushes and now < parked.until and size <= PART_BYTES_MAX < left else 0
 
 
 def _follows(message: Read) -> bool:
@@ -286,7 +299,7 @@ class FilteredReadHandler(BaseReadHandler):
         return self._context.scheduler.submit(kind, message, sender, job, now)
 
     def _read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
-        if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN):
+        if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN | READ_PUSH):
             return self._context.refuse(message, Reason.MALFORMED, sender)
         until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
         only = Filter(frozenset(message.streams), message.slots)
@@ -294,7 +307,9 @@ class FilteredReadHandler(BaseReadHandler):
             only = Filter(frozenset(), only.slots, whole=only.streams)
         if message.flags & READ_OPEN:
             only = only._replace(lists_open=True)
-        return self._serve(ParkedRead(message, sender, until), only, self.fast_selector, now)
+        pushes = bool(message.flags & READ_PUSH) and message.end == OFFSET_MAX
+        parked = ParkedRead(message, sender, until, pushes=pushes)
+        return self._serve(parked, only, self.fast_selector, now)
 
     def wake(self) -> None:
         """Wake the parked Reads whose filter matches an entry just stored."""
@@ -320,8 +335,14 @@ class FilteredReadHandler(BaseReadHandler):
         position = self._admit(message, sender)
         if isinstance(position, list):
             return position
-        if fast and (
-            selection := fast.select(message, *self._fast_candidates(position, message, only), only)
+        selection = fast and fast.select(
+            message, *self._fast_candidates(position, message, only), only
+        )
+        may_push = position.first(message.offset) >= self._streams.start
+        if (
+            fast
+            and selection
+            and (selection.extents or not (may_push and _credit_after(parked, selection.size, now)))
         ):
             fallback = partial(self._serve, parked, only, None)
             return fast.answer(message, selection, sender, now, fallback)
@@ -352,7 +373,23 @@ class FilteredReadHandler(BaseReadHandler):
         )
         open_offsets = tuple(each for each in listed_open if each.offset < found.end)
         found = replace(found, match_after_hole=match_after_hole, open_offsets=open_offsets)
+        if may_push and self._park_rest(parked, only, found, now):
+            message = replace(message, end=found.end)
         return queries + self._selector.answer(message, found, sender)
+
+    def _park_rest(self, parked: ParkedRead, only: Filter, found: Selection, now: float) -> bool:
+        """Park a Read for the offsets after a reply, if that can be a push; return True if so."""
+        credit = _credit_after(parked, found.size, now)
+        lists_from_memory = (found.offsets or found.open_offsets) and not found.uncached
+        if not (credit and lists_from_memory and self._may_wait(parked, now)):
+            return False
+        rest = replace(parked.message, offset=found.end, bytes_max=credit)
+        self._streams.watch(rest.request, only, None)
+        self.parked.put(parked._replace(message=rest))
+        self._timer.move()
+        # A match may already be stored beyond the push, and would never wake the Read.
+        self.parked.wake_requests([rest.request])
+        return True
 
     def _is_open(self, position: ChainPosition, message: Read, end: Offset) -> bool:
         """Return True if a search has ended at an EMPTY offset within a Read's range."""

@@ -14,12 +14,14 @@ class ParkedRead(NamedTuple):
     """A waiting Read, with its sender and expiry time.
 
     `answered` is True if part of the reply has been sent, and the Read waits for further values.
+    `pushes` is True for a filtered Read with `READ_PUSH`.
     """
 
     message: Read
     sender: Address
     until: float
     answered: bool = False
+    pushes: bool = False
 
 
 class ParkedReads:
@@ -53,7 +55,7 @@ class ParkedReads:
     def wake(self, start: int, end: int) -> None:
         """Wake the Reads that wait for offsets in `[start, end)`."""
         woken = self._woken
-        for request, (message, _, _, _) in self._reads.items():
+        for request, (message, _, _, _, _) in self._reads.items():
             if message.offset < end and start < message.end:
                 low, high = woken.get(request, (0, 0))
                 woken[request] = (min(low, start), max(high, end)) if low < high else (start, end)

@@ -75,7 +75,7 @@ BUGS = (
         "own-open-offset-passed",
         "A reader of more than 64 streams does not wait at an open offset of its streams.",
         _SegmentScan,
-        "_read_filtered",
+        "_stop_at_own_token",
         "reached = chain.awaited = found.written_ahead = offset",
         "planted(offset)",
     ),

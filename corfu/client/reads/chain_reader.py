@@ -212,16 +212,8 @@ class ChainReader:
 
         Offsets that are below the returned offset and absent from the result did not match.
         """
-        flags, streams = (0, only.streams) if only.whole is None else (READ_HEADS, only.whole)
-        if len(streams) > FILTER_STREAMS_MAX:
-            # Too many streams to list in the request, so the unit filters by hash slot only.
-            flags, streams = 0, frozenset()
-        flags |= READ_OPEN if only.lists_open else 0
-        request, epoch = self._endpoint.new_request(), span.layout.epoch
-        wait_ms = int(wait_s * 1000)
-        message = ReadFiltered(
-            request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(streams))
-        )
+        request = self._endpoint.new_request()
+        message = filtered_request(request, span, wanted, only, bytes_max, wait_s)
         return await self._read_parts(span, message, ReadResult())
 
     async def read_in_burst(self, span: ChainSpan, offset: Offset) -> Value | None:
@@ -244,7 +236,7 @@ class ChainReader:
     ) -> tuple[ReadResult, Offset]:
         """Send a Read and collect its multi-part reply, of which some parts may be lost."""
         unit = span.tail_unit
-        add = self._add_filtered_reply if isinstance(message, ReadFiltered) else self._add_reply
+        add = self.add_filtered_reply if isinstance(message, ReadFiltered) else self._add_reply
         arrivals: list[float] = []
 
         def add_part(reply: Entries) -> Offset:
@@ -327,7 +319,7 @@ class ChainReader:
                 found.values.setdefault(offset, Value(offset, State.TRIMMED))
         return end
 
-    def _add_filtered_reply(self, span: ChainSpan, reply: Entries, found: ReadResult) -> Offset:
+    def add_filtered_reply(self, span: ChainSpan, reply: Entries, found: ReadResult) -> Offset:
         """Like `_add_reply`, but adds only the first trimmed offset: the range may be huge."""
         end = self._add_entries(reply, found)
         for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))[:1]):
@@ -483,6 +475,27 @@ class ChainReader:
             return await self._endpoint.ask(to, message, wait_s + self._settings.unit_budget_s)
         except UnansweredError:
             raise Retry(f"the unit at {to} did not answer") from None
+
+
+def filtered_request(
+    request: RequestId,
+    span: ChainSpan,
+    wanted: Range,
+    only: Filter,
+    bytes_max: int,
+    wait_s: float,
+    flags: int = 0,
+) -> ReadFiltered:
+    """Return the request for a filtered Read, with `flags` and those that the filter needs."""
+    heads, streams = (0, only.streams) if only.whole is None else (READ_HEADS, only.whole)
+    if len(streams) > FILTER_STREAMS_MAX:
+        # Too many streams to list in the request, so the unit filters by hash slot only.
+        heads, streams = 0, frozenset()
+    flags |= heads | (READ_OPEN if only.lists_open else 0)
+    epoch, wait_ms = span.layout.epoch, int(wait_s * 1000)
+    return ReadFiltered(
+        request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(streams))
+    )
 
 
 def _add_entry(found: ReadResult, entry: Entry, value_of: Callable[[Offset, bytes], Value]) -> None:

@@ -2,7 +2,8 @@
 
 Each chain is scanned independently, and a value is yielded once all chains have been scanned up to
 its offset. Holes, and units that do not support filters, are handled with unfiltered Reads. Results
-are never cached.
+are never cached. A follower that has caught up subscribes to each chain, whose tail unit then pushes
+new entries.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from corfu.client.reads.cache import memory_cost
 from corfu.client.reads.chain_reader import HoleTimeout, ReadResult, Retry
 from corfu.client.reads.filtered_pipeline import Density, ReadPipeline, Reply
 from corfu.client.reads.read import Reader, until_requests_sent
+from corfu.client.reads.subscription import Subscription
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.formats.filters import Filter, open_streams
@@ -32,6 +34,7 @@ from corfu.messages import (
     FEATURE_FILTERS,
     FEATURE_HEADS,
     FEATURE_OPEN,
+    FEATURE_PUSH,
     FILTER_STREAMS_MAX,
     FeaturesAre,
     GetFeatures,
@@ -50,6 +53,9 @@ _BUSY_BYTES = 16 << 10
 
 A parked Read may need a second Read beside it, and both would return the same entries.
 """
+
+_RENEWED_WAIT_FRACTION_MIN = 0.6
+"""Shortest wait of a renewed Read, as a fraction of `follow_wait_s`. A reply before 0.5 is early."""
 
 
 class _UnitFeatures(Struct):
@@ -178,6 +184,7 @@ class _ChainScan(Struct):
     in_flight: asyncio.Task[None] | None = None
     parked: asyncio.Task[None] | None = None
     pipeline: ReadPipeline | None = None
+    subscription: Subscription | None = None
     features: int = 0
     awaited: Offset | None = None
     """An offset that the unit has listed as open, and for which this scan must wait."""
@@ -198,6 +205,8 @@ class _SegmentScan:
         self._filtered_reader = filtered_reader
         self._reader = filtered_reader.reader
         self._only = only
+        self._passes_here = len(only.streams) > FILTER_STREAMS_MAX and not only.lists_open
+        """The unit does not get so many streams, so this client decides which offsets to pass."""
         self._layout = cluster.layout
         segment = self._layout.segment_of(start)
         self.at = start
@@ -246,13 +255,16 @@ class _SegmentScan:
                     await until_requests_sent()
                 return values
             # Values before the failed chain's position are valid, and are returned first.
-            slowest = min(self._chains, key=lambda chain: chain.reached)
-            if self._error is not None and not _is_running(slowest.in_flight):
-                raise self._error
+            if self._error is not None:
+                slowest = min(self._chains, key=lambda chain: chain.reached)
+                if not _is_running(slowest.in_flight):
+                    raise self._error
             self._changed.clear()
-            remaining_s = None if deadline is None else deadline - self._cluster.endpoint.now()
-            async with asyncio.timeout(remaining_s):
+            if deadline is None:
                 await self._changed.wait()
+            else:
+                async with asyncio.timeout(deadline - self._cluster.endpoint.now()):
+                    await self._changed.wait()
         return []
 
     async def close(self) -> None:
@@ -262,8 +274,30 @@ class _SegmentScan:
         running: list[asyncio.Future[Any]] = [task for task in self._tasks if task.cancel()]
         for chain in self._chains:
             running += chain.pipeline.cancel() if chain.pipeline is not None else ()
+            if chain.subscription is not None and chain.parked in running:
+                chain.subscription.cancel()
         if running:
             await asyncio.wait(running)
+
+    def reached_on(self, span: ChainSpan) -> Offset:
+        """See `Subscriber`."""
+        return self._chains[span.index].reached
+
+    def add_pushed(self, span: ChainSpan, found: ReadResult, end: Offset) -> None:
+        """See `Subscriber`."""
+        chain = self._chains[span.index]
+        if self._passes_here:
+            end = self._stop_at_own_token(chain, found, end)
+        if found.damaged:
+            end = min(end, *(entry.offset for entry in found.damaged))
+        if found.written_ahead is not None:
+            self._mark_granted(found.written_ahead)
+        self._buffer_values(chain, found.values, end)
+
+    def catch_up_to(self, granted: Offset) -> None:
+        """See `Subscriber`."""
+        self._mark_granted(granted)
+        self._changed.set()
 
     def _take(self) -> list[Value]:
         """Return the matching values below the offset that all chains have reached.
@@ -338,7 +372,7 @@ class _SegmentScan:
             reached = await self._reader.read_chain(
                 chain.span, start, self._hole_timeout_end, PART_BYTES_MAX, values, wait
             )
-            self._buffer_values(chain, values, reached)
+            self._buffer_other_values(chain, values, reached)
 
         def is_filling() -> bool:
             return wait.until is not None and wait.until <= self._cluster.endpoint.now()
@@ -368,7 +402,12 @@ class _SegmentScan:
     async def _park_read(self, chain: _ChainScan) -> None:
         endpoint, wait_s = self._cluster.endpoint, self._settings.follow_wait_s
         asked_at, granted_until = endpoint.now(), self._granted_until
-        await self._read_once(chain, OFFSET_MAX, wait_s)
+        chain.features = await self._filtered_reader.features(chain.span)
+        if not chain.features & FEATURE_PUSH or self._chain_bytes_max <= PART_BYTES_MAX:
+            await self._read_once(chain, OFFSET_MAX, wait_s)
+        elif await self._receive_pushes(chain):
+            chain.backoff = self._cluster.backoff()
+            return
         now = endpoint.now()
         is_early = now - asked_at < wait_s / 2
         if is_early and self._granted_until > granted_until:
@@ -383,6 +422,20 @@ class _SegmentScan:
             await endpoint.sleep(chain.backoff.next_s())
         else:
             chain.backoff = self._cluster.backoff()
+
+    async def _receive_pushes(self, chain: _ChainScan) -> bool:
+        """Receive the pushes to one parked Read. Return True if there were any values."""
+        if chain.subscription is None:
+            chain.subscription = Subscription(self._cluster, self._reader.chains, chain.span, self)
+        subscription, wait_s = chain.subscription, self._settings.follow_wait_s
+        pushed_at = subscription.pushed_at
+        # A unit that has failed or was removed is noticed one wait after its last push.
+        if (idle_s := self._cluster.endpoint.now() - pushed_at) < wait_s:
+            wait_s = max(wait_s - idle_s, _RENEWED_WAIT_FRACTION_MIN * wait_s)
+        only = self._filter_for_unit(chain, chain.reached)
+        await subscription.receive(only, self._chain_bytes_max, wait_s)
+        chain.is_busy = subscription.largest_bytes >= _BUSY_BYTES
+        return subscription.pushed_at > pushed_at
 
     async def _check_tail(self) -> None:
         """Get a confirmed tail: an idle chain may have a hole, or its unit may be removed."""
@@ -421,25 +474,31 @@ class _SegmentScan:
         chain.is_busy = reached > asked.start and found.size >= _BUSY_BYTES
         if chain.is_busy or asked.start < reached < self._granted_until:
             chain.bytes_max = 2 * bytes_max
-        self._buffer_values(chain, found.values, reached)
+        self._buffer_other_values(chain, found.values, reached)
 
     async def _read_filtered(
         self, chain: _ChainScan, asked: Range, bytes_max: int, wait_s: float
     ) -> Reply:
-        """Send one ReadFiltered, with the flags that the unit supports."""
-        only = self._only if chain.features & FEATURE_HEADS else self._only._replace(whole=None)
-        # The unit does not get so many streams, so this client decides which offsets to pass.
-        passes_here = len(only.streams) > FILTER_STREAMS_MAX and not only.lists_open
-        if passes_here and asked.start != chain.awaited:
-            only = only._replace(lists_open=True)
-        if not chain.features & FEATURE_OPEN:
-            only = only._replace(lists_open=False)
-        chains = self._reader.chains
+        """Send one ReadFiltered."""
+        chains, only = self._reader.chains, self._filter_for_unit(chain, asked.start)
         found, reached = await chains.read_filtered(chain.span, asked, only, bytes_max, wait_s)
-        for offset, value in found.values.items() if passes_here else ():
-            if offset < reached and only.wants_token(open_streams(value)):
-                reached = chain.awaited = found.written_ahead = offset
+        if self._passes_here:
+            reached = self._stop_at_own_token(chain, found, reached)
         return found, reached
+
+    def _filter_for_unit(self, chain: _ChainScan, start: Offset) -> Filter:
+        """Return the filter for a Read from `start`, with the options that the unit supports."""
+        only = self._only if chain.features & FEATURE_HEADS else self._only._replace(whole=None)
+        if self._passes_here and start != chain.awaited:
+            only = only._replace(lists_open=True)
+        return only if chain.features & FEATURE_OPEN else only._replace(lists_open=False)
+
+    def _stop_at_own_token(self, chain: _ChainScan, found: ReadResult, reached: Offset) -> Offset:
+        """Return the first open offset of a reply that this scan must wait for, or `reached`."""
+        for offset, value in found.values.items():
+            if chain.reached <= offset < reached and self._only.wants_token(open_streams(value)):
+                reached = chain.awaited = found.written_ahead = offset
+        return reached
 
     async def _read_unfiltered(
         self, span: ChainSpan, asked: Range, bytes_max: int, wait_s: float
@@ -453,6 +512,14 @@ class _SegmentScan:
         found.written_ahead = max(listed, default=None)
         empty = (offset for offset in span.offsets(start, reached) if offset not in listed)
         return found, Offset(next(empty, reached))
+
+    def _buffer_other_values(
+        self, chain: _ChainScan, values: dict[Offset, Value], reached: Offset
+    ) -> None:
+        """Buffer values that were not pushed, and then the pushes that have waited for them."""
+        self._buffer_values(chain, values, reached)
+        if chain.parked and chain.subscription and chain.subscription.deliver_early():
+            chain.parked.cancel()
 
     def _buffer_values(
         self, chain: _ChainScan, values: dict[Offset, Value], reached: Offset
@@ -470,7 +537,8 @@ class _SegmentScan:
         if wanted:
             chain.values += wanted
             chain.size += sum(map(memory_cost, wanted))
-            if chain.parked is not None and chain.parked is not asyncio.current_task():
+            is_pushed = chain.subscription is not None and chain.subscription.is_confirmed
+            if not is_pushed and chain.parked and chain.parked is not asyncio.current_task():
                 # The parked Read's reply would repeat these values, or has been lost.
                 chain.parked.cancel()
 

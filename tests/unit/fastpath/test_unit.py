@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from corfu.messages import (
     READ_HEADS,
     READ_OPEN,
+    READ_PUSH,
     Entries,
     Message,
     ReadFiltered,
@@ -173,10 +174,10 @@ def test_filtered_reads_are_answered_alike(fast_path: ModuleType, seed: int) -> 
     for _ in range(200):
         pair.step(rng.choice(KINDS[:-1]), rng.choice(ADDRESSES))
         if rng.random() < 0.2:
-            span = rng.choice(ADDRESSES), rng.choice((3, 8, OFFSET_MAX))
-            limits = rng.choice((1, 1 << 20)), rng.choice((0, 20, 99))
+            span = rng.choice(ADDRESSES), rng.choice((3, 8, OFFSET_MAX, OFFSET_MAX))
+            limits = rng.choice((1, 70_000, 1 << 20)), rng.choice((0, 20, 99))
             streams = rng.choice(((), (1,), (1,), (2, 1, 2)))
-            flags = rng.choice((0, READ_HEADS, READ_OPEN))
+            flags = rng.choice((0, READ_HEADS, READ_OPEN)) | rng.choice((0, READ_PUSH, READ_PUSH))
             pair.give(3, ReadFiltered(request(), 1, *span, *limits, flags, 1, streams), CLIENT)
         if rng.random() < 0.1:
             at = rng.choice(OFFSETS)

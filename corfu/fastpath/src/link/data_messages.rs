@@ -43,6 +43,9 @@ const READ_HEADS: u32 = 1;
 /// The `ReadFiltered` flag that lets a reply list open offsets.
 const READ_OPEN: u32 = 4;
 
+/// The flag of a `ReadFiltered` that stays parked after a reply.
+const READ_PUSH: u32 = 8;
+
 /// Message kind of `Entries`.
 pub const ENTRIES: u8 = 11;
 
@@ -143,20 +146,22 @@ impl Read {
     }
 
     /// Decodes the body of a `ReadFiltered`. Returns None if it is malformed or has flags that only
-    /// Python supports.
-    pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter)> {
+    /// Python supports. The last result is true if the read asks for pushes.
+    pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter, bool)> {
         let (read, rest) = message.body.split_first_chunk()?;
         let (fixed, streams) = rest.split_at_checked(14)?;
         let mut fixed = Fields(fixed);
         let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
         let (flags, lists_open) = (flags & !READ_OPEN, flags & READ_OPEN != 0);
+        let (flags, pushes) = (flags & !READ_PUSH, flags & READ_PUSH != 0);
         if flags > READ_HEADS || count > FILTER_STREAMS_MAX || streams.len() != 4 * count {
             return None;
         }
         let streams = streams.chunks_exact(4).map(|stream| Fields(stream).u32()).collect();
         let (streams, whole) =
             if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
-        Some((Self::of_parts(message.head, read)?, Filter { streams, slots, whole, lists_open }))
+        let read = Self::of_parts(message.head, read)?;
+        Some((read, Filter { streams, slots, whole, lists_open }, pushes && read.end == OFFSET_MAX))
     }
 
     fn of_parts(head: &Head, body: &[u8; 16]) -> Option<Self> {

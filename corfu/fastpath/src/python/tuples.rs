@@ -129,7 +129,8 @@ impl<'py> IntoPyObject<'py> for ParkedRead {
         let class = READ.import(py, "corfu.messages", "Read")?;
         let message = class.call1((request, epoch, offset, end, bytes_max, wait_ms))?;
         let class = PARKED.import(py, "corfu.storage_units.storage.memory", "ParkedRead")?;
-        named(class, (message, address::to_python(py, self.sender)?, self.until, self.answered))
+        let sender = address::to_python(py, self.sender)?;
+        named(class, (message, sender, self.until, self.answered, self.pushes))
     }
 }
 
@@ -152,8 +153,9 @@ impl<'py> FromPyObject<'_, 'py> for ParkedRead {
     type Error = PyErr;
 
     fn extract(parked: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
-        let (read, sender, until, answered): (_, Bound<'py, PyAny>, _, _) = parked.extract()?;
-        Ok(Self { read, sender: address::of_message(&sender)?, until, answered })
+        let (read, sender, until, answered, pushes): (_, Bound<'py, PyAny>, _, _, _) =
+            parked.extract()?;
+        Ok(Self { read, sender: address::of_message(&sender)?, until, answered, pushes })
     }
 }
 

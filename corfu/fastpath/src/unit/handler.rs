@@ -587,7 +587,7 @@ impl Unit {
         self.spent_us += found.cost_us();
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
         if read.wait_ms > 0 && found.is_empty() && found.end == read.end {
-            return self.park(&self.parked, ParkedRead { read, sender, until, answered: false });
+            return self.park(&self.parked, ParkedRead::new(read, sender, until));
         }
         let mut searched = read;
         let rest = found.rest(&read, &mut searched);
@@ -597,7 +597,8 @@ impl Unit {
         }
         match rest {
             Some(read) => {
-                self.park(&self.parked, ParkedRead { read, sender, until, answered: true })?
+                let parked = ParkedRead { answered: true, ..ParkedRead::new(read, sender, until) };
+                self.park(&self.parked, parked)?
             }
             None => self.parked.with(|parked| parked.drop(&read.request)),
         }
@@ -620,16 +621,11 @@ impl Unit {
         now: f64,
         out: &mut Outbox,
     ) -> Option<()> {
-        let ((read, only), sender) = (Read::filtered(message)?, message.sender);
+        let ((read, only, pushes), sender) = (Read::filtered(message)?, message.sender);
         self.admit_read(chain_position, &read)?;
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
-        self.serve(
-            chain_position,
-            ParkedRead { read, sender, until, answered: false },
-            only,
-            now,
-            out,
-        )
+        let parked = ParkedRead { pushes, ..ParkedRead::new(read, sender, until) };
+        self.serve(chain_position, parked, only, now, out)
     }
 
     /// Answers a filtered read, or parks it if there is nothing to return yet.
@@ -657,13 +653,30 @@ impl Unit {
             self.store.streams.with(|streams| streams.watch(read.request, only, awaited));
             return Some(());
         }
-        let replies = found.replies(&read, parked.sender, chain_position.trim_mark)?;
+        let rest = found.rest_after_push(&read).filter(|_| parked.pushes && now < parked.until);
+        let answered = Read { end: rest.map_or(read.end, |rest| rest.offset), ..read };
+        let replies = found.replies(&answered, parked.sender, chain_position.trim_mark)?;
         if !replies.may_send(now, out) {
             return None;
         }
-        self.filtered.with(|table| table.drop(&read.request));
-        self.store.streams.with(|streams| streams.unwatch(read.request));
+        if let Some(read) = rest {
+            self.park_rest(ParkedRead { read, ..parked }, only)?;
+        } else {
+            self.filtered.with(|table| table.drop(&read.request));
+            self.store.streams.with(|streams| streams.unwatch(read.request));
+        }
         self.reply(chain_position, replies, out);
+        Some(())
+    }
+
+    /// Parks a filtered read for the offsets after a push.
+    fn park_rest(&self, rest: ParkedRead, only: Filter) -> Option<()> {
+        self.park(&self.filtered, rest)?;
+        // A match may already be stored beyond the push, and would never wake the read.
+        if only.lists_open || self.store.index.with(|index| index.end) > rest.read.offset {
+            self.filtered.with(|table| table.wake_requests(&[rest.read.request]));
+        }
+        self.store.streams.with(|streams| streams.watch(rest.read.request, only, None));
         Some(())
     }
 

@@ -18,6 +18,15 @@ pub struct ParkedRead {
     pub until: f64,
     /// A part of its reply was sent, and it is parked for the next one.
     pub answered: bool,
+    /// It is a filtered read that stays parked after a push.
+    pub pushes: bool,
+}
+
+impl ParkedRead {
+    /// Creates a read that has not been answered, and that asks for no pushes.
+    pub fn new(read: Read, sender: SocketAddr, until: f64) -> Self {
+        Self { read, sender, until, answered: false, pushes: false }
+    }
 }
 
 /// A Read that was woken, and the range `[start, end)` of its new values, which may be empty.
@@ -157,7 +166,7 @@ mod tests {
         let request = Request { client: [1; 16], sequence };
         let read = Read { request, epoch: 1, offset, end, bytes_max: 1, wait_ms: 1 };
         let sender = "10.0.9.1:5000".parse().unwrap();
-        ParkedRead { read, sender, until, answered: false }
+        ParkedRead::new(read, sender, until)
     }
 
     fn three_reads() -> ParkedReads {

@@ -32,6 +32,9 @@ const RECENT_REACH: u64 = 16;
 /// Maximum size of one part of a reply, without its header.
 const PART_BYTES_MAX: usize = BURST_BYTES_MAX - 256;
 
+/// What a push costs beyond its entries: about the memory of a datagram in the reader's socket.
+const PUSH_OVERHEAD_BYTES: usize = 2048;
+
 /// A Read is a scan if it starts more than this many offsets of the chain below the local tail.
 const SCAN_OFFSETS_MIN: u64 = 64;
 
@@ -220,6 +223,16 @@ impl Found {
         }
         searched.end = read.end;
         None
+    }
+
+    /// Returns the remainder of a filtered read after this reply as a push, or None if the reply
+    /// must end the read: rule `pushes-use-credit`.
+    pub fn rest_after_push(&self, read: &Read) -> Option<Read> {
+        let size: usize = self.listed.iter().map(Listed::size).sum();
+        let credit = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
+        let left = credit.saturating_sub(size + PUSH_OVERHEAD_BYTES);
+        let continues = !self.is_empty() && size <= PART_BYTES_MAX && left > PART_BYTES_MAX;
+        continues.then_some(Read { offset: self.end, bytes_max: left as u32, ..*read })
     }
 
     /// Returns true if no value was selected.
