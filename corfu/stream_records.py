@@ -105,7 +105,8 @@ class StreamBatch(NamedTuple):
     @property
     def records(self) -> list[StreamRecord]:
         """A new list of all the records."""
-        return list(chain.from_iterable(self.parts))
+        parts = self.parts
+        return list(parts[0] if len(parts) == 1 else chain.from_iterable(parts))
 
 
 class RecordSelector:
@@ -170,10 +171,18 @@ class RecordSelector:
         if found:
             read.add(now, self._entries, self._records, self._data_bytes)
         self._entries = self._records = self._data_bytes = self._expanded_bytes = 0
-        return StreamBatch(found, min(Position(Offset(self._next), self._next_index), self._end))
+        # The constructors of named tuples run Python code, which a follower pays for each record.
+        reached = tuple.__new__(Position, (self._next, self._next_index))
+        return tuple.__new__(StreamBatch, (found, min(reached, self._end)))
 
     def _select(self, value: Value) -> bool:
-        summary, names = summary_of(value.headers), self._names
+        native, names = self._codec.native, self._names
+        if native is not None and value.missing is None:
+            found = native.uncompressed_stream_records(value, names, self._slots, self._rehashes)
+            if found is not None:
+                self._keep(value, found)
+                return True
+        summary = summary_of(value.headers)
         if summary.runs is not None and not any(stream in names for stream, _ in summary.runs):
             return True
         columns = value.missing or self._codec.columns(value.headers)
@@ -182,7 +191,6 @@ class RecordSelector:
         if labels := batch_labels(value.headers):
             return self._select_from_batches(value, labels)
         args = value, summary, columns, names, self._slots, self._rehashes
-        native = self._codec.native
         found = None if native is None else native.stream_records(*args)
         # If the fast path rejects the entry, the Python fallback runs to produce the error.
         self._keep(value, stream_records(*args) if found is None else found)
@@ -223,11 +231,15 @@ class RecordSelector:
             self._data_bytes += found.data_bytes
             self._found.append(found)
         elif records := list(found):
-            self._data_bytes += sum(map(len, filter(None, map(attrgetter("data"), records))))
+            self._data_bytes += _data_bytes(found) if isinstance(found, list) else found.data_bytes
             if self._found and isinstance(last := self._found[-1], list):
                 last += records
             else:
                 self._found.append(records)
+
+
+def _data_bytes(records: list[StreamRecord]) -> int:
+    return sum(map(len, filter(None, map(attrgetter("data"), records))))
 
 
 def stream_records(

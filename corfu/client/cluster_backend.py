@@ -28,6 +28,7 @@ from corfu.client.reads.chain_reader import EvictedError
 from corfu.client.reads.filtered import FilteredReader
 from corfu.client.reads.follow import follow
 from corfu.client.reads.internal_streams import InternalEntryFilter
+from corfu.client.reads.interrupts import FollowerInterrupter
 from corfu.client.reads.read import Reader
 from corfu.client.reads.tail_estimate import estimate_tail
 from corfu.client.tenants import TenantClient
@@ -120,6 +121,7 @@ class ClusterBackend(Backend):
         self._end_error: UsageError | None = None
         """Error with which pending calls end after `close` or `fail`."""
         self._calls: set[asyncio.Task[object]] = set()
+        self._followers = FollowerInterrupter()
         self._work: set[asyncio.Task[None]] = set()
 
     async def open(self, timeout_s: float) -> None:
@@ -133,7 +135,8 @@ class ClusterBackend(Backend):
         tasks = [*self._calls, *self._work]
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        waits = self._followers.interrupt(self._end_error)
+        await asyncio.gather(*tasks, *waits, return_exceptions=True)
         self.cluster.close()
         if self._on_close is not None:
             await self._on_close()
@@ -142,6 +145,7 @@ class ClusterBackend(Backend):
         """Fail all pending calls immediately with the error `why`."""
         self._end_error = why
         self.appender.fail(str(why))
+        asyncio.get_running_loop().call_soon(self._followers.interrupt, why)
         for task in (*self._calls, *self._work):
             task.cancel()
 
@@ -348,10 +352,11 @@ class ClusterBackend(Backend):
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
         units = partial(self._scan_units, timeout_s=timeout_s, only=only)
+        until_closed = self._followers.follow if end is None else self._until_closed
         if only is not None and only.whole is not None:
-            return self._until_closed(self._tiers.scan_units(start, end, units))
+            return until_closed(self._tiers.scan_units(start, end, units))
         streams = None if only is None else only.streams or None
-        return self._until_closed(self._tiers.scan(start, end, units, timeout_s, streams, rules))
+        return until_closed(self._tiers.scan(start, end, units, timeout_s, streams, rules))
 
     def _scan_units(
         self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None

@@ -60,6 +60,9 @@ def stream_records(
     slots: bytes,
     by_key: bool,
 ) -> StreamRecords | None: ...
+def uncompressed_stream_records(
+    value: Value, names: dict[StreamId, str], slots: bytes, by_key: bool
+) -> StreamRecords | None: ...
 
 @final
 class StreamRecords:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from corfu.errors import WireError
 from corfu.formats.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, head_of, headers_of, records_at
-from corfu.formats.labels import SLOTS, summary_of
+from corfu.formats.labels import SLOTS, only_stream_of, summary_of
 from corfu.formats.value import Value
 from corfu.types import StreamId
 
@@ -47,6 +47,12 @@ class Filter(NamedTuple):
 
     def wants(self, headers: bytes) -> bool:
         """Return True if an entry with these headers may contain a matching record."""
+        if (
+            self.slots == ALL_SLOTS
+            and (stream := only_stream_of(headers))
+            and stream in self.streams
+        ):
+            return True
         return self.overlaps(_filter_from_headers(headers))
 
     def strip_if_unneeded(self, entry: bytes) -> bytes:

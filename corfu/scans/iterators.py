@@ -1,7 +1,7 @@
 """The async iterators of scans and follows, which remain usable after a cancelled wait.
 
 Cancellation would end an async generator, so the generator runs in a task of its own, one step at a
-time. Each step yields a chunk of items, so that the cost of the task is shared by many records.
+time. Each step yields a chunk of items, so that its cost is shared by many records.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import aclosing
-from typing import Any, NoReturn, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar
 
 from corfu.errors import UsageError
-from corfu.runtime.event_loop import call_soon_if_open, retrieve_error, wait_until_done
+from corfu.runtime.event_loop import call_soon_if_open, retrieve_error
 
 T = TypeVar("T")
 
@@ -21,23 +21,66 @@ class IdleTimeoutError(Exception):
     """No item arrived within an iterator's idle timeout. Programs see the end of the loop."""
 
 
+class _Fetcher(Generic[T]):
+    """Gets the chunks of a generator in a background task, each when a caller waits for it."""
+
+    def __init__(self, chunks: AsyncGenerator[T, None]) -> None:
+        self.chunks = chunks
+        self.task: asyncio.Task[None] | None = None
+        self.result: tuple[T | None] | BaseException | None = None
+        """The next chunk (None at the end) or an error, until a caller has taken it."""
+        self.waiters: list[asyncio.Future[bool]] = []
+
+    def add_waiter(self) -> asyncio.Future[bool]:
+        """Return a future that becomes True when there is a result, or the task has ended."""
+        if self.task is None or self.task.done():
+            self.task = asyncio.get_running_loop().create_task(self._run())
+            self.task.add_done_callback(self._on_done)
+        waiter: asyncio.Future[bool] = self.task.get_loop().create_future()
+        self.waiters.append(waiter)
+        return waiter
+
+    async def _run(self) -> None:
+        while self.result is None:
+            try:
+                self.result = (await anext(self.chunks, None),)
+            except BaseException as error:
+                self.result = error
+                raise
+            for waiter in self.waiters:
+                _resolve(waiter, True)
+            # A caller that is back within this turn of the loop needs no new task.
+            await asyncio.sleep(0)
+            if not self.waiters:
+                return
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        # The next call raises the error. If there is no such call, asyncio need not log it.
+        retrieve_error(task)
+        for waiter in self.waiters if task is self.task else ():
+            _resolve(waiter, True)
+
+
+def _resolve(waiter: asyncio.Future[bool], is_in_time: bool) -> None:
+    if not waiter.done():
+        waiter.set_result(is_in_time)
+
+
 class ResumableIterator(AsyncGenerator[T, None]):
     """Iterates over the items of chunks. After a cancelled wait, it continues with the next item.
 
     It also continues after the idle timeout has ended a loop over it.
     """
 
-    __slots__ = ("_chunks", "_items", "_step", "idle_timeout")
+    __slots__ = ("_fetcher", "_items", "idle_timeout")
 
     def __init__(
         self, chunks: AsyncGenerator[Iterable[T], None], idle_timeout: float | None = None
     ) -> None:
         """`chunks` must yield no empty chunk, which would restart the idle timeout."""
         self.idle_timeout = idle_timeout
-        self._chunks = chunks
+        self._fetcher = _Fetcher(chunks)
         self._items: Iterator[T] = iter(())
-        self._step: asyncio.Task[Iterable[T] | None] | None = None
-        """The task that gets the next chunk, until its result has been taken."""
 
     async def __anext__(self) -> T:
         while True:
@@ -57,23 +100,34 @@ class ResumableIterator(AsyncGenerator[T, None]):
 
     async def next_chunk(self) -> Iterable[T] | None:
         """Return the next chunk, or None at the end. Raises IdleTimeoutError."""
-        if (step := self._step) is None:
-            step = self._step = asyncio.get_running_loop().create_task(_next(self._chunks))
-            # The next call raises the step's error. If there is none, asyncio need not log it.
-            step.add_done_callback(retrieve_error)
-        try:
-            if not await wait_until_done(step, self.idle_timeout):
-                raise IdleTimeoutError
-        except asyncio.CancelledError:
-            del self  # as in `__anext__`
-            raise
-        if self._step is not step:
-            # Another caller has taken the chunk, or has closed the iterator.
+        fetcher = self._fetcher
+        if fetcher.result is None:
+            waiter, timer = fetcher.add_waiter(), None
+            if self.idle_timeout is not None:
+                timer = waiter.get_loop().call_later(self.idle_timeout, _resolve, waiter, False)
+            try:
+                if not await waiter and fetcher.result is None:
+                    raise IdleTimeoutError
+            except asyncio.CancelledError:
+                del self  # as in `__anext__`
+                raise
+            finally:
+                fetcher.waiters.remove(waiter)
+                if timer is not None:
+                    timer.cancel()
+        result = fetcher.result
+        if fetcher is not self._fetcher:
+            # Another caller has closed the iterator.
+            return None
+        if result is None:
+            # Another caller has taken the chunk.
             return self._items
-        if step.cancelled():
+        if isinstance(result, asyncio.CancelledError):
             raise UsageError("the iterator's background task was cancelled: start a new iterator")
-        self._step = None
-        return step.result()
+        fetcher.result = None
+        if isinstance(result, tuple):
+            return result[0]
+        raise result
 
     async def asend(self, _value: None) -> T:
         """Return the next item."""
@@ -86,20 +140,21 @@ class ResumableIterator(AsyncGenerator[T, None]):
 
     async def aclose(self) -> None:
         """Stop reading, and end the iteration."""
-        step, self._step, self._items = self._step, None, iter(())
-        if step is not None and step.cancel():
-            await asyncio.wait((step,))
-        await self._chunks.aclose()
+        task, chunks = self._fetcher.task, self._fetcher.chunks
+        self._fetcher, self._items = _Fetcher(chunks), iter(())
+        if task is not None and task.cancel():
+            await asyncio.wait((task,))
+        await chunks.aclose()
 
     def __del__(self) -> None:
-        if (step := self._step) is not None:
-            call_soon_if_open(step.get_loop(), step.cancel)
+        if (task := self._fetcher.task) is not None and not task.done():
+            call_soon_if_open(task.get_loop(), task.cancel)
 
 
 def resumable(
     items: AsyncGenerator[T, None], idle_timeout: float | None = None
 ) -> ResumableIterator[T]:
-    """Wrap an async generator of batches. Each item costs a task, which is too much for records."""
+    """Wrap an async generator of batches. Each item costs a step, which is too much for records."""
 
     async def chunks() -> AsyncGenerator[tuple[T], None]:
         async with aclosing(items):
@@ -107,7 +162,3 @@ def resumable(
                 yield (item,)
 
     return ResumableIterator(chunks(), idle_timeout)
-
-
-async def _next(chunks: AsyncGenerator[T, None]) -> T | None:
-    return await anext(chunks, None)

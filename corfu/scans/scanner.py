@@ -601,4 +601,4 @@ async def _flattened(
 ) -> AsyncGenerator[Iterable[T], None]:
     async with aclosing(chunks):
         async for chunk in chunks:
-            yield chain(*[iter(batch) for batch in chunk])
+            yield iter(chunk[0]) if len(chunk) == 1 else chain(*[iter(batch) for batch in chunk])

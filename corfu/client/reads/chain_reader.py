@@ -328,6 +328,17 @@ class ChainReader:
             found.written_ahead = reply.entries[-1].offset
         return end
 
+    def decode_intact(self, reply: Entries) -> tuple[dict[Offset, Value], int] | None:
+        """Return a reply's values and their size, if it has only entries that need no other work."""
+        cluster, native, start = self._cluster, self._native, reply.offset
+        if not (native and reply.entries and reply.trim_mark <= cluster.trim_mark <= start):
+            return None
+        # A stop entry is not decoded, because it has no valid format.
+        decoded: tuple[dict[Offset, Value], int] | None
+        if decoded := native.decode_values(reply.entries, start, reply.end):
+            cluster.saw(reply.entries[-1].offset)
+        return decoded
+
     def _add_entries(self, reply: Entries, found: ReadResult) -> Offset:
         end, native = reply.end, self._native
         if (mark := stop_mark(reply)) is not None:

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from msgspec import Struct, field
@@ -122,7 +123,7 @@ class FilteredReader:
                     while values := await segment_scan.next(deadline):
                         start, last_error = segment_scan.at, None
                         yield values
-                        deadline, backoff = new_deadline(), cluster.backoff()
+                        deadline = new_deadline()
                 finally:
                     await segment_scan.close()
             except TimeoutError:
@@ -131,6 +132,8 @@ class FilteredReader:
                     f"read: no answer in time at offset {start}: {reason}{cluster.path_hint()}"
                 ) from None
             except Retry as retry:
+                if last_error is None:
+                    backoff = cluster.backoff()
                 last_error = retry
                 await self.reader.pause(retry, backoff, deadline)
 
@@ -188,6 +191,9 @@ class _ChainScan(Struct):
     features: int = 0
     awaited: Offset | None = None
     """An offset that the unit has listed as open, and for which this scan must wait."""
+
+
+_IS_BUSY = attrgetter("is_busy")
 
 
 def _is_running(task: asyncio.Task[None] | None) -> bool:
@@ -251,7 +257,7 @@ class _SegmentScan:
             if self._error is None:
                 self._send_requests()
             if values:
-                if any(chain.is_busy for chain in self._chains):
+                if any(map(_IS_BUSY, self._chains)):
                     await until_requests_sent()
                 return values
             # Values before the failed chain's position are valid, and are returned first.
@@ -294,6 +300,18 @@ class _SegmentScan:
             self._mark_granted(found.written_ahead)
         self._buffer_values(chain, found.values, end)
 
+    def add_entries(self, span: ChainSpan, values: Iterable[Value], end: Offset) -> None:
+        """See `Subscriber`."""
+        chain = self._chains[span.index]
+        for value in values:
+            if self._only.wants(value.headers):
+                chain.values.append(value)
+                chain.size += memory_cost(value)
+            if value.offset >= self._granted_until:
+                self._granted_until = Offset(value.offset + 1)
+        chain.reached = span.first_from(end)
+        self._changed.set()
+
     def catch_up_to(self, granted: Offset) -> None:
         """See `Subscriber`."""
         self._mark_granted(granted)
@@ -305,15 +323,22 @@ class _SegmentScan:
         If the last scanned offset did not match, a value without records is appended for it, to
         report the scan's progress.
         """
-        reached = min(self._end, *(chain.reached for chain in self._chains))
+        reached = self._end
+        for chain in self._chains:
+            reached = min(reached, chain.reached)
         if reached <= self.at:
             return []
         taken: list[Value] = []
         for chain in self._chains:
+            if chain.values and chain.values[-1].offset < reached:
+                taken += chain.values
+                chain.values.clear()
+                chain.size = 0
             while chain.values and chain.values[0].offset < reached:
                 taken.append(chain.values.popleft())
                 chain.size -= memory_cost(taken[-1])
-        taken.sort(key=lambda value: value.offset)
+        if len(taken) > 1:
+            taken.sort(key=lambda value: value.offset)
         if not taken or taken[-1].offset < reached - 1:
             state = State.TRIMMED if reached <= self._trimmed_until(taken) else State.DATA
             taken.append(Value(Offset(reached - 1), state))

@@ -7,6 +7,7 @@ detects lost, repeated and reordered pushes by their offsets alone (rule `pushes
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Protocol
 
 from corfu.chain_span import ChainSpan
@@ -22,6 +23,7 @@ from corfu.client.reads.chain_reader import (
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError
 from corfu.formats.filters import Filter
+from corfu.formats.value import Value
 from corfu.messages import READ_PUSH, Entries, Message
 from corfu.ports import UnansweredError
 from corfu.types import OFFSET_MAX, Offset, Range
@@ -45,6 +47,10 @@ class Subscriber(Protocol):
 
     def add_pushed(self, span: ChainSpan, found: ReadResult, end: Offset) -> None:
         """Take the values of a push that starts at or below `reached_on`."""
+        ...
+
+    def add_entries(self, span: ChainSpan, values: Iterable[Value], end: Offset) -> None:
+        """Like `add_pushed`, for a push that starts at `reached_on` and has only DATA."""
         ...
 
     def catch_up_to(self, granted: Offset) -> None:
@@ -116,6 +122,19 @@ class Subscription:
         return reached_on(self._span) >= self._end
 
     def _on_reply(self, reply: Message) -> bool:
+        span, subscriber = self._span, self._subscriber
+        if (
+            type(reply) is Entries
+            and reply.offset == subscriber.reached_on(span)
+            and reply.epoch == span.layout.epoch
+            and not self._early
+            and (decoded := self._chains.decode_intact(reply))
+        ):
+            # The common case, which determines the CPU time of a follower.
+            self.pushed_at, self.is_confirmed = self._endpoint.now(), True
+            self.largest_bytes = max(self.largest_bytes, decoded[1])
+            subscriber.add_entries(span, decoded[0].values(), reply.end)
+            return reply.end >= self._end
         try:
             self._accept(reply)
             return self.deliver_early()

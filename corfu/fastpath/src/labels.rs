@@ -309,6 +309,36 @@ pub fn header_pairs(mut headers: &[u8]) -> Option<Vec<Header<'_>>> {
     Some(pairs)
 }
 
+/// The number of the column that labels Kafka batches, which only Python decodes.
+const BATCHES_COLUMN: u8 = 7;
+
+/// The summary and the columns of an entry's headers.
+pub struct SplitHeaders<'a> {
+    /// Pairs of stream and record count. Empty if the summary does not list them.
+    pub runs: Vec<(u32, u32)>,
+    /// One bit for each group of hash slots.
+    pub groups: u64,
+    /// The encoded columns.
+    pub columns: &'a [u8],
+}
+
+/// Splits the headers of native records. Returns None if they are compressed or malformed, or if
+/// they label Kafka batches.
+pub fn split_uncompressed(headers: &[u8]) -> Option<SplitHeaders<'_>> {
+    let &[1, count, high, low] = headers.first_chunk()? else { return None };
+    let (summary, rest) = headers.split_at_checked(u16::from_be_bytes([high, low]).into())?;
+    let (mut summary, [0, columns @ ..]) = (summary.get(4..)?, rest) else { return None };
+    let groups = u64::from_be_bytes(take(&mut summary)?);
+    let mut field = || take(&mut summary).map(u32::from_be_bytes);
+    let runs: Vec<_> = (0..count).map(|_| field().zip(field())).collect::<Option<_>>()?;
+    let mut rest = columns;
+    while let Some([number]) = take(&mut rest) {
+        let length = u32::from_be_bytes(take(&mut rest)?);
+        rest = rest.get(length as usize..).filter(|_| number != BATCHES_COLUMN)?;
+    }
+    (runs.len() <= RUNS_MAX).then_some(SplitHeaders { runs, groups, columns })
+}
+
 /// Returns the slot and the label of each record of an entry. Returns None if the columns are
 /// malformed or contradict the `runs` and slot `groups` of the entry's summary.
 pub fn decode(

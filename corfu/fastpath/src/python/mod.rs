@@ -93,6 +93,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<client::record_buffer::RecordBuffer>()?;
     module.add_class::<client::record_buffer::BatchWriter>()?;
     module.add_function(wrap_pyfunction!(stream_records::stream_records, module)?)?;
+    module.add_function(wrap_pyfunction!(stream_records::uncompressed_stream_records, module)?)?;
     module.add_class::<stream_records::StreamRecords>()?;
     module.add_class::<columns::ColumnBuilder>()?;
     module.add_function(wrap_pyfunction!(json::json_objects, module)?)?;

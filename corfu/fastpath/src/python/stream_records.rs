@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use pyo3::exceptions::PyIndexError;
+use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyDict, PyFloat, PyList, PyString, PyTuple, PyType};
@@ -63,7 +64,7 @@ pub fn stream_records<'py>(
     by_key: bool,
 ) -> PyResult<Option<StreamRecords>> {
     let (py, bytes) = (value.py(), columns.as_bytes());
-    let records = value.getattr("records")?;
+    let records = value.getattr(intern!(py, "records"))?;
     let Some(labels) = labels::decode(summary.0, summary.1, bytes, records.len()?) else {
         return Ok(None);
     };
@@ -100,17 +101,42 @@ pub fn stream_records<'py>(
     Ok(Some(StreamRecords {
         objects: Objects::get(py)?,
         class: RECORD.import(py, "corfu.stream_records", "StreamRecord")?.clone().unbind(),
-        offset: value.getattr("offset")?.unbind(),
-        time: PyFloat::new(py, value.getattr("timestamp_us")?.extract::<f64>()? / 1e6).unbind(),
+        offset: value.getattr(intern!(py, "offset"))?.unbind(),
+        time: PyFloat::new(py, value.getattr(intern!(py, "timestamp_us"))?.extract::<f64>()? / 1e6)
+            .unbind(),
         names: selected_names,
         first_headers: PyTuple::new(py, first_headers)?.unbind(),
         rows,
         data_bytes,
         header_count,
-        entry_bytes: value.getattr("size")?.extract::<usize>()? + bytes.len(),
+        entry_bytes: value.getattr(intern!(py, "size"))?.extract::<usize>()? + bytes.len(),
         records: records.unbind(),
         columns: columns.clone().unbind(),
     }))
+}
+
+/// Like `stream_records`, but also decodes the summary. Returns None unless that lists a wanted
+/// stream, and the entry has native records with uncompressed labels.
+#[pyfunction]
+pub fn uncompressed_stream_records<'py>(
+    value: &Bound<'py, PyAny>,
+    names: &Bound<'py, PyDict>,
+    slots: &[u8],
+    by_key: bool,
+) -> PyResult<Option<StreamRecords>> {
+    let py = value.py();
+    let headers = value.getattr(intern!(py, "headers"))?;
+    let Some(split) = headers.extract().ok().and_then(labels::split_uncompressed) else {
+        return Ok(None);
+    };
+    for (stream, _) in &split.runs {
+        if names.contains(stream)? {
+            let (summary, columns) =
+                ((Some(split.runs), split.groups), PyBytes::new(py, split.columns));
+            return stream_records(value, summary, columns, names, slots, by_key);
+        }
+    }
+    Ok(None)
 }
 
 fn pairs(headers: &[u8]) -> Vec<labels::Header<'_>> {
