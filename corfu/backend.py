@@ -64,6 +64,11 @@ class ScanRules(NamedTuple):
     """`TombstoneCheck.ALL` ignores what the manifests up to this number have dropped."""
     waits_for_files: bool = True
     """Whether it waits until its timeout for an archive file of which no archiver has a copy."""
+    deliver: Callable[[Value], bool] | None = None
+    """A filtered follow may offer its next entry to this function while its caller waits.
+
+    If that returns True, the follow yields the entry's offset later, and without records.
+    """
 
     def continued(self) -> ScanRules:
         """Return the rules for a new scan that continues after this one has delivered entries."""

@@ -175,6 +175,19 @@ class RecordSelector:
         reached = tuple.__new__(Position, (self._next, self._next_index))
         return tuple.__new__(StreamBatch, (found, min(reached, self._end)))
 
+    def select_pushed(
+        self, value: Value, read: ThroughputCounter, now: float
+    ) -> list[StreamRecord]:
+        """Return and count an entry's records, or return none if the entry needs `take`."""
+        native = self._codec.native
+        if native is None or not self._start.offset < value.offset < self._end.offset:
+            return []
+        found = native.uncompressed_stream_records(value, self._names, self._slots, self._rehashes)
+        if not found:
+            return []
+        read.add(now, 1, len(found), found.data_bytes)
+        return list(found)
+
     def _select(self, value: Value) -> bool:
         native, names = self._codec.native, self._names
         if native is not None and value.missing is None:

@@ -351,7 +351,7 @@ class ClusterBackend(Backend):
         rules: ScanRules = STRICT,
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
-        units = partial(self._scan_units, timeout_s=timeout_s, only=only)
+        units = partial(self._scan_units, timeout_s=timeout_s, only=only, rules=rules)
         until_closed = self._followers.follow if end is None else self._until_closed
         if only is not None and only.whole is not None:
             return until_closed(self._tiers.scan_units(start, end, units))
@@ -359,11 +359,16 @@ class ClusterBackend(Backend):
         return until_closed(self._tiers.scan(start, end, units, timeout_s, streams, rules))
 
     def _scan_units(
-        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None
+        self,
+        start: Offset,
+        end: Offset | None,
+        timeout_s: float,
+        only: Filter | None,
+        rules: ScanRules,
     ) -> AsyncGenerator[list[Value], None]:
         if only is not None:
             reader = self._filtered if only.whole is None else self._heads
-            return reader.scan(start, end, timeout_s, only)
+            return reader.scan(start, end, timeout_s, only, rules.deliver)
         if end is None:
             return follow(self.cluster, self.reader, start)
         return self.reader.windows(start, end, timeout_s)

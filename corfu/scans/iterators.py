@@ -21,7 +21,7 @@ class IdleTimeoutError(Exception):
     """No item arrived within an iterator's idle timeout. Programs see the end of the loop."""
 
 
-class _Fetcher(Generic[T]):
+class ChunkFetcher(Generic[T]):
     """Gets the chunks of a generator in a background task, each when a caller waits for it."""
 
     def __init__(self, chunks: AsyncGenerator[T, None]) -> None:
@@ -30,6 +30,14 @@ class _Fetcher(Generic[T]):
         self.result: tuple[T | None] | BaseException | None = None
         """The next chunk (None at the end) or an error, until a caller has taken it."""
         self.waiters: list[asyncio.Future[bool]] = []
+        self.offered: T | None = None
+        """A chunk that has bypassed the waiting generator, and therefore precedes `result`."""
+
+    def offer(self, chunk: T) -> None:
+        """Pass a chunk to the next caller. `offered` must be None."""
+        self.offered = chunk
+        for waiter in self.waiters:
+            _resolve(waiter, True)
 
     def add_waiter(self) -> asyncio.Future[bool]:
         """Return a future that becomes True when there is a result, or the task has ended."""
@@ -72,14 +80,14 @@ class ResumableIterator(AsyncGenerator[T, None]):
     It also continues after the idle timeout has ended a loop over it.
     """
 
-    __slots__ = ("_fetcher", "_items", "idle_timeout")
+    __slots__ = ("_items", "fetcher", "idle_timeout")
 
     def __init__(
         self, chunks: AsyncGenerator[Iterable[T], None], idle_timeout: float | None = None
     ) -> None:
         """`chunks` must yield no empty chunk, which would restart the idle timeout."""
         self.idle_timeout = idle_timeout
-        self._fetcher = _Fetcher(chunks)
+        self.fetcher = ChunkFetcher(chunks)
         self._items: Iterator[T] = iter(())
 
     async def __anext__(self) -> T:
@@ -100,13 +108,13 @@ class ResumableIterator(AsyncGenerator[T, None]):
 
     async def next_chunk(self) -> Iterable[T] | None:
         """Return the next chunk, or None at the end. Raises IdleTimeoutError."""
-        fetcher = self._fetcher
-        if fetcher.result is None:
+        fetcher = self.fetcher
+        if fetcher.result is None and fetcher.offered is None:
             waiter, timer = fetcher.add_waiter(), None
             if self.idle_timeout is not None:
                 timer = waiter.get_loop().call_later(self.idle_timeout, _resolve, waiter, False)
             try:
-                if not await waiter and fetcher.result is None:
+                if not await waiter and fetcher.result is None and fetcher.offered is None:
                     raise IdleTimeoutError
             except asyncio.CancelledError:
                 del self  # as in `__anext__`
@@ -116,9 +124,12 @@ class ResumableIterator(AsyncGenerator[T, None]):
                 if timer is not None:
                     timer.cancel()
         result = fetcher.result
-        if fetcher is not self._fetcher:
+        if fetcher is not self.fetcher:
             # Another caller has closed the iterator.
             return None
+        if (offered := fetcher.offered) is not None:
+            fetcher.offered = None
+            return offered
         if result is None:
             # Another caller has taken the chunk.
             return self._items
@@ -140,14 +151,14 @@ class ResumableIterator(AsyncGenerator[T, None]):
 
     async def aclose(self) -> None:
         """Stop reading, and end the iteration."""
-        task, chunks = self._fetcher.task, self._fetcher.chunks
-        self._fetcher, self._items = _Fetcher(chunks), iter(())
+        task, chunks = self.fetcher.task, self.fetcher.chunks
+        self.fetcher, self._items = ChunkFetcher(chunks), iter(())
         if task is not None and task.cancel():
             await asyncio.wait((task,))
         await chunks.aclose()
 
     def __del__(self) -> None:
-        if (task := self._fetcher.task) is not None and not task.done():
+        if (task := self.fetcher.task) is not None and not task.done():
             call_soon_if_open(task.get_loop(), task.cancel)
 
 

@@ -43,6 +43,7 @@ from corfu.places import (
 from corfu.read_batch import Batch
 from corfu.scans import arrow
 from corfu.scans.columns import ColumnSelector
+from corfu.scans.direct import DirectDelivery
 from corfu.scans.iterators import ResumableIterator, resumable
 from corfu.scans.large_reader import join, with_joined
 from corfu.scans.seek import ReadRange, seek_time
@@ -54,6 +55,8 @@ if TYPE_CHECKING:
     from pyarrow import RecordBatch
 
 T = TypeVar("T")
+
+_Deliver = Callable[[RecordSelector, Value], bool]
 
 _TRIM_MARK_WAIT_S = 1.0
 """Time to wait for the latest trim mark when nothing else is needed from the sequencer."""
@@ -109,16 +112,13 @@ class Scanner:
         self, streams: Iterable[str], options: ScanOptions
     ) -> AsyncGenerator[StreamRecord, None]:
         """Iterate over the records of some streams."""
-        options = self._checked(options)
-        chunks = self._stream_chunks(streams, options)
-        return ResumableIterator(_flattened(chunks), options.idle_timeout)
+        return self._iterate_streams(streams, self._checked(options), iter)
 
     def stream_batches(
         self, streams: Iterable[str], options: ScanOptions
     ) -> AsyncGenerator[list[StreamRecord], None]:
         """Iterate over the records of some streams, in the lists in which they arrive."""
-        options = self._checked(options)
-        return ResumableIterator(self._stream_chunks(streams, options), options.idle_timeout)
+        return self._iterate_streams(streams, self._checked(options), lambda records: (records,))
 
     def arrow_batches(
         self, streams: Iterable[str] | None, options: ScanOptions
@@ -139,10 +139,14 @@ class Scanner:
             idle_timeout=checked_timeout(options.idle_timeout, name="idle_timeout"),
         )
 
-    def _stream_chunks(
-        self, streams: Iterable[str], options: ScanOptions
-    ) -> AsyncGenerator[tuple[list[StreamRecord]], None]:
+    def _iterate_streams(
+        self,
+        streams: Iterable[str],
+        options: ScanOptions,
+        chunk_of: Callable[[list[StreamRecord]], Iterable[T]],
+    ) -> AsyncGenerator[T, None]:
         check_not_raw(options.raw)
+        direct = DirectDelivery(self.log, chunk_of)
         batches = self.read_streams(
             checked_streams(streams),
             options.start,
@@ -151,8 +155,11 @@ class Scanner:
             on_lost=options.on_lost,
             timeout=options.timeout,
             rules=options.rules,
+            deliver=direct.deliver if options.follow else None,
         )
-        return _with_records(batches)
+        iterator = ResumableIterator(_with_records(batches, chunk_of), options.idle_timeout)
+        direct.attach(iterator.fetcher)
+        return iterator
 
     # Scans of streams that report their progress.
 
@@ -168,6 +175,7 @@ class Scanner:
         on_lost: OnLost = "raise",
         timeout: float | None = None,
         rules: ScanRules | None = None,
+        deliver: _Deliver | None = None,
     ) -> AsyncGenerator[StreamBatch, None]:
         """Scan or follow streams, or some of their slots. Each batch reports its progress."""
         timeout_s = self.log.timeout_seconds(timeout)
@@ -175,7 +183,7 @@ class Scanner:
         wanted = dict(zip(await self.ids_of(names, timeout_s, waits=follow), names, strict=True))
         batches = self.select_streams(
             wanted, begin, stop, start, end, slots=slots, mapping=mapping, on_lost=on_lost,
-            timeout_s=timeout_s, rules=rules,
+            timeout_s=timeout_s, rules=rules, deliver=deliver,
         )  # fmt: skip
         async with aclosing(batches):
             async for batch in batches:
@@ -195,11 +203,12 @@ class Scanner:
         timeout_s: float | None = None,
         rules: ScanRules | None = None,
         on_entry: Callable[[Value], None] | None = None,
+        deliver: _Deliver | None = None,
     ) -> AsyncGenerator[StreamBatch, None]:
         """Read streams at the granted offsets `[begin, stop)`, or follow them if `stop` is None.
 
         `start` and `end` are the places from which the caller has computed those offsets.
-        `on_entry` gets each entry before its records are yielded.
+        `on_entry` gets each entry before its records are yielded. For `deliver`, see `ScanRules`.
         """
         if stop is not None and begin >= stop:
             return
@@ -209,12 +218,14 @@ class Scanner:
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
         only = Filter(frozenset(wanted), slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
         rules = rules or ScanOptions(start, end).rules
-        values = self.joined_scan(begin, stop, timeout_s, only, rules)
         # A stream can get a shape at any time, and a member must not depend on hearing of it.
         may_be_shaped = slots is not None or self._backend.has_shape(names)
         selector = RecordSelector(
             wanted, slots, start, end, self._backend.codec, mapping, may_be_shaped=may_be_shaped
         )
+        if deliver is not None:
+            rules = rules._replace(deliver=partial(deliver, selector))
+        values = self.joined_scan(begin, stop, timeout_s, only, rules)
         may_skip_trimmed = start is EARLIEST
         async with aclosing(values):
             while (found := await self._next(values)) is not None:
@@ -589,11 +600,12 @@ def _is_skipped(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool:
 
 async def _with_records(
     batches: AsyncGenerator[StreamBatch, None],
-) -> AsyncGenerator[tuple[list[StreamRecord]], None]:
+    chunk_of: Callable[[list[StreamRecord]], Iterable[T]],
+) -> AsyncGenerator[Iterable[T], None]:
     async with aclosing(batches):
         async for batch in batches:
             if batch.parts:
-                yield (batch.records,)
+                yield chunk_of(batch.records)
 
 
 async def _flattened(
@@ -601,4 +613,4 @@ async def _flattened(
 ) -> AsyncGenerator[Iterable[T], None]:
     async with aclosing(chunks):
         async for chunk in chunks:
-            yield iter(chunk[0]) if len(chunk) == 1 else chain(*[iter(batch) for batch in chunk])
+            yield chain(*[iter(batch) for batch in chunk])

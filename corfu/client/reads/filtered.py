@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncGenerator, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -102,9 +102,14 @@ class FilteredReader:
         return None
 
     async def scan(
-        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter
+        self,
+        start: Offset,
+        end: Offset | None,
+        timeout_s: float,
+        only: Filter,
+        deliver: Callable[[Value], bool] | None = None,
     ) -> AsyncGenerator[list[Value], None]:
-        """Yield the matching values from `start`, as specified by `Backend.scan`.
+        """Yield the matching values from `start`, as specified by `Backend.scan` and `ScanRules`.
 
         Raises:
             UnavailableError: `end` is set and the scan made no progress for `timeout_s` seconds.
@@ -117,7 +122,7 @@ class FilteredReader:
         deadline, backoff = new_deadline(), cluster.backoff()
         last_error: Retry | None = None
         while end is None or start < end:
-            segment_scan = _SegmentScan(self, only, start, end)
+            segment_scan = _SegmentScan(self, only, start, end, deliver)
             try:
                 try:
                     while values := await segment_scan.next(deadline):
@@ -204,7 +209,12 @@ class _SegmentScan:
     """Filtered scan of one segment in one layout, which merges its chains in offset order."""
 
     def __init__(
-        self, filtered_reader: FilteredReader, only: Filter, start: Offset, end: Offset | None
+        self,
+        filtered_reader: FilteredReader,
+        only: Filter,
+        start: Offset,
+        end: Offset | None,
+        deliver: Callable[[Value], bool] | None,
     ) -> None:
         cluster = self._cluster = filtered_reader.cluster
         settings = self._settings = cluster.settings
@@ -217,6 +227,9 @@ class _SegmentScan:
         segment = self._layout.segment_of(start)
         self.at = start
         """First offset that has not been returned yet."""
+        self._deliver, self._is_waiting = deliver, False
+        self._delivered_until = start
+        """End of the last entry that `deliver` has taken."""
         self._end = min(edge for edge in (end, segment.end, OFFSET_MAX) if edge is not None)
         self._granted_until = cluster.tail if self._end == OFFSET_MAX else self._end
         """All offsets below this are granted and must be scanned now, filling holes if needed."""
@@ -267,7 +280,11 @@ class _SegmentScan:
                     raise self._error
             self._changed.clear()
             if deadline is None:
-                await self._changed.wait()
+                self._is_waiting = True
+                try:
+                    await self._changed.wait()
+                finally:
+                    self._is_waiting = False
             else:
                 async with asyncio.timeout(deadline - self._cluster.endpoint.now()):
                     await self._changed.wait()
@@ -300,17 +317,30 @@ class _SegmentScan:
             self._mark_granted(found.written_ahead)
         self._buffer_values(chain, found.values, end)
 
-    def add_entries(self, span: ChainSpan, values: Iterable[Value], end: Offset) -> None:
+    def add_entries(self, span: ChainSpan, values: Collection[Value], end: Offset) -> None:
         """See `Subscriber`."""
         chain = self._chains[span.index]
+        chain.reached = span.first_from(end)
+        if len(values) == 1 and self._deliver_directly(*values):
+            return
         for value in values:
             if self._only.wants(value.headers):
                 chain.values.append(value)
                 chain.size += memory_cost(value)
             if value.offset >= self._granted_until:
                 self._granted_until = Offset(value.offset + 1)
-        chain.reached = span.first_from(end)
         self._changed.set()
+
+    def _deliver_directly(self, value: Value) -> bool:
+        """Offer an entry to the reader if nothing can precede it: rule `direct-keeps-order`."""
+        if self._deliver is None or not self._is_waiting:
+            return False
+        for chain in self._chains:
+            if chain.values or chain.reached < value.offset:
+                return False
+        if is_taken := self._deliver(value):
+            self._delivered_until = Offset(value.offset + 1)
+        return is_taken
 
     def catch_up_to(self, granted: Offset) -> None:
         """See `Subscriber`."""
@@ -323,6 +353,10 @@ class _SegmentScan:
         If the last scanned offset did not match, a value without records is appended for it, to
         report the scan's progress.
         """
+        if self._delivered_until > self.at:
+            # The callers restart a scan after the last offset that they have seen.
+            self.at = self._delivered_until
+            return [Value(Offset(self.at - 1), State.DATA)]
         reached = self._end
         for chain in self._chains:
             reached = min(reached, chain.reached)

@@ -7,7 +7,7 @@ detects lost, repeated and reordered pushes by their offsets alone (rule `pushes
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Protocol
 
 from corfu.chain_span import ChainSpan
@@ -49,7 +49,7 @@ class Subscriber(Protocol):
         """Take the values of a push that starts at or below `reached_on`."""
         ...
 
-    def add_entries(self, span: ChainSpan, values: Iterable[Value], end: Offset) -> None:
+    def add_entries(self, span: ChainSpan, values: Collection[Value], end: Offset) -> None:
         """Like `add_pushed`, for a push that starts at `reached_on` and has only DATA."""
         ...
 

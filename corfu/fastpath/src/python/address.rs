@@ -4,16 +4,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::PyTuple;
+use pyo3::types::{PyTuple, PyType};
 
-static ADDRESS: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+use super::tuples::named;
+
+static ADDRESS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
 /// Converts an address to Python.
 pub fn to_python(py: Python<'_>, address: SocketAddr) -> PyResult<Bound<'_, PyAny>> {
-    let class = ADDRESS.get_or_try_init(py, || -> PyResult<_> {
-        Ok(py.import("corfu.types")?.getattr("Address")?.unbind())
-    })?;
-    class.bind(py).call1((address.ip().to_string(), address.port()))
+    named(ADDRESS.import(py, "corfu.types", "Address")?, (address.ip().to_string(), address.port()))
 }
 
 /// Converts a destination from Python. Returns None for a host name or an unusable port.
