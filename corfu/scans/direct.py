@@ -33,7 +33,7 @@ class DirectDelivery(Generic[T]):
         self._fetcher = weakref.ref(fetcher)
 
     def deliver(self, selector: RecordSelector, value: Value) -> bool:
-        """Pass an entry's records to the iterator. Return False if the scan must yield the entry."""
+        """Pass an entry's records to the iterator. Return False if the scan must yield it."""
         fetcher = self._fetcher()
         if fetcher is None or fetcher.offered is not None:
             return False

@@ -212,7 +212,7 @@ BUGS = (
                 ClusterBackend,
                 "scan",
                 (
-                    "return self._until_closed(self._tiers.scan_units(start, end, units))",
+                    "return until_closed(self._tiers.scan_units(start, end, units))",
                     "planted.when(self.archive.may_have(start))",
                 ),
             ),

@@ -17,6 +17,7 @@ from . import (
     paxos,
     placement,
     pulsar,
+    pushes,
     queues,
     storage,
     streams,
@@ -48,6 +49,7 @@ _MODULES = (
     transactions,
     mirrors,
     pulsar,
+    pushes,
     queues,
 )
 

@@ -329,7 +329,7 @@ class ChainReader:
         return end
 
     def decode_intact(self, reply: Entries) -> tuple[dict[Offset, Value], int] | None:
-        """Return a reply's values and their size, if it has only entries that need no other work."""
+        """Return a reply's values and their size, if it has only intact, uncompressed entries."""
         cluster, native, start = self._cluster, self._native, reply.offset
         if not (native and reply.entries and reply.trim_mark <= cluster.trim_mark <= start):
             return None

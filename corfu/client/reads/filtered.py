@@ -2,7 +2,7 @@
 
 Each chain is scanned independently, and a value is yielded once all chains have been scanned up to
 its offset. Holes, and units that do not support filters, are handled with unfiltered Reads. Results
-are never cached. A follower that has caught up subscribes to each chain, whose tail unit then pushes
+are never cached. A follower that has caught up subscribes to each chain, whose tail unit pushes
 new entries.
 """
 
@@ -25,7 +25,7 @@ from corfu.client.reads.cache import memory_cost
 from corfu.client.reads.chain_reader import HoleTimeout, ReadResult, Retry
 from corfu.client.reads.filtered_pipeline import Density, ReadPipeline, Reply
 from corfu.client.reads.read import Reader, until_requests_sent
-from corfu.client.reads.subscription import Subscription
+from corfu.client.reads.subscription import ChainSubscription
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.formats.filters import Filter, open_streams
@@ -56,7 +56,10 @@ A parked Read may need a second Read beside it, and both would return the same e
 """
 
 _RENEWED_WAIT_FRACTION_MIN = 0.6
-"""Shortest wait of a renewed Read, as a fraction of `follow_wait_s`. A reply before 0.5 is early."""
+"""Shortest wait of a renewed Read, as a fraction of `follow_wait_s`.
+
+An empty reply before half of `follow_wait_s` would be taken for a unit that cannot park the Read.
+"""
 
 
 class _UnitFeatures(Struct):
@@ -192,7 +195,7 @@ class _ChainScan(Struct):
     in_flight: asyncio.Task[None] | None = None
     parked: asyncio.Task[None] | None = None
     pipeline: ReadPipeline | None = None
-    subscription: Subscription | None = None
+    subscription: ChainSubscription | None = None
     features: int = 0
     awaited: Offset | None = None
     """An offset that the unit has listed as open, and for which this scan must wait."""
@@ -485,7 +488,9 @@ class _SegmentScan:
     async def _receive_pushes(self, chain: _ChainScan) -> bool:
         """Receive the pushes to one parked Read. Return True if there were any values."""
         if chain.subscription is None:
-            chain.subscription = Subscription(self._cluster, self._reader.chains, chain.span, self)
+            chain.subscription = ChainSubscription(
+                self._cluster, self._reader.chains, chain.span, self
+            )
         subscription, wait_s = chain.subscription, self._settings.follow_wait_s
         pushed_at = subscription.pushed_at
         # A unit that has failed or was removed is noticed one wait after its last push.

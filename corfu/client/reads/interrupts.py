@@ -1,6 +1,6 @@
 """Interruption of the followers that wait when their log is closed.
 
-Other calls run in tasks of their own, which the log cancels. A task for each delivery is too costly,
+Other calls run in tasks of their own, which the log cancels. A task per delivery is too costly,
 so the follower's own task is cancelled instead, and gets an error, as with `asyncio.timeout`.
 """
 

@@ -58,7 +58,7 @@ class Subscriber(Protocol):
         ...
 
 
-class Subscription:
+class ChainSubscription:
     """Receives the pushes of one tail unit in one epoch, and delivers them in offset order.
 
     Attributes:

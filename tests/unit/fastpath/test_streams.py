@@ -3,13 +3,15 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from corfu.client.appends.packing import Queue, encode_calls
-from corfu.errors import WireError
+from corfu.errors import CorfuError, WireError
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.labels import SLOTS, new_record, summary_of
 from corfu.formats.value import data_value
-from corfu.stream_records import stream_records
+from corfu.stats import ThroughputCounter
+from corfu.stream_records import RecordSelector, stream_records
 from tests.unit.fastpath.client_bench import SETTINGS, SHAPES, STREAMS, World
 from tests.unit.fastpath.stream_calls import CODEC, NAMES, call, records
 
@@ -89,3 +91,28 @@ async def test_both_read_the_same_records_and_reject_the_same_damage(fast_path):
             other = rng.choice([b"", b"\0", b"\1", b"\3", b"\7", b"\xff", b"\xff" * 4])
             columns = sound[:at] + other + (sound[at + len(other) :] if other else b"")
     assert min(refused, found) > 1000
+
+
+async def test_selectors_agree_on_sound_and_damaged_headers(fast_path):
+    def selected(value, native):
+        selector = RecordSelector(NAMES, None, 0, None, EntryCodec(Compression(), native))
+        try:
+            selector.take(value)
+        except CorfuError as error:
+            return type(error)
+        return selector.batch(ThroughputCounter(), 0).records
+
+    decoded = 0
+    for seed in range(30):
+        rng = random.Random(seed)
+        some = [next(records(rng)), new_record("a", b"", None, (), None)]
+        value = data_value(9, encode_calls(CODEC, STREAMS, [call(some)], bytes(16), 5), CODEC)
+        sound = value.headers
+        for _ in range(30):
+            assert selected(value, fast_path) == selected(value, None), seed
+            decoded += bool(
+                fast_path.uncompressed_stream_records(value, NAMES, b"\1" * SLOTS, True)
+            )
+            at, other = rng.randrange(len(sound)), rng.choice([b"", b"\0", b"\1", b"\7", b"\xff"])
+            value = replace(value, headers=sound[:at] + other + sound[at + 1 :])
+    assert decoded > 100

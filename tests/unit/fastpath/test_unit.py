@@ -20,6 +20,7 @@ from corfu.messages import (
     TokenRange,
     TokenStreamsAre,
 )
+from corfu.storage_units.handlers.reads import FilteredReadHandler
 from corfu.types import OFFSET_MAX, Address
 from tests.filtering import entry_of
 from tests.size import some
@@ -112,6 +113,24 @@ def test_read_reaches_python_only_to_start_its_timer(fast_path: ModuleType) -> N
         pair.step("park", offset + 1)
     taken, left = _taken(pair)[2]
     assert (taken - before[0], left - before[1]) == (4 * len(OFFSETS), 0)
+
+
+def test_pushes_and_reads_that_catch_up_never_reach_python(fast_path, monkeypatch):
+    class NativeBench(Bench):
+        native = fast_path
+
+    def listed(message):
+        parts = [send.message for send in bench.give(message) if type(send.message) is Entries]
+        return [[entry.offset for entry in part.entries] for part in parts]
+
+    bench = NativeBench.fresh(1, LARGE)
+    bench.epoch(layout(1, [1], [2]))
+    assert not listed(ReadFiltered(request(), 1, 0, OFFSET_MAX, 1 << 20, 999, READ_PUSH, 1, (1,)))
+    monkeypatch.delattr(FilteredReadHandler, "_serve")
+    for at in range(0, 12, 4):
+        assert listed(write(at, at + 1, entry=entry_of(2))) == []
+        assert listed(ReadFiltered(request(), 1, at, at + 2, 1 << 20, 10, 0, 1, (1,))) == [[]]
+        assert listed(write(at + 2, at + 3, entry=entry_of(1))) == [[at + 2]]
 
 
 def test_answer_in_parts_is_the_same(fast_path: ModuleType) -> None:

@@ -11,6 +11,8 @@ from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
     FEATURE_HEADS,
+    FEATURE_OPEN,
+    FEATURE_PUSH,
     AlreadyWritten,
     Copy,
     Deliver,
@@ -121,7 +123,8 @@ def give_all(chain: Chain, message: Write, *, to: tuple[int, ...] = (1, 2, 3)) -
 def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
     query = GetFeatures(request())
     assert Bench.fresh(1).reply(query) == FeaturesAre(
-        query.request, FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS
+        query.request,
+        FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS | FEATURE_OPEN | FEATURE_PUSH,
     )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)

@@ -11,6 +11,7 @@ from corfu.formats.entry import encode_entry, head_of
 from corfu.formats.filters import ALL_SLOTS, slot_bits
 from corfu.messages import (
     READ_HEADS,
+    READ_PUSH,
     Durable,
     Entries,
     Forward,
@@ -303,3 +304,33 @@ def test_silent_address_receives_at_most_three_times_its_request(entries):
     del world.hosts[A]
     world.run_for(30.0)
     assert 0 < sent[B] <= 3 * sent[A]
+
+
+def ranges_of(sends):
+    parts = [send.message for send in sends if isinstance(send.message, Entries)]
+    return [(part.offset, part.end) for part in parts]
+
+
+@pytest.mark.rule("pushes-use-credit")
+def test_pushes_are_contiguous_until_the_byte_limit_ends_the_read():
+    bench = unit_with(MINE)
+    message = filtered_read(flags=READ_PUSH, wait_ms=1000, bytes_max=70_000)
+    assert ranges_of(bench.give(message)) == [(0, 1)]
+    entries = enumerate((OTHER, MINE, MINE, MINE), 1)
+    pushes = [ranges_of(bench.give(write(at, at + 1, 2, entry))) for at, entry in entries]
+    assert pushes == [[], [(1, 3)], [(3, 4), (4, 4)], []]
+
+
+def test_match_beyond_a_hole_is_pushed_when_another_stream_fills_the_hole():
+    bench = unit_with()
+    assert not bench.give(filtered_read(flags=READ_PUSH, wait_ms=1000))
+    assert store(bench, 2, MINE) is None
+    assert store(bench, 0, MINE) == ({0: DATA}, 1)
+    assert store(bench, 1, OTHER) == ({2: DATA}, 3)
+
+
+def test_seal_ends_a_read_that_has_had_pushes():
+    bench = unit_with(MINE)
+    assert ranges_of(bench.give(filtered_read(flags=READ_PUSH, wait_ms=1000))) == [(0, 1)]
+    sends = bench.give(bench.seal_message(3, 0, 0), LEADER)
+    assert [type(send.message) for send in sends if send.to == CLIENT] == [WrongEpoch]
