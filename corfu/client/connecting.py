@@ -7,7 +7,6 @@ import math
 import os
 import random
 import socket
-import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -39,6 +38,7 @@ from corfu.runtime.key_files import KeyFile, find_key
 from corfu.runtime.loggers import LOG, log_opened
 from corfu.runtime.program import UnclosedLogGuard, process_id
 from corfu.runtime.shared_loop import Job, SharedLoop
+from corfu.runtime.threads import new_lock
 from corfu.types import Address, ClusterId
 
 
@@ -233,7 +233,7 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
 
     def lock(self) -> AbstractContextManager[object]:
         """See `HeartbeatRunner`."""
-        return threading.Lock()
+        return new_lock()
 
     async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
         """See `HeartbeatRunner`."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
-import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -28,6 +27,7 @@ from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from corfu.runtime.loggers import log_opened
 from corfu.runtime.portability import sync_folder
 from corfu.runtime.program import UnclosedLogGuard, process_id
+from corfu.runtime.threads import new_lock
 from corfu.storage_units.storage.index import FILE_BYTES_MAX
 
 _FILE_BYTES_MIN = 4 << 20
@@ -83,7 +83,7 @@ class LocalLogOpener(LogOpener[LocalLog]):
             wall_us=lambda: time.time_ns() // 1000,
             on_close=release,
             codec=self._codec,
-            new_lock=threading.Lock,
+            new_lock=new_lock,
             lease_clock=time.monotonic,
         )
         guard = UnclosedLogGuard(lambda: log.appending)

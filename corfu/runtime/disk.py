@@ -6,12 +6,12 @@ import errno
 import io
 import os
 import resource
-import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
 from corfu.runtime.portability import sync_data, sync_file
+from corfu.runtime.threads import new_reentrant_lock
 
 _ZEROS = bytes(1024 * 1024)
 
@@ -48,7 +48,7 @@ class FileDisk:
             1, min(_READ_ONLY_FILES_MAX if read_only else _OPEN_FILES_MAX, allowed)
         )
         # Reentrant, because opening a file under the lock may have to evict a cached descriptor.
-        self._lock = threading.RLock()
+        self._lock = new_reentrant_lock()
         self._open: dict[str, _OpenFile] = {}
 
     def close(self) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import queue
-import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from corfu.journal.execute import execute
 from corfu.ports import DirectDisk, Disk, DiskOperation, WriteAt
+from corfu.runtime.threads import BackgroundThread, unpatched
 
 _INLINE_BYTES_MAX = 1 << 20
 """Largest write that is executed in the caller's thread; it takes about 0.3 ms."""
@@ -50,16 +51,15 @@ class ThreadDiskWorker:
         # Each counter has a single writer thread. They are equal when the commit thread is idle.
         self._commits_submitted = 0
         self._commits_done = 0
-        self._commits: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._backgrounds: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._fetches: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        new_queue = unpatched(queue, "SimpleQueue")
+        self._commits: queue.SimpleQueue[Callable[[], None] | None] = new_queue()
+        self._backgrounds: queue.SimpleQueue[Callable[[], None] | None] = new_queue()
+        self._fetches: queue.SimpleQueue[Callable[[], None] | None] = new_queue()
         self._queues = (self._commits, self._backgrounds, self._fetches)
         self._threads = [
-            threading.Thread(target=_run_jobs, args=(jobs,), name=f"disk-{number}", daemon=True)
+            BackgroundThread(f"disk-{number}", partial(_run_jobs, jobs))
             for number, jobs in enumerate(self._queues, 1)
         ]
-        for thread in self._threads:
-            thread.start()
 
     def run(self, operations: Sequence[DiskOperation], done: Callable[[], None]) -> bool:
         """See `DiskWorker`."""

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 
 from corfu.addresses import is_loopback, is_name, is_unspecified
 from corfu.runtime.own_address import external_host, has_listener
 from corfu.runtime.sockets import family_of, source_towards
+from corfu.runtime.threads import BackgroundThread, unpatched
 from corfu.types import Address
 
 _Found = Callable[[tuple[Address, ...]], None]
@@ -76,7 +76,7 @@ def _start_lookup(
 
     # Use a daemon thread: an exiting process waits for the loop's executor, and an unresponsive
     # name server would delay it.
-    threading.Thread(target=work, name=f"look up {to.host}", daemon=True).start()
+    BackgroundThread(f"look up {to.host}", work)
 
 
 def _addresses_for_client(to: Address, family: socket.AddressFamily) -> tuple[Address, ...]:
@@ -137,7 +137,7 @@ def _addresses_in_family(to: Address, family: int) -> tuple[Address, ...]:
 
 def _addresses_of(to: Address, family: int) -> tuple[Address, ...]:
     try:
-        found = socket.getaddrinfo(to.host, to.port, family, socket.SOCK_DGRAM)
+        found = unpatched(socket, "getaddrinfo")(to.host, to.port, family, socket.SOCK_DGRAM)
     except (OSError, UnicodeError):
         # The name does not exist, or no name server responded. The lookup will be retried.
         return ()

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 from collections.abc import Callable, Coroutine
 
 from corfu.runtime.event_loop import call_soon_if_open, shut_down_loop
+from corfu.runtime.threads import BackgroundThread, new_event_loop, new_lock
 
 Job = Callable[[], Coroutine[object, object, None]]
 OnDone = Callable[[asyncio.Task[None]], None]
@@ -27,7 +27,7 @@ class SharedLoop:
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._thread: _LoopThread | None = None
 
     def start(self, job: Job, on_done: OnDone) -> Callable[[], None]:
@@ -67,10 +67,10 @@ class _LoopThread:
     """A daemon thread with an event loop, and the number of its unfinished tasks."""
 
     def __init__(self, name: str) -> None:
-        self.loop = asyncio.new_event_loop()
+        self.loop = new_event_loop()
         self.tasks = 0
         self._on_closed: Callable[[], None] = lambda: None
-        threading.Thread(target=self._run, name=name, daemon=True).start()
+        BackgroundThread(name, self._run)
 
     def stop(self, on_closed: Callable[[], None]) -> None:
         """Close the loop, and then call `on_closed`. Must be called on the loop's thread."""

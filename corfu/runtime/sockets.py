@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from corfu.runtime.portability import is_linux
 from corfu.runtime.segmentation import enable_gro
+from corfu.runtime.threads import unpatched
 from corfu.types import Address
 
 BUFFER_BYTES = 4 << 20
@@ -151,7 +152,7 @@ def is_readable(sock: socket.socket) -> bool:
             selector.register(sock, selectors.EVENT_READ)
             return bool(selector.select(0))
     # Not `select`, which fails for descriptors above 1,023.
-    poll = select.poll()
+    poll = unpatched(select, "poll")()
     poll.register(sock, select.POLLIN)
     return bool(poll.poll(0))
 

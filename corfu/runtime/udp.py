@@ -35,6 +35,7 @@ from corfu.runtime.sockets import (
     probe_closed_port,
     recv_buffer_bytes,
 )
+from corfu.runtime.threads import unpatched
 from corfu.types import Address
 
 DATAGRAM_BYTES_MAX = 65507
@@ -214,7 +215,7 @@ class UdpDatagrams:
         asyncio-dgram's drain event may never be set: CPython 3.13.0 counts 8 bytes too many for
         each datagram that was ever queued (gh-135444).
         """
-        _, writable, _ = select.select((), (self.sock.fileno(),), (), 0)
+        _, writable, _ = unpatched(select, "select")((), (self.sock.fileno(),), (), 0)
         return not writable
 
     def _bypass_queue(self) -> None:

@@ -6,7 +6,8 @@
             ...
 
 Each log runs an event loop in one background thread, and may be called from any thread. Ctrl-C
-during a call has the same effect as cancelling the async call.
+during a call has the same effect as cancelling the async call. After gevent's monkey patching, a
+call blocks only its own greenlet.
 
 A program may exit without closing its logs. They are then closed at exit, which waits for submitted
 records up to the timeout of `close`, and reports on stderr any that were not appended.

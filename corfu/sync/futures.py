@@ -9,14 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import threading
+import operator
 from bisect import bisect_left
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from copy import copy
 
 from corfu.client.appends.record_buffer import AnyBuffer
+from corfu.runtime.threads import new_reentrant_lock
 from corfu.types import Offset, Position
+
+RunCallback = Callable[[Callable[[], None]], None]
+"""See `LogThread.run_callback`."""
 
 _new_tuple = tuple.__new__
 
@@ -65,7 +69,7 @@ class SubmittedBatch:
         self.offset = Offset(0)
         self._on_cancel = on_cancel
         self._on_unobserved = on_unobserved
-        self._lock = threading.RLock()
+        self._lock = new_reentrant_lock()
         self._outcome: Position | BaseException | None = None
         self._resolved = 0
         """Futures below this index are done."""
@@ -102,13 +106,20 @@ class SubmittedBatch:
             self._withdrawn = sorted(self._withdrawn + cancelled)
         return True
 
-    def complete(self, outcome: Position | BaseException | None) -> None:
+    def complete(
+        self, outcome: Position | BaseException | None, run: RunCallback = operator.call
+    ) -> None:
         """Resolve the futures in order: with the first position, an error, or None to cancel."""
         self._outcome, self.buffer, self.append = outcome, None, None
-        if is_contiguous := isinstance(outcome, Position):
+        if isinstance(outcome, Position):
             self.offset, self.first = outcome
         else:
             self.failure = outcome
+        run(self._resolve_all)
+
+    def _resolve_all(self) -> None:
+        is_contiguous = isinstance(self._outcome, Position)
+        interruption: BaseException | None = None
         while True:
             with self._lock:
                 index, future = heapq.heappop(self._watched) if self._watched else (None, None)
@@ -116,12 +127,16 @@ class SubmittedBatch:
                 if is_contiguous:
                     self.appended = self._resolved
             if future is None:
-                return
+                break
             try:
                 self._resolve(future, self._resolved)
             except InvalidStateError:
                 # It was cancelled, so later records may have moved up in the entry.
                 is_contiguous = False
+            except BaseException as error:  # noqa: BLE001 - such as `gevent.Timeout` in a callback
+                interruption = error
+        if interruption is not None:
+            raise interruption
 
     def lost(self) -> int:
         """Return how many records are not known to be appended, and count that as observed."""

@@ -64,7 +64,9 @@ class SyncLog:
         except BaseException:
             self._thread.stop()
             raise
-        self._submitter = Submitter(self._log.internals, self._thread.loop, self._thread.check)
+        self._submitter = Submitter(
+            self._log.internals, self._thread.loop, self._thread.check, self._thread.run_callback
+        )
         self._thread.before_call = self._submitter.flush
         self._bind_fast_path(self, None)
         _open_logs.add(self)

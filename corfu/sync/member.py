@@ -15,6 +15,7 @@ from typing import Self
 from corfu.errors import NotAwaitedError
 from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions
 from corfu.member import BatchHandler, Member, RecordHandler, Worker
+from corfu.runtime.threads import Mailbox, new_mailbox
 from corfu.streams import StreamRecord
 from corfu.sync.tables import BlockingCaller, SyncTransaction
 from corfu.sync.thread import LogThread, run_blocking
@@ -170,10 +171,10 @@ class _BatchLoop:
 
 
 class BlockingEvent:
-    """A `Waker` whose waits block the calling thread."""
+    """A `Waker` whose waits block the calling thread or greenlet."""
 
     def __init__(self) -> None:
-        self._signals: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._signals: Mailbox[None] = new_mailbox()
 
     def notify(self) -> None:
         """End the present or the next wait."""

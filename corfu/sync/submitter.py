@@ -8,7 +8,7 @@ in flight, it takes the open ones when that completes, or after a few millisecon
 from __future__ import annotations
 
 import asyncio
-import threading
+import operator
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -21,7 +21,8 @@ from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.errors import CorfuError, NotAppendedError
 from corfu.log_internals import LogInternals
 from corfu.runtime.program import print_error
-from corfu.sync.futures import SubmittedBatch, SubmittedFuture
+from corfu.runtime.threads import new_reentrant_lock
+from corfu.sync.futures import RunCallback, SubmittedBatch, SubmittedFuture
 from corfu.types import Position
 
 Submit = Callable[..., Future[Position]]
@@ -41,7 +42,11 @@ class Submitter:
     """
 
     def __init__(
-        self, log: LogInternals, loop: asyncio.AbstractEventLoop, check: Callable[[], None]
+        self,
+        log: LogInternals,
+        loop: asyncio.AbstractEventLoop,
+        check: Callable[[], None],
+        run_callback: RunCallback = operator.call,
     ) -> None:
         """Create an empty queue. `check` raises UsageError if the log accepts no more calls."""
         self._log = log
@@ -49,7 +54,8 @@ class Submitter:
         self._rules = log.backend.queue_rules
         self._loop = loop
         self._check = check
-        self._lock = threading.RLock()
+        self._run_callback = run_callback
+        self._lock = new_reentrant_lock()
         """Guards the following six fields. A signal handler may submit while it is held."""
         self._open: dict[str | None, SubmittedBatch] = {}
         """Batches that accept records: one for all streams under None, or else one per stream.
@@ -181,7 +187,7 @@ class Submitter:
         for batch in list(self._in_flight):
             self._finish(batch)
         for batch in waiting:
-            batch.complete(None)
+            batch.complete(None, self._run_callback)
 
     def _take_waiting(self) -> list[SubmittedBatch]:
         with self._lock:
@@ -230,13 +236,14 @@ class Submitter:
         buffer = _close(batch).buffer
         assert buffer is not None
         if not batch.withdraw_cancelled(buffer.remove):
-            batch.complete(None)
+            batch.complete(None, self._run_callback)
             return
         size, batch.buffer = buffer.packed, None
         try:
             append = self._backend.begin_buffer(buffer, self._log.deadline(batch.timeout))
         except Exception as error:  # noqa: BLE001 - the futures raise it
-            batch.complete(error.with_traceback(None) if isinstance(error, CorfuError) else error)
+            failure = error.with_traceback(None) if isinstance(error, CorfuError) else error
+            batch.complete(failure, self._run_callback)
         else:
             self._track(batch, append, size)
 
@@ -261,9 +268,9 @@ class Submitter:
         append = batch.append
         assert append is not None
         if append.done() and not append.cancelled():
-            batch.complete(append.exception() or append.result())
+            batch.complete(append.exception() or append.result(), self._run_callback)
         else:
-            batch.complete(None)
+            batch.complete(None, self._run_callback)
 
     def _fail_in_order(self) -> None:
         """Resolve a failed append and fail all records behind it, as ordered mode requires.
@@ -274,7 +281,7 @@ class Submitter:
         for batch in [each for each in self._in_flight if each.append and each.append.done()]:
             self._finish(batch)
         for batch in waiting:
-            batch.complete(NotAppendedError(EARLIER_APPEND_FAILED))
+            batch.complete(NotAppendedError(EARLIER_APPEND_FAILED), self._run_callback)
 
     def _withdraw(self, batch: SubmittedBatch) -> None:
         append = batch.append

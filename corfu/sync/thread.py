@@ -13,6 +13,13 @@ from typing import Any, Generic, TypeVar
 from corfu.errors import UsageError
 from corfu.runtime.event_loop import shut_down_loop
 from corfu.runtime.program import process_id
+from corfu.runtime.threads import (
+    BackgroundThread,
+    Mailbox,
+    new_event_loop,
+    new_mailbox,
+    uses_gevent,
+)
 
 T = TypeVar("T")
 
@@ -29,9 +36,14 @@ class LogThread:
         self.before_call: Callable[[], None] = lambda: None
         """Called in the event loop before each call starts."""
         self._calls: set[_Call[Any]] = set()
-        self.loop = _new_loop()
-        self._thread = threading.Thread(target=self._serve, name="corfu", daemon=True)
-        self._thread.start()
+        self._thread_id: int | None = None
+        self.loop = new_event_loop(_new_loop)
+        self._thread = BackgroundThread("corfu", self._serve)
+        self._callbacks = None
+        if uses_gevent():
+            from corfu.runtime.greenlets import CallbackGreenlet
+
+            self._callbacks = CallbackGreenlet()
 
     @property
     def is_forked(self) -> bool:
@@ -41,7 +53,7 @@ class LogThread:
     @property
     def is_current(self) -> bool:
         """Whether the caller runs in this thread."""
-        return threading.current_thread() is self._thread
+        return threading.get_ident() == self._thread_id
 
     def check(self) -> None:
         """Raise UsageError if the log is closed or belongs to another process."""
@@ -93,11 +105,22 @@ class LogThread:
             self.block_if_exiting()
             raise
 
+    def run_callback(self, callback: Callable[[], None]) -> None:
+        """Run code that resolves the program's futures: now, or under gevent in a greenlet.
+
+        The patched locks of futures, and whatever their callbacks use, belong to the program's hub.
+        """
+        if self._callbacks is None:
+            callback()
+        else:
+            self._callbacks.call_soon(callback)
+
     def _start(self, call: _Call[T]) -> None:
         self.before_call()
         call.start(self.loop)
 
     def _serve(self) -> None:
+        self._thread_id = threading.get_ident()
         asyncio.set_event_loop(self.loop)
         try:
             self.loop.run_forever()
@@ -113,12 +136,14 @@ class LogThread:
         """Stop the event loop, and wait up to `budget_s` for the thread to end."""
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join(budget_s)
+        if self._callbacks is not None:
+            self._callbacks.close(budget_s)
 
 
 class _Call(Generic[T]):
     """A coroutine that runs in the event loop while another thread waits for its result.
 
-    It wakes that thread through a plain lock, in the coroutine's last step. The two futures of
+    It wakes that thread through a mailbox, in the coroutine's last step. The two futures of
     `asyncio.run_coroutine_threadsafe` take several times as long.
     """
 
@@ -131,11 +156,10 @@ class _Call(Generic[T]):
         self._work = work
         self._task: asyncio.Task[None] | None = None
         self._error: BaseException | None = None
-        self._finished = threading.Lock()
-        self._finished.acquire()
+        self._finished: Mailbox[None] = new_mailbox()
 
     def result(self) -> T:
-        self._finished.acquire()
+        self._finished.get()
         if self._error is None:
             return self._result
         try:
@@ -171,7 +195,7 @@ class _Call(Generic[T]):
 
     def _finish(self) -> None:
         self.is_done = True
-        self._finished.release()
+        self._finished.put(None)
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
