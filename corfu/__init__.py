@@ -22,6 +22,7 @@ __version__: str
 
 if TYPE_CHECKING:
     from corfu import sync
+    from corfu.backlog.statistics import QueueStats
     from corfu.client.connecting import connect
     from corfu.client.settings import ClientSettings
     from corfu.config import LinkSettings
@@ -97,6 +98,7 @@ __all__ = [
     "OldReplicaError",
     "Place",
     "Position",
+    "QueueStats",
     "Record",
     "State",
     "Stream",
@@ -162,6 +164,7 @@ _HOMES = {
     "Transaction": "corfu.transactions",
     "Member": "corfu.member",
     "Job": "corfu.queues.jobs",
+    "QueueStats": "corfu.backlog.statistics",
     "WorkQueue": "corfu.queues.work_queue",
     "Position": "corfu.types",
     "Record": "corfu.types",

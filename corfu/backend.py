@@ -16,7 +16,14 @@ from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value
-from corfu.messages import GuardedInfo, GuardedKind, StreamPolicy, not_guarded_refusal
+from corfu.messages import (
+    GuardedInfo,
+    GuardedKind,
+    MemberId,
+    SlotMapping,
+    StreamPolicy,
+    not_guarded_refusal,
+)
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, State, StreamId
 
@@ -28,6 +35,25 @@ class Edges(NamedTuple):
 
     trim_mark: Offset
     tail: Offset
+
+
+class GroupCursors(NamedTuple):
+    """A consumer group's streams, the cursor of each range of hash slots, and its members."""
+
+    streams: tuple[str, ...]
+    cursors: list[tuple[range, Position]]
+    members: list[MemberId]
+    mapping: SlotMapping = SlotMapping.STORED
+
+
+class Deletions(NamedTuple):
+    """What the policies of some streams have deleted."""
+
+    starts: Mapping[StreamId, Offset]
+    """A stream has no records below its start."""
+    compacted_until: Offset = Offset(0)
+    """Below this offset, each new manifest may delete further records."""
+    manifest: int = 0
 
 
 class QueueRules(NamedTuple):
@@ -201,6 +227,10 @@ class Backend(abc.ABC):
         """
 
     @abc.abstractmethod
+    async def group_cursors(self, name: str, deadline: float) -> GroupCursors | None:
+        """Return the committed state of a consumer group, or None if it does not exist."""
+
+    @abc.abstractmethod
     async def trim(self, end: Offset, deadline: float) -> Offset:
         """Delete all offsets below `end`, which is at most the tail. Return the trim mark."""
 
@@ -268,6 +298,10 @@ class Backend(abc.ABC):
     async def hidden_streams(self, deadline: float) -> set[StreamId]:
         """Return the streams that were deleted, and have had no record since."""
         return set()
+
+    async def deletions(self, streams: Sequence[StreamId], deadline: float) -> Deletions:
+        """Return what the policies of some streams have deleted."""
+        return Deletions({})
 
     async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
         """Give an existing stream its own policy. See `Stream.retain`."""

@@ -15,9 +15,14 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, TypeVarTuple, overload
 
+from corfu.backlog.cancellation import CancelResult, cancel_job
+from corfu.backlog.editor import QueueEditor
+from corfu.backlog.queue_lookup import queue_info
+from corfu.backlog.replay import Replay
+from corfu.backlog.statistics import QueueStats, group_lag, queue_stats
 from corfu.client.appends.packing import Submitted
 from corfu.client.directory import checked_name, checked_streams
-from corfu.errors import DeletedRecordError, UnwrittenError, UsageError
+from corfu.errors import DeletedRecordError, LogStateError, UnwrittenError, UsageError
 from corfu.formats.entry import ENTRY_HEAD_BYTES
 from corfu.formats.entry_ids import ClientId
 from corfu.formats.labels import NewRecord
@@ -37,6 +42,7 @@ from corfu.places import (
     check_on_lost,
     checked_offset,
     checked_place,
+    checked_position,
     checked_record,
     checked_records,
     checked_timeout,
@@ -617,6 +623,69 @@ class Log(abc.ABC):
         )
         checked, connection = options.checked(), self._group_connection(name)
         return WorkQueue(self.internals, checked, connection, self._session_runner)
+
+    async def queue_stats(self, queue: str) -> QueueStats:
+        """Return the numbers of a queue's waiting, running, delayed and dead jobs.
+
+        No worker has to be running. The first call reads the whole backlog, and later calls on this
+        log read only what has changed. The log's timeout applies to each request.
+
+        Raises:
+            UsageError: The queue does not exist.
+        """
+        return (await queue_stats(self.internals, await queue_info(self.internals, queue)))[0]
+
+    async def group_lag(self, group: str) -> int:
+        """Return the number of records of a group's streams that it has not committed.
+
+        Members commit about once a second. The records are read as for `queue_stats`.
+
+        Raises:
+            UsageError: The group does not exist.
+        """
+        if (lag := await group_lag(self.internals, checked_name(group, "group"))) is None:
+            raise UsageError(f"there is no group {group!r}: its first member creates it")
+        return lag.records
+
+    async def cancel_job(self, queue: str, position: Position) -> bool:
+        """Cancel a waiting or delayed job in one queue, given the position of its record.
+
+        Returns:
+            True if no worker will start the job. False if it is running or already finished.
+
+        Raises:
+            UsageError: The queue or the record does not exist, or a worker's version is too old.
+            AppendUnknownError: The job may have been cancelled.
+        """
+        editor = QueueEditor(self.internals, await queue_info(self.internals, queue))
+        if (result := await cancel_job(editor, checked_position(position))) is CancelResult.UNKNOWN:
+            raise UsageError(f"the streams of queue {queue} have no record at {position}")
+        return result is CancelResult.CANCELLED
+
+    async def replay_dead_letters(
+        self, queue: str, positions: Iterable[Position] | None = None, *, dead: str | None = None
+    ) -> int:
+        """Make a queue's dead letters waiting jobs with no tries used, and return their number.
+
+        Each letter is replayed only once, so an interrupted call can be repeated. Other queues and
+        groups of the same streams are not affected.
+
+        Args:
+            queue: The queue's name.
+            positions: The letters' positions in the dead-letter stream. None selects all.
+            dead: The dead-letter stream. The default is each one that the workers have recorded.
+
+        Raises:
+            UsageError: The queue or a letter does not exist, or a worker's version is too old.
+            LogStateError: Some letters omit their jobs, which are deleted. The rest were replayed.
+        """
+        chosen = None if positions is None else list(map(checked_position, positions))
+        replay = Replay(QueueEditor(self.internals, await queue_info(self.internals, queue)))
+        await replay.run(chosen, None if dead is None else checked_name(dead))
+        if replay.problem:
+            text = f"{replay.problem}. The other {replay.replayed:,} were replayed"
+            raise LogStateError(replay.unrecoverable[0].offset, text)
+        return replay.replayed
 
     def _group_options(
         self,

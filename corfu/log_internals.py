@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from corfu.backend import Backend
+from corfu.backlog.counter import RecordCounter
 from corfu.client.appends.large_limits import check_large, check_record_size
 from corfu.client.appends.packing import AnyRecord, chunks
 from corfu.config import ENTRY_BYTES_MAX
@@ -18,6 +19,7 @@ from corfu.formats.labels import NewRecord
 from corfu.log_context import LogContext
 from corfu.messages import SlotMapping
 from corfu.places import Edge, checked_offset, trim_end
+from corfu.queues.view_cache import ViewCache
 from corfu.scans.scanner import Scanner
 from corfu.table_follower import TableFollower
 from corfu.types import Offset, Position
@@ -47,6 +49,8 @@ class LogInternals(LogContext):
     Attributes:
         scanner: Reads values, records and batches.
         tables: The rows of the tables that were read.
+        counter: The indexes of the backlogs that were counted.
+        queue_views: The decoded rows of the queues that were counted or changed.
         members: The group members that must leave when the log is closed.
         workers: The queue workers that must leave before the log is closed.
     """
@@ -73,6 +77,8 @@ class LogInternals(LogContext):
         )
         self.scanner = Scanner(self, self._mapping_for)
         self.tables = TableFollower(self.scanner)
+        self.counter = RecordCounter(self.scanner)
+        self.queue_views = ViewCache()
         self.members: list[JoinedMember] = []
         self.workers: list[JoinedWorker] = []
 

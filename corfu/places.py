@@ -157,6 +157,16 @@ def checked_records(
     return tuple([each if type(each) is NewRecord else check(each) for each in records])
 
 
+def checked_position(position: Position) -> Position:
+    """Like `checked_place`, where an offset or an `Edge` would not identify one record."""
+    if not isinstance(position, Position):
+        raise UsageError(
+            f"expected a corfu.Position, not {type(position).__name__}: use a record's position, "
+            "or corfu.Position.parse(text)"
+        )
+    return checked_place(position)
+
+
 def checked_place(place: _Place) -> _Place:
     """Validate a position, offset or `Edge`, and return it with Python's own integers.
 

@@ -11,8 +11,8 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from corfu.backend import STRICT, Backend, Edges, QueueRules, ScanRules
-from corfu.client import stream_policies
+from corfu.backend import STRICT, Backend, Deletions, Edges, GroupCursors, QueueRules, ScanRules
+from corfu.client import backlog_queries, stream_policies
 from corfu.client.appends.append import Appender
 from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
@@ -310,6 +310,15 @@ class ClusterBackend(Backend):
             return set()
         states, _ = await self._run(self.archive.states(deadline))
         return {state.stream for state in states if state.is_hidden}
+
+    async def group_cursors(self, name: str, deadline: float) -> GroupCursors | None:
+        """See `Backend`."""
+        ask = backlog_queries.group_cursors
+        return await self._run(ask(self.directory, self._endpoint.new_request, name, deadline))
+
+    async def deletions(self, streams: Sequence[StreamId], deadline: float) -> Deletions:
+        """See `Backend`."""
+        return await self._run(backlog_queries.deletions(self.archive, streams, deadline))
 
     async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
         """See `Backend`."""

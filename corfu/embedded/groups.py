@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from itertools import groupby
 
+from corfu.backend import GroupCursors
 from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
 from corfu.errors import UnavailableError, UsageError
 from corfu.groups.assignment import HeartbeatPayload
@@ -122,6 +123,16 @@ class LocalCoordinator:
                 "pass the same streams, or use another group name"
             )
         return group
+
+    def cursors(self, name: str) -> GroupCursors | None:
+        """See `Backend.group_cursors`."""
+        if (group := self._groups.get(name)) is None:
+            return None
+        cursors, end = [], 0
+        for length, cursor in group.stored.cursors:
+            cursors.append((range(end, end + length), cursor))
+            end += length
+        return GroupCursors(group.streams, cursors, list(group.member_ids))
 
     async def store(self, name: str) -> None:
         """Make a group's current state durable. Raises UnavailableError if that fails."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from corfu.backend import STRICT, Backend, Edges, QueueRules, ScanRules
+from corfu.backend import STRICT, Backend, Edges, GroupCursors, QueueRules, ScanRules
 from corfu.client.appends.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
 from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.stream_resolver import StreamResolver
@@ -281,6 +281,10 @@ class LocalBackend(Backend):
             if refused is not None:
                 reason = f"no journal file can be made ({refused.strerror or refused})"
             call.fail(NotAppendedError(f"not written in time: {reason}"))
+
+    async def group_cursors(self, name: str, deadline: float) -> GroupCursors | None:
+        """See `Backend`."""
+        return self.coordinator.cursors(name)
 
     async def trim(self, end: Offset, deadline: float) -> Offset:
         """See `Backend`. Journal files that hold nothing above the trim mark are freed."""

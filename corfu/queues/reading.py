@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Collection, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 
 from corfu.backend import KEPT, ScanRules
-from corfu.errors import TrimmedError
+from corfu.errors import TrimmedError, UnknownStreamError
 from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import OnLost
-from corfu.queues.table import until_available
+from corfu.queues.letter_rows import LetterRows
+from corfu.queues.table import QueueTable, until_available
 from corfu.runtime.loggers import warn_always
 from corfu.stream_records import StreamBatch, StreamRecord
 from corfu.types import Offset, Position
@@ -56,7 +57,20 @@ class QueueReader:
                 yield StreamBatch([], start)
 
     async def fetch(self, positions: Collection[Position]) -> dict[Position, StreamRecord]:
-        """Return the records at some positions, except those that no longer exist."""
+        """Return the jobs at some positions, except those that no longer exist."""
+        log, name, found = self._log, self._name, await self.fetch_records(positions)
+        if missing := [each for each in positions if each not in found]:
+            # A replayed job has the position of its dead letter if its own record was deleted.
+            rows = await until_available(log, name, QueueTable(log, name, "skip").rows)
+            letters = LetterRows(name, self._streams, rows)
+            find_streams = partial(existing_streams, log, letters.streams)
+            if streams := await until_available(log, name, find_streams):
+                copies = await QueueReader(log, name, streams, self._on_lost).fetch_records(missing)
+                found |= {job.position: job for job in map(letters.job_of, copies.values()) if job}
+        return found
+
+    async def fetch_records(self, positions: Collection[Position]) -> dict[Position, StreamRecord]:
+        """Return the streams' records at some positions, except those that no longer exist."""
         spans: list[list[Position]] = []
         for position in sorted(positions):
             if spans and position.offset - spans[-1][-1].offset <= _NEAR_OFFSETS:
@@ -98,6 +112,16 @@ class QueueReader:
                 start = _after_trim(start, error)
             else:
                 return
+
+
+async def existing_streams(log: LogInternals, names: Sequence[str]) -> list[str]:
+    """Return those of some streams that exist. The first letter creates a dead-letter stream."""
+    found = []
+    for name in names:
+        with suppress(UnknownStreamError):
+            await log.backend.stream_ids([name], log.deadline(None), create=False)
+            found.append(name)
+    return found
 
 
 def _after_trim(start: Position, error: TrimmedError) -> Position:

@@ -61,12 +61,16 @@ class QueueTable:
         """Commit what `function` adds to a change, and return its result. It may be repeated."""
 
         async def attempt(tx: Transaction) -> T:
-            change = QueueChange(QueueView(await self._read(tx)))
+            change = QueueChange(self._log.queue_views.view(self._name, await self._read(tx)))
             result = function(change)
             await self._write(tx, change.build())
             return result
 
         return await self._transact(attempt)
+
+    async def view(self) -> QueueView:
+        """Return the present state. It may change when the caller next waits."""
+        return self._log.queue_views.view(self._name, await self.rows())
 
     async def reset(self, cursor: Position) -> int:
         """Forget all outcomes, and have the queue continue from `cursor`. Return the new fence."""

@@ -11,6 +11,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, TypeVarTuple, overload
 
+from corfu.backlog.statistics import QueueStats
 from corfu.errors import UsageError
 from corfu.fastpath import native
 from corfu.formats.labels import NewRecord
@@ -435,6 +436,26 @@ class SyncLog:
             prefetch=prefetch,
         )
         return SyncWorkQueue(self._thread, worker)
+
+    def queue_stats(self, queue: str) -> QueueStats:
+        """See `Log.queue_stats`."""
+        return self._thread.call(self._log.queue_stats(queue))
+
+    def group_lag(self, group: str) -> int:
+        """See `Log.group_lag`."""
+        return self._thread.call(self._log.group_lag(group))
+
+    def cancel_job(self, queue: str, position: Position) -> bool:
+        """See `Log.cancel_job`."""
+        return self._thread.call(self._log.cancel_job(queue, position))
+
+    def replay_dead_letters(
+        self, queue: str, positions: Iterable[Position] | None = None, *, dead: str | None = None
+    ) -> int:
+        """See `Log.replay_dead_letters`."""
+        # The iterable may be a scan of this log, which must not run in the log's thread.
+        chosen = None if positions is None else list(positions)
+        return self._thread.call(self._log.replay_dead_letters(queue, chosen, dead=dead))
 
     def seek(self, time: float | datetime, *, timeout: float | None = None) -> Offset:
         """See `Log.seek`."""

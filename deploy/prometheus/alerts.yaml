@@ -121,11 +121,26 @@ groups:
         for: 2m
         annotations:
           summary: Readers are blocked by a hole that is not being filled (see corfu holes)
+      # A queue's cursor also lags behind jobs that are not yet due, so queues have their own alert.
       - alert: CorfuGroupBehind
-        expr: corfu_group_lag_seconds > 300
+        expr: corfu_group_lag_seconds > 300 unless on (instance, group) label_replace(corfu_queue_workers, "group", "$1.queue", "queue", "(.*)")
         for: 5m
         annotations:
           summary: Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind (see corfu group show)
+      - alert: CorfuQueueBehind
+        expr: corfu_queue_oldest_due_seconds > 300
+        for: 5m
+        annotations:
+          summary: A job of queue {{ $labels.queue }} has waited {{ $value | humanizeDuration }} for a worker (see corfu queue show)
+      - alert: CorfuQueueDeadLetters
+        expr: corfu_queue_dead_jobs > corfu_queue_dead_jobs offset 15m
+        annotations:
+          summary: Queue {{ $labels.queue }} has new dead letters, {{ $value }} in total (see corfu queue replay --help)
+      - alert: CorfuBacklogNotCounted
+        expr: corfu_group_count_complete == 0
+        for: 30m
+        annotations:
+          summary: The console cannot finish counting the backlog of {{ $labels.group }} (see corfu group show)
       # The lag exceeds what the topic received in five minutes. Each partition may end with a
       # transaction marker, which consumers do not commit.
       - alert: CorfuKafkaGroupBehind

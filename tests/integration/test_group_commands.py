@@ -122,7 +122,7 @@ async def test_page_shows_streams_and_follows_a_groups_lag(tmp_path):
         await shop.make("mail")
         async with browser(tmp_path / "profile") as page:
             await page.open(f"{url}/#/groups")
-            lag = "document.querySelector('#groups td:nth-child(5)')?.innerText"
+            lag = "document.querySelector('#groups td:nth-child(6)')?.innerText"
             await page.until(f"{lag} === '{await shop.log.tail()}'")
             assert await page.evaluate("groups.querySelector('.tag').innerText") == "clicks"
             await shop.text("reset", "mail", "--to", "end")

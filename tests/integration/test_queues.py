@@ -111,7 +111,7 @@ async def test_commands_and_the_console_show_reset_and_remove_a_queue(tmp_path):
             counts = [listed[name] for name in ("worker_count", "parked", "delayed", "retried")]
             assert (listed["name"], counts) == ("mailer", [1, 2, 2, 1])
             shown = await text("queue show mailer --jobs 1")
-            assert "box-1 100%" in shown
+            assert "box-1" in shown
             assert "and 1 more" in shown
             assert "stop all workers first" in await refusal("queue rm mailer")
             assert "did you mean 'mailer'" in await refusal("queue show mail")
@@ -121,7 +121,9 @@ async def test_commands_and_the_console_show_reset_and_remove_a_queue(tmp_path):
                 if CHROMIUM is not None:
                     async with browser(tmp_path / "profile") as page:
                         await page.open(f"{url}/#/queues")
-                        await shows(page, "#queues td:nth-child(4n + 1)", ["mailer", "2"])
+                        await shows(
+                            page, "#queues td:is(:first-child, :nth-child(6))", ["mailer", "2"]
+                        )
             assert "reset queue mailer, with 2" in await text("queue reset mailer --to beginning")
             job = await anext(queue)
             assert (job.data, job.deliveries) == (b"retried", 1)

@@ -24,6 +24,7 @@ from starlette.routing import Route
 
 from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
 from corfu.gateway.tls import TlsContext
+from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.tools.cli.clients.group_listing import NATIVE
 from corfu.tools.cli.clients.table_client import table_names
 from corfu.tools.cli.common.failure import CommandError
@@ -32,7 +33,6 @@ from .access import AccessMiddleware
 from .actions import ActionRequest, ActionRunner
 from .metrics import CONTENT_TYPE, exposition, outage_exposition
 from .monitor import ClusterMonitor
-from .queues import QueueMonitor
 from .records import record_value, records_json
 from .tables import TableBrowser
 
@@ -73,7 +73,6 @@ def application(
     login_page = files.pop("token.html")
     if actions is None:
         del files[_ADMIN]
-    queues = QueueMonitor(monitor.log)
 
     async def events(_request: Request) -> Response:
         # A buffering proxy would never forward the events.
@@ -96,10 +95,19 @@ def application(
             return Response(outage_exposition(), headers={"content-type": CONTENT_TYPE})
         listing, keys = await monitor.listing(), await monitor.keys()
         kafka, sizes = await monitor.kafka(), await monitor.archive_sizes()
-        groups = None if listing is None else listing.groups
-        mirrors, found = await monitor.mirrors(), await queues.poll(groups)
+        mirrors, counts = await monitor.mirrors(), await monitor.backlogs()
         expiry_s = None if tls is None else tls.expires_s
-        text = exposition(snapshots[-1], listing, keys, kafka, sizes, mirrors, found, expiry_s)
+        text = exposition(
+            snapshots[-1],
+            listing,
+            keys,
+            kafka,
+            sizes,
+            mirrors,
+            counts.queues,
+            expiry_s,
+            counts.lags,
+        )
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def live(_request: Request) -> Response:
@@ -115,7 +123,7 @@ def application(
         Route("/archive", _with_json_errors(archive)),
         *_browser_routes(monitor),
         *_table_routes(monitor),
-        _queue_route(monitor, queues),
+        _queue_route(monitor),
         Route("/metrics", _with_json_errors(metrics)),
         Route("/livez", live),
         Route("/readyz", _with_json_errors(ready)),
@@ -179,15 +187,18 @@ def _table_routes(monitor: ClusterMonitor) -> list[Route]:
     return [Route(f"/{each.__name__}", _with_json_errors(each)) for each in (tables, table)]
 
 
-def _queue_route(monitor: ClusterMonitor, queues: QueueMonitor) -> Route:
+def _queue_route(monitor: ClusterMonitor) -> Route:
     async def listed(_request: Request) -> Response:
         await monitor.snapshots()
-        listing = await monitor.listing()
-        groups = None if listing is None else listing.groups
-        found = [each.as_json() for each in await queues.poll(groups)]
-        return _JsonResponse(
-            {"queues": found, "problems": [queues.problem] if queues.problem else []}
-        )
+        counts = await monitor.backlogs()
+        problems = [
+            f"queue {name.removesuffix(QUEUE_GROUP_SUFFIX)}: {lag.problem}"
+            for name, lag in counts.lags.items()
+            if lag.problem and name.endswith(QUEUE_GROUP_SUFFIX)
+        ]
+        if await monitor.listing() is None:
+            problems = ["no leader responds"]
+        return _JsonResponse({"queues": [q.as_json() for q in counts.queues], "problems": problems})
 
     return Route("/queues", _with_json_errors(listed))
 

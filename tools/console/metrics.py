@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from math import isinf
 from typing import TYPE_CHECKING
 
+from corfu.backlog.statistics import RecordLag
 from corfu.escaping import escape_label
 from corfu.health import is_detached, is_retired, is_up
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
@@ -23,11 +24,11 @@ from corfu.tools.cli.reports.unit_status import chain_units
 from corfu.tools.mirror.status import MirrorStatus
 
 from .archive_metrics import archive_gauges
+from .backlogs import backlog_gauges
 from .gateway_metrics import kinesis_counters, kinesis_gauges, pulsar_counters, pulsar_gauges
 from .kafka_metrics import kafka_counters, kafka_gauges
 from .metric_types import Metric, Sample, single
 from .mirror_metrics import mirror_gauges
-from .queues import queue_gauges
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
@@ -76,6 +77,7 @@ def exposition(
     mirrors: Iterable[MirrorStatus] = (),
     queues: Iterable[QueueStatus] = (),
     own_expiry_s: int | None = None,
+    lags: Mapping[str, RecordLag] | None = None,
 ) -> str:
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
@@ -87,7 +89,7 @@ def exposition(
         *([] if kafka is None else kafka_gauges(kafka)),
         *archive_gauges(snapshot.archive, sizes, snapshot.backup),
         *mirror_gauges(list(mirrors)),
-        *queue_gauges(list(queues)),
+        *backlog_gauges(list(queues), lags or {}),
         *kinesis_gauges(snapshot.kinesis),
         *pulsar_gauges(snapshot.pulsar),
         _certificate_expiry(snapshot, own_expiry_s),

@@ -37,6 +37,7 @@ from corfu.tools.cli.clients.group_listing import (
     summary_json,
 )
 from corfu.tools.cli.clients.group_starts import passed_starts
+from corfu.tools.cli.clients.record_lag import NOT_COUNTED, lag_fields
 from corfu.tools.cli.clients.stream_stats import ReadBudget, StreamMeter, StreamReport
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
@@ -54,6 +55,7 @@ from corfu.tools.cli.reports.status_reports import report_json
 from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus
 from corfu.types import Address, ClusterId, Offset
 
+from .backlogs import BacklogMonitor
 from .metrics import Listing
 
 if TYPE_CHECKING:
@@ -114,6 +116,7 @@ class ClusterMonitor:
         self._mirror_monitor: MirrorMonitor | None = None
         self._mirrors: list[MirrorStatus] = []
         self._mirrors_until = 0.0
+        self._backlogs = BacklogMonitor(self.log)
 
     async def snapshots(self) -> tuple[ClusterSnapshot, ...]:
         """Return the recent snapshots, oldest first. The newest is less than a second old.
@@ -230,6 +233,12 @@ class ClusterMonitor:
                 self._kafka_until = time.monotonic() + _FRESH_S
             return self._kafka
 
+    async def backlogs(self) -> BacklogMonitor:
+        """Return the job counts of the queues, and the lag of the native groups in records."""
+        listing = await self.listing()
+        await self._backlogs.poll(None if listing is None else listing.groups)
+        return self._backlogs
+
     async def groups(self) -> GroupListing:
         """Return the groups of both kinds.
 
@@ -239,7 +248,8 @@ class ClusterMonitor:
         trim_mark = (await self.snapshots())[-1].health.best.trim_mark
         if (listing := await self.listing()) is None:
             raise CommandError("no leader responds", Status.UNAVAILABLE)
-        return GroupListing(listing.groups, trim_mark, await self.kafka(), listing.passed)
+        lags = (await self.backlogs()).lags
+        return GroupListing(listing.groups, trim_mark, await self.kafka(), listing.passed, lags)
 
     async def group(self, name: str, kind: str) -> dict[str, Any]:
         """Return one group as `corfu group show -o json` prints it.
@@ -250,7 +260,8 @@ class ClusterMonitor:
         if kind == NATIVE:
             groups = GroupClient(await self.log())
             if info := await groups.find(name):
-                return group_json(info, await groups.passed_starts([info.summary]))
+                lag = lag_fields((await self.backlogs()).lags.get(name, NOT_COUNTED))
+                return group_json(info, await groups.passed_starts([info.summary])) | lag
         elif kind == KAFKA:
             listing = await self.groups()
             if listing.problem:
@@ -310,6 +321,7 @@ class ClusterMonitor:
 
     async def close(self) -> None:
         """Close the log client and the pollers."""
+        await self._backlogs.close()
         await self._close_log()
         await self._gateways.close()
         await self._poller.close()

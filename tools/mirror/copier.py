@@ -48,9 +48,11 @@ from .state import (
     GROUP_PREFIX,
     HEARTBEAT_S,
     KAFKA_PREFIX,
+    LETTERS_PREFIX,
     PARKED_PREFIX,
     PASSED_PREFIX,
     PULSAR_PREFIX,
+    REPLAYED_PREFIX,
     MirroredGroup,
     MirrorSpec,
     MirrorState,
@@ -238,6 +240,7 @@ class Mirror:
                 {k: v for k, v in decode_queues(store.rows).items() if k == own}, limit
             )
         await store.replace_rows((PARKED_PREFIX, PASSED_PREFIX, CURSOR_PREFIX, PULSAR_PREFIX), rows)
+        await store.replace_rows((REPLAYED_PREFIX, LETTERS_PREFIX), snapshot.letter_rows)
         await self._store_groups(snapshot.groups)
         if snapshot.kafka is not None:
             await store.replace_rows((KAFKA_PREFIX,), snapshot.kafka.rows(limit))

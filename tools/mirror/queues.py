@@ -26,6 +26,7 @@ from corfu.tables import read_rows
 from corfu.transactions import Transaction
 from corfu.types import Position
 
+from .dead_letters import promoted_letter_rows
 from .groups import create_group, cursors_by_slot
 from .positions import records_at
 from .promoted import POSITIONS_DELETED, FencedWrite, PromotedGroup, PromotedMirror
@@ -133,15 +134,15 @@ async def promote_queue(
     )
     await create_group(log, own, streams, [(0, GROUP_SLOTS, cursor)])
     table = internal_table(log, _table_name(own))
+    letter_rows = await promoted_letter_rows(mirror, name)
 
     async def reset(tx: Transaction) -> None:
         rows = dict(await tx.items(table))
         write_rows(tx, table, reset_ranges(rows, cursor, log.internals.tables.offset + 1).rows)
 
     def parked_rows(fence: bytes) -> list[Row]:
-        return encode_parked(
-            b"", QueueWrite(QueueCursor(cursor, int.from_bytes(fence)), {**parked}, [], 0)
-        )
+        jobs = QueueWrite(QueueCursor(cursor, int.from_bytes(fence)), {**parked}, [], 0)
+        return [*letter_rows.items(), *encode_parked(b"", jobs)]
 
     write = FencedWrite((table, FENCE_KEY), reset, table, parked_rows)
     return await mirror.complete("group", name, [PromotedGroup(own, True, problem)], write)

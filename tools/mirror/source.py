@@ -12,6 +12,7 @@ from corfu.table_reader import Rows
 from corfu.types import Offset, StreamId
 
 from .catalogs import CatalogReader, Catalogs
+from .dead_letters import read_letter_rows
 from .groups import groups_reading, read_groups
 from .kafka_groups import KafkaGroupReader, KafkaPositions, groups_of
 from .kafka_state import KafkaState
@@ -29,6 +30,7 @@ class SourceSnapshot(NamedTuple):
         other_groups: The native groups of the streams that are not mirrored.
         queues: The mirrored queues, and the Pulsar subscriptions.
         pulsar_rows: The other state rows of Pulsar topics.
+        letter_rows: The rows about the queues' dead letters.
         kafka: The positions of Kafka groups and partitions; None if the stored ones must stay.
         kafka_groups: The names of the Kafka groups of the streams.
         kafka_problem: Why the state of the Kafka gateways is unknown, or "".
@@ -41,6 +43,7 @@ class SourceSnapshot(NamedTuple):
     other_groups: list[str]
     queues: dict[QueueName, MirroredQueue]
     pulsar_rows: Rows
+    letter_rows: Rows
     kafka: KafkaPositions | None
     kafka_groups: list[str]
     kafka_problem: str
@@ -72,8 +75,10 @@ class SourceReader:
         log, spec, states = self._log, self._spec, {}
         groups = await read_groups(log, spec)
         queues, pulsar_rows = await self._subscriptions.read(self._ids)
+        letter_rows: Rows = {}
         for name, group in groups.items():
             if name.endswith(QUEUE_GROUP_SUFFIX):
+                letter_rows |= await read_letter_rows(log, name, spec.streams)
                 queues[NO_TOPIC, name.encode()] = await read_queue(log, name, group)
         if await log.archive.is_on(fresh=False):
             found = await log.archive.states_of([*self._ids.values()], request_deadline(log))
@@ -84,6 +89,7 @@ class SourceReader:
             [each.name for each in readers if each.name not in spec.groups],
             queues,
             pulsar_rows,
+            letter_rows,
             await self._kafka_groups.read(with_groups=options.kafka_groups),
             groups_of(self.kafka.state, spec.streams),
             self.kafka.problem,

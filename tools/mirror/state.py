@@ -26,6 +26,7 @@ OPTIONS_KEY, DIFFERENCES_KEY, OFFSETS_KEY = b"options", b"differences", b"offset
 # `row_key` completes these prefixes.
 STREAM_PREFIX, CATALOG_PREFIX = b"stream:", b"catalog:"
 CURSOR_PREFIX, PARKED_PREFIX, PASSED_PREFIX = b"cursor:", b"parked:", b"passed:"
+LETTERS_PREFIX, REPLAYED_PREFIX = b"letters:", b"replayed:"
 KAFKA_PREFIX, PULSAR_PREFIX = b"kafka:", b"pulsar:"
 FENCE_PREFIX, PROMOTED_PREFIX = b"fence:", b"promoted:"
 

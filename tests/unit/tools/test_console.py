@@ -159,6 +159,17 @@ def kafka_series(lag, offsets):
     ("series", "firing"),
     [
         ({"corfu_reachable": "1x20", "corfu_live_chains": "1x20"}, None),
+        ({'corfu_queue_oldest_due_seconds{queue="q"}': "0+60x20"}, 'alertname="CorfuQueueBehind"'),
+        ({'corfu_queue_dead_jobs{queue="q"}': "3x10 4x10"}, 'alertname="CorfuQueueDeadLetters"'),
+        ({'corfu_queue_dead_jobs{queue="q"}': "3x20"}, None),
+        ({'corfu_group_lag_seconds{group="q.queue"}': "900x20"}, 'alertname="CorfuGroupBehind"'),
+        (
+            {
+                'corfu_group_lag_seconds{group="q.queue"}': "900x20",
+                'corfu_queue_workers{queue="q"}': "0x20",
+            },
+            None,
+        ),
         ({"corfu_reachable": "1x10 0x10"}, 'alertname="CorfuUnreachable",severity="critical"'),
         ({"corfu_live_chains": "1x10 0x10"}, 'alertname="CorfuNoLiveChain",severity="critical"'),
         ({'up{job="corfu"}': "1x10 0x10"}, 'alertname="CorfuConsoleDown",severity="critical"'),

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from corfu.backlog.statistics import RecordLag
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
 from corfu.messages import NO_MEMBER, GroupIs, GroupSummary, MemberId, name_problem
@@ -17,6 +18,7 @@ from corfu.types import Offset
 
 from .group_client import GroupClient, no_such_group
 from .group_starts import PassedStart
+from .record_lag import NOT_COUNTED, lag_fields
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewaySnapshot, KafkaGroupStatus
@@ -38,6 +40,8 @@ class GroupListing:
     gateways: GatewaySnapshot | None
     passed: Mapping[str, PassedStart] = field(default_factory=dict)
     """The native groups whose unread records a stream has deleted."""
+    lags: Mapping[str, RecordLag] = field(default_factory=dict)
+    """The lag in records of the native groups that were counted."""
 
     @property
     def kafka(self) -> Sequence[KafkaGroupStatus]:
@@ -56,7 +60,11 @@ class GroupListing:
 
     def as_json(self) -> list[dict[str, Any]]:
         """Return the summaries of all groups as JSON values, sorted by name."""
-        native = [summary_json(each, self.trim_mark, self.passed) for each in self.native]
+        native = [
+            summary_json(each, self.trim_mark, self.passed)
+            | lag_fields(self.lags.get(each.name, NOT_COUNTED))
+            for each in self.native
+        ]
         return sorted([*native, *map(kafka_summary_json, self.kafka)], key=lambda x: x["name"])
 
 
@@ -168,6 +176,8 @@ def kafka_summary_json(group: KafkaGroupStatus) -> dict[str, Any]:
         "streams": sorted({topic for topic, _ in group.lag or _partition_owners(group)}),
         "member_count": len(group.members),
         "lag_offsets": sum(group.lag.values()) if group.lag else None,
+        "lag_records": None,
+        "count_problem": None,
         "state": group.state,
         "protocol": group.kind,
     }

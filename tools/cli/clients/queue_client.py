@@ -3,62 +3,65 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Mapping
+import math
+from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
+from corfu.backlog.queue_lookup import queue_info
+from corfu.backlog.statistics import QueueStats, queue_stats
 from corfu.client.directory import nearest
 from corfu.client.log_client import LogClient
 from corfu.messages import QUEUE_GROUP_SUFFIX, QUEUE_PREFIX, GroupIs, GroupSummary
 from corfu.queues.context import queue_group
 from corfu.queues.ranges import UNSET, parked_records, stored_ranges
-from corfu.queues.state import Unfinished
 from corfu.queues.table import QueueTable
+from corfu.queues.view import QueueView
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.position_json import position_fields
 from corfu.types import Position
 
 from .group_client import GroupClient
+from .record_lag import time_shares
 
 Progress = Callable[[int, int], None]
 """Receives the number of rows that are deleted so far, and their total."""
+
+
+class ParkedJob(NamedTuple):
+    """A job with a row, and the live worker that is running it, if any."""
+
+    position: Position
+    due: float
+    deliveries: int
+    worker: int | None
 
 
 class QueueStatus(NamedTuple):
     """The status of one queue.
 
     Attributes:
-        group: The consumer group of its workers, which has the lag of the jobs not yet parked.
-        parked: The number of unfinished jobs below the cursors.
-        delayed: How many of those are not yet due.
+        group: The consumer group of its workers.
+        problem: Why the counts in `stats` are only lower bounds, or "".
+        parked: The number of unfinished jobs that have rows.
         retried: How many of those have had a delivery that counts as a try.
         dropped: The number of jobs whose records were deleted while they were parked.
-        first_due: The parked jobs that are due first.
+        first_due: Some parked jobs: the running ones, and then those that are due first.
     """
 
     name: str
     group: GroupSummary
+    stats: QueueStats
+    problem: str
+    dead_streams: list[str]
     parked: int
-    delayed: int
     retried: int
     dropped: int
-    first_due: list[tuple[Position, Unfinished]]
+    first_due: list[ParkedJob]
 
-    @classmethod
-    def of(
-        cls, group: GroupSummary, rows: Mapping[bytes, bytes], now: float, jobs_max: int = 0
-    ) -> QueueStatus:
-        """Summarize a queue's rows as of the Unix time `now`. Raises WireError."""
-        ranges = stored_ranges(rows)
-        parked, _ = parked_records(rows, ranges)
-        return cls(
-            group.name.removesuffix(QUEUE_GROUP_SUFFIX),
-            group,
-            len(parked),
-            sum(each.due > now for each in parked.values()),
-            sum(each.deliveries > 0 for each in parked.values()),
-            sum(each.dropped for each in ranges),
-            heapq.nsmallest(jobs_max, parked.items(), key=lambda job: (job[1].due, job[0])),
-        )
+    @property
+    def delayed(self) -> int:
+        """The number of jobs that are not yet due."""
+        return self.stats.delayed
 
     def as_json(self) -> dict[str, object]:
         """Return the summary that `corfu queue ls -o json` prints."""
@@ -69,8 +72,14 @@ class QueueStatus(NamedTuple):
             **position_fields(self.group.cursor, "cursor"),
             "lag_offsets": self.group.lag_offsets,
             "lag_s": self.group.lag_ms / 1000,
-            "parked": self.parked,
+            "waiting": self.stats.waiting,
+            "running": self.stats.running,
             "delayed": self.delayed,
+            "dead": self.stats.dead,
+            "oldest_due_s": self.stats.oldest_due_s,
+            "count_problem": self.problem or None,
+            "dead_streams": self.dead_streams,
+            "parked": self.parked,
             "retried": self.retried,
             "dropped": self.dropped,
         }
@@ -92,17 +101,40 @@ async def queue_names(log: LogClient) -> list[str]:
     return sorted(filter(None, names))
 
 
-async def queue_status(log: LogClient, group: GroupSummary, jobs_max: int = 0) -> QueueStatus:
-    """Return the status of the queue of a group. The log keeps the queue's rows in memory."""
-    rows = await QueueTable(
-        log.internals, group.name.removesuffix(QUEUE_GROUP_SUFFIX), "skip"
-    ).rows()
-    return QueueStatus.of(group, rows, log.internals.wall_time(), jobs_max)
+async def queue_status(
+    log: LogClient, group: GroupSummary, jobs_max: int = 0, seconds: float = math.inf
+) -> QueueStatus:
+    """Return the status of the queue of a group. Its records are counted for about `seconds`."""
+    queue = await queue_info(log.internals, group.name.removesuffix(QUEUE_GROUP_SUFFIX))
+    view = await queue.table.view()
+    from_rows = (
+        queue.letters(view).streams,
+        len(view.parked),
+        sum(each.deliveries > 0 for each in view.parked.values()),
+        sum(each.dropped for each in view.ranges),
+        _first_jobs(view, queue.group.members, jobs_max),
+    )
+    stats, problem = await queue_stats(log.internals, queue, log.internals.now() + seconds)
+    return QueueStatus(queue.name, group, stats, problem, *from_rows)
 
 
-async def list_queues(log: LogClient, groups: Iterable[GroupSummary]) -> list[QueueStatus]:
+def _first_jobs(view: QueueView, workers: Collection[int], count: int) -> list[ParkedJob]:
+    running = {position: each for each in workers for position in view.held.get(each, ())}
+    jobs = view.parked
+    first = heapq.nsmallest(count, jobs, key=lambda at: (at not in running, jobs[at].due, at))
+    return [ParkedJob(at, jobs[at].due, jobs[at].deliveries, running.get(at)) for at in first]
+
+
+async def list_queues(
+    log: LogClient, groups: Iterable[GroupSummary], seconds: float = math.inf
+) -> list[QueueStatus]:
     """Return the status of the queues among some groups, sorted by name."""
-    found = [await queue_status(log, g) for g in groups if await queue_of_group(log, g.name)]
+    queues = [each for each in groups if await queue_of_group(log, each.name)]
+    for each in queues:
+        # Loading the tables must not use up the time for the counts.
+        await QueueTable(log.internals, each.name.removesuffix(QUEUE_GROUP_SUFFIX), "skip").view()
+    shares = time_shares(log, queues, seconds)
+    found = [await queue_status(log, group, seconds=share) for group, share in shares]
     return sorted(found, key=lambda each: each.name)
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from corfu.backlog.statistics import RecordLag
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text
 from corfu.escaping import escape_name
@@ -27,11 +29,14 @@ from corfu.tools.cli.clients.group_listing import (
 )
 from corfu.tools.cli.clients.group_starts import PassedStart
 from corfu.tools.cli.clients.queue_client import queue_of_group
+from corfu.tools.cli.clients.record_lag import count_text, lag_fields, record_lags
 from corfu.tools.cli.common.arguments import PLACE, PlaceArgument, position_of
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
+from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.position_json import position_fields
+from corfu.tools.cli.common.progress import spinner
 from corfu.tools.cli.common.tables import (
     counted,
     name_cell,
@@ -44,11 +49,13 @@ from corfu.types import Offset, Position
 
 from .group_options import (
     ResetTarget,
+    count_option,
     cursor_for,
     execute_change,
     lag_text,
     reset_target_option,
     run_with_groups,
+    warn_if_incomplete,
 )
 
 if TYPE_CHECKING:
@@ -96,18 +103,25 @@ _kind_option = click.option(
 
 @group.command(epilog="\b\nExamples:\n  corfu group ls\n  corfu group ls --kind kafka -o json")
 @_kind_option
+@count_option
+@dictionary_option
 @common_options
-def ls(kind: str | None, opts: CommonOptions) -> None:
+def ls(kind: str | None, count_s: int, opts: CommonOptions) -> None:
     """List the native and Kafka consumer groups with their lag.
 
     A native group's lag is the distance from its oldest unprocessed record to the tail, in time and
-    in offsets of the whole log. Members report once a second, so a busy group lags by one or two
-    seconds.
+    in offsets of the whole log. Its lag in records counts the unprocessed records of its own
+    streams. Members report once a second, so a busy group lags by one or two seconds.
 
     A Kafka group's lag is the sum of the offsets from its commits to the ends of the partitions. It
     is read from the log, so no gateway has to be running.
     """
-    listing = opts.run(lambda log: list_groups(log, kind))
+
+    async def find(log: LogClient) -> GroupListing:
+        found = await list_groups(log, kind)
+        return replace(found, lags=await _count(log, found.native, count_s))
+
+    listing = opts.run(find)
     if opts.as_json:
         click.echo(json.dumps(listing.as_json()))
     elif listing.native or listing.kafka:
@@ -120,12 +134,25 @@ def ls(kind: str | None, opts: CommonOptions) -> None:
         warn(listing.problem)
 
 
+async def _count(
+    log: LogClient, groups: Sequence[GroupSummary], seconds: float
+) -> dict[str, RecordLag]:
+    with spinner("counting records"):
+        lags = await record_lags(log, groups, seconds)
+    for name, lag in lags.items():
+        warn_if_incomplete(f"group {name}", lag.problem)
+    return lags
+
+
 def _print_listing(listing: GroupListing) -> None:
-    native = plain_table("group", "streams", "members", "cursor", "lag", "oldest in progress")
+    native = plain_table(
+        "group", "streams", "members", "cursor", "lag", "lag in records", "oldest in progress"
+    )
     for each in listing.native:
         native.add_row(
             *(each.name, ", ".join(each.streams), str(each.members), str(each.cursor)),
             lag_text(each.lag_offsets, each.lag_ms),
+            count_text(*listing.lags[each.name]),
             duration_text(each.in_progress_ms / 1000) if each.in_progress_ms >= 1000 else "",
         )
     kafka = plain_table("Kafka group", "topics", "members", "state", "lag")
@@ -153,8 +180,10 @@ def _print_listing(listing: GroupListing) -> None:
 )
 @click.argument("name", shell_complete=complete_group)
 @_kind_option
+@count_option
+@dictionary_option
 @common_options
-def show(name: str, kind: str | None, opts: CommonOptions) -> None:
+def show(name: str, kind: str | None, count_s: int, opts: CommonOptions) -> None:
     """Show a group's members, and its lag in each slot range or Kafka partition.
 
     If a native group and a Kafka group have the same name, add --kind kafka for the second.
@@ -162,16 +191,21 @@ def show(name: str, kind: str | None, opts: CommonOptions) -> None:
 
     async def find(
         groups: GroupClient,
-    ) -> tuple[GroupIs | KafkaGroupStatus, dict[str, PassedStart]]:
+    ) -> tuple[GroupIs | KafkaGroupStatus, dict[str, PassedStart], dict[str, RecordLag]]:
         info = await find_group(groups.log, name, kind)
-        return info, await groups.passed_starts([info.summary] if isinstance(info, GroupIs) else [])
+        native = [info.summary] if isinstance(info, GroupIs) else []
+        return info, await groups.passed_starts(native), await _count(groups.log, native, count_s)
 
-    info, passed = run_with_groups(opts, find)
-    details = group_json(info, passed) if isinstance(info, GroupIs) else kafka_group_json(info)
+    info, passed, lags = run_with_groups(opts, find)
+    details = (
+        group_json(info, passed) | lag_fields(lags[name])
+        if isinstance(info, GroupIs)
+        else kafka_group_json(info)
+    )
     if opts.as_json:
         click.echo(json.dumps(details))
     elif isinstance(info, GroupIs):
-        _print_group(info, passed)
+        _print_group(info, passed, lags[name])
     else:
         _print_kafka_group(details)
 
@@ -214,14 +248,15 @@ def _slots_text(first: int, end: int) -> str:
     return {0: "none (leaving)", 1: str(first)}.get(end - first, f"{first}-{end - 1}")
 
 
-def _print_group(info: GroupIs, passed: Mapping[str, PassedStart]) -> None:
+def _print_group(info: GroupIs, passed: Mapping[str, PassedStart], records: RecordLag) -> None:
     from rich.markup import escape
 
     summary = info.summary
     click.echo(
         f"group {summary.name} reads {', '.join(summary.streams)}; "
         f"{counted(summary.members, 'member')}; "
-        f"lag: {lag_text(summary.lag_offsets, summary.lag_ms)}"
+        f"lag: {lag_text(summary.lag_offsets, summary.lag_ms)}; "
+        f"lag in records: {count_text(*records)}"
     )
     _warn_if_trimmed(summary, info.trim_mark, passed)
     members = plain_table("member", "assigned slots", "last heartbeat")

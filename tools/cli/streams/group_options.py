@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import click
 
+from corfu.backlog.counter import STILL_COUNTING
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text
 from corfu.messages import GroupIs
@@ -14,6 +15,7 @@ from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.arguments import parse_place, parse_time, position_of
 from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.runner import Result
 from corfu.tools.cli.common.tables import counted
@@ -46,6 +48,24 @@ def execute_change(
 def lag_text(offsets: int, lag_ms: int) -> str:
     """Describe a lag in offsets and in time."""
     return f"{counted(offsets, 'offset')}, {duration_text(lag_ms / 1000)}" if offsets else "none"
+
+
+count_option = click.option(
+    "--count-for",
+    "count_s",
+    type=click.IntRange(0, 86_400),
+    default=5,
+    show_default=True,
+    metavar="SECONDS",
+    help="Read backlogs for at most this long. Unfinished counts are marked with +.",
+)
+
+
+def warn_if_incomplete(subject: str, problem: str) -> None:
+    """Explain why the counts of a group or a queue are lower bounds, if they are."""
+    if problem:
+        why = "raise --count-for to finish it" if problem == STILL_COUNTING else problem
+        warn(f"the count of {subject} is a lower bound: {why}")
 
 
 ResetTarget = str | Position | float

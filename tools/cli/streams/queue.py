@@ -1,4 +1,4 @@
-"""`corfu queue`: show work queues and their unfinished jobs, and reset and remove them."""
+"""`corfu queue`: show work queues and their jobs, and reset and remove them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import click
 from corfu.display import duration_text
 from corfu.errors import AccessError
 from corfu.keys import Role
-from corfu.messages import GROUP_SLOTS, GroupIs
+from corfu.messages import GroupIs
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.queue_client import (
     Progress,
@@ -23,7 +23,9 @@ from corfu.tools.cli.clients.queue_client import (
     remove_queue,
     reset_queue,
 )
+from corfu.tools.cli.clients.record_lag import count_text
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
+from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import own_key
 from corfu.tools.cli.common.position_json import position_fields
@@ -40,12 +42,16 @@ from corfu.types import Position
 
 from .group_options import (
     ResetTarget,
+    count_option,
     cursor_for,
     execute_change,
-    lag_text,
     reset_target_option,
     run_with_groups,
+    warn_if_incomplete,
 )
+from .queue_jobs import cancel, replay
+
+_STATES = ("waiting", "running", "delayed", "dead")
 
 
 @click.group(
@@ -54,6 +60,8 @@ from .group_options import (
 Examples:
   corfu queue ls
   corfu queue show mailer
+  corfu queue cancel mailer 1742.3
+  corfu queue replay mailer
   corfu queue reset mailer --to -1h --dry-run
   corfu queue rm trial
 
@@ -61,39 +69,46 @@ A queue is created by its first worker: log.queue(NAME, streams=[...]).
 """
 )
 def queue() -> None:
-    """Show work queues and their unfinished jobs, and reset or remove them."""
+    """Show and manage work queues, their jobs and their dead letters."""
+
+
+queue.add_command(cancel)
+queue.add_command(replay)
 
 
 @queue.command(epilog="\b\nExamples:\n  corfu queue ls\n  corfu queue ls -o json")
+@count_option
+@dictionary_option
 @common_options
-def ls(opts: CommonOptions) -> None:
-    """List the work queues with their lag and their parked jobs.
+def ls(count_s: int, opts: CommonOptions) -> None:
+    """List the work queues with the numbers of their jobs.
 
-    The lag is the distance from the queue's cursor to the tail, as for a group. A parked job is an
-    unfinished one below the cursor: it is delayed, waits for a retry, or is still in progress.
-    Dropped jobs were deleted by retention while they were parked.
+    A waiting job is due, but no live worker has claimed it. A delayed job is not yet due. Dead jobs
+    are the dead letters that have not been replayed. "oldest due" is the time since the oldest
+    waiting job became due. No worker has to be running.
     """
 
     async def find(groups: GroupClient) -> list[QueueStatus]:
-        return await list_queues(groups.log, await groups.all())
+        return await list_queues(groups.log, await groups.all(), count_s)
 
-    queues = run_with_groups(opts, find)
+    with spinner("counting jobs"):
+        queues = run_with_groups(opts, find)
     if opts.as_json:
         click.echo(json.dumps([each.as_json() for each in queues]))
     elif not queues:
         click.echo("there is no queue yet: log.queue(NAME, streams=[...]) creates one", err=True)
     else:
-        table = plain_table(
-            "queue", "streams", "workers", "lag", "parked", "delayed", "retried", "dropped"
-        )
+        table = plain_table("queue", "streams", "workers", *_STATES, "oldest due", "dropped")
         for each in queues:
-            group, counts = each.group, (each.parked, each.delayed, each.retried, each.dropped)
             table.add_row(
-                *(each.name, ", ".join(group.streams), str(group.members)),
-                lag_text(group.lag_offsets, group.lag_ms),
-                *(f"{count:,}" for count in counts),
+                *(each.name, ", ".join(each.group.streams), str(each.group.members)),
+                *(count_text(getattr(each.stats, state), each.problem) for state in _STATES),
+                duration_text(each.stats.oldest_due_s) if each.stats.waiting else "",
+                f"{each.dropped:,}",
             )
         table_console().print(table)
+    for each in queues:
+        warn_if_incomplete(f"queue {each.name}", each.problem)
 
 
 @queue.command(
@@ -106,47 +121,62 @@ def ls(opts: CommonOptions) -> None:
     default=20,
     show_default=True,
     metavar="N",
-    help="List the N parked jobs that are due first.",
+    help="List up to N of the jobs that workers have started or found delayed.",
 )
+@count_option
+@dictionary_option
 @common_options
-def show(name: str, jobs: int, opts: CommonOptions) -> None:
-    """Show a queue's workers and its parked jobs."""
-    info, status = run_with_groups(opts, lambda groups: _find(groups, name, jobs))
+def show(name: str, jobs: int, count_s: int, opts: CommonOptions) -> None:
+    """Show a queue's counts, its workers, and its running, delayed and retried jobs."""
+    with spinner("counting jobs"):
+        info, status = run_with_groups(opts, lambda groups: _find(groups, name, jobs, count_s))
+    warn_if_incomplete(f"queue {name}", status.problem)
+    names: dict[int | None, str] = {each.member: each.label for each in info.members}
     if not opts.as_json:
-        _print_queue(info, status)
+        _print_queue(info, status, names)
         return
     workers = [
         {"name": each.label, "slots": each.target._asdict(), "silent_s": each.silent_ms / 1000}
         for each in info.members
     ]
     parked = [
-        {**position_fields(position), "due": job.due or None, "deliveries": job.deliveries}
-        for position, job in status.first_due
+        {
+            **position_fields(position),
+            "due": due or None,
+            "deliveries": deliveries,
+            "worker": names.get(worker),
+        }
+        for position, due, deliveries, worker in status.first_due
     ]
     click.echo(json.dumps({**status.as_json(), "workers": workers, "jobs": parked}))
 
 
-async def _find(groups: GroupClient, name: str, jobs: int = 0) -> tuple[GroupIs, QueueStatus]:
+async def _find(
+    groups: GroupClient, name: str, jobs: int = 0, count_s: float = 0
+) -> tuple[GroupIs, QueueStatus]:
     info = await find_queue(groups, name)
-    return info, await queue_status(groups.log, info.summary, jobs)
+    return info, await queue_status(groups.log, info.summary, jobs, count_s)
 
 
-def _print_queue(info: GroupIs, status: QueueStatus) -> None:
-    group, now = info.summary, time.time()
+def _print_queue(info: GroupIs, status: QueueStatus, names: dict[int | None, str]) -> None:
+    group, stats, now = info.summary, status.stats, time.time()
+    counts = (f"{count_text(getattr(stats, state), status.problem)} {state}" for state in _STATES)
+    dead = f"; dead letters in {', '.join(status.dead_streams)}" if status.dead_streams else ""
+    oldest = f"; the oldest has been due for {duration_text(stats.oldest_due_s)}"
     click.echo(
         f"queue {status.name} reads {', '.join(group.streams)}; {counted(group.members, 'worker')}"
-        f"; cursor {group.cursor}; lag: {lag_text(group.lag_offsets, group.lag_ms)}\n"
-        f"{counted(status.parked, 'parked job')}: {status.delayed:,} delayed, {status.retried:,} "
-        f"retried; {status.dropped:,} dropped by retention"
+        f"; cursor {group.cursor}{dead}\n"
+        f"jobs: {', '.join(counts)}{oldest if stats.waiting else ''}\n"
+        f"{status.retried:,} retried; {status.dropped:,} dropped by retention"
     )
-    workers = plain_table("worker", "share of the jobs", "last heartbeat")
+    workers = plain_table("worker", "last heartbeat")
     for each in info.members:
-        share = (each.target.end - each.target.first) / GROUP_SLOTS
-        workers.add_row(name_cell(each.label), f"{share:.0%}", f"{each.silent_ms / 1000:.1f} s ago")
-    jobs = plain_table("parked job", "due", "tries used")
-    for position, job in status.first_due:
-        due = f"in {duration_text(job.due - now)}" if job.due > now else "now"
-        jobs.add_row(str(position), due, f"{job.deliveries:,}")
+        workers.add_row(name_cell(each.label), f"{each.silent_ms / 1000:.1f} s ago")
+    jobs = plain_table("job", "state", "tries used", "worker")
+    for position, due, deliveries, worker in status.first_due:
+        state = f"due in {duration_text(due - now)}" if due > now else "waiting"
+        state = state if worker is None else "running"
+        jobs.add_row(str(position), state, f"{deliveries:,}", name_cell(names.get(worker, "")))
     print_sections(workers, jobs)
     if jobs.rows and (more := status.parked - len(status.first_due)):
         click.echo(f"and {more:,} more: raise --jobs to list them")

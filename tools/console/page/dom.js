@@ -96,3 +96,6 @@ export function when(date) {
   const time = `${two(date.getHours())}:${two(date.getMinutes())}:${two(date.getSeconds())}`;
   return `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())} ${time}`;
 }
+
+// A count, which is only a lower bound if there is a problem.
+export const lowerBound = (count, problem) => (problem ? el("span", { textContent: `${number(count)}+`, title: problem }) : number(count));

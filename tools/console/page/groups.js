@@ -1,7 +1,7 @@
 // Native and Kafka consumer groups with their lag. The selected group also shows members and partitions.
 
 import { getJson, href, poll, route } from "./api.js";
-import { $, duration, el, link, messages, number, plainTable, row, tiles, visible } from "./dom.js";
+import { $, duration, el, link, lowerBound, messages, number, plainTable, row, tiles, visible } from "./dom.js";
 import { sortableTable } from "./table.js";
 
 const BEHIND_S = 10;
@@ -55,6 +55,12 @@ const COLUMNS = [
     cell: (each) => each.streams.map((stream) => link(stream, href("records", { stream }), "tag")),
   },
   { title: "members", isNumber: true, sortKey: (each) => each.member_count, cell: (each) => [number(each.member_count)] },
+  {
+    title: "lag in records",
+    isNumber: true,
+    sortKey: (each) => each.lag_records,
+    cell: (each) => (each.lag_records === null ? [] : [lowerBound(each.lag_records, each.count_problem)]),
+  },
   {
     title: "lag in offsets",
     isNumber: true,

@@ -1,11 +1,17 @@
 // The list of work queues. Each links to the consumer group of its workers.
 
 import { getJson, href, poll } from "./api.js";
-import { $, duration, link, messages, number } from "./dom.js";
+import { $, duration, link, lowerBound, messages, number } from "./dom.js";
 import { sortableTable } from "./table.js";
 
 const countColumn = (title, field) => ({
   title, isNumber: true, sortKey: (each) => each[field], cell: (each) => [number(each[field])],
+});
+
+const streamsColumn = (title, field) => ({
+  title,
+  sortKey: (each) => each[field].join(),
+  cell: (each) => each[field].map((stream) => link(stream, href("records", { stream }), "tag")),
 });
 
 const showList = sortableTable("queues", [
@@ -14,14 +20,14 @@ const showList = sortableTable("queues", [
     sortKey: (each) => each.name,
     cell: (each) => [link(each.name, href("groups", { name: `${each.name}.queue`, kind: "native" }))],
   },
-  {
-    title: "streams",
-    sortKey: (each) => each.streams.join(),
-    cell: (each) => each.streams.map((stream) => link(stream, href("records", { stream }), "tag")),
-  },
+  streamsColumn("streams", "streams"),
   countColumn("workers", "worker_count"),
-  { title: "lag in time", isNumber: true, sortKey: (each) => each.lag_s, cell: (each) => [duration(each.lag_s)] },
-  ...["parked", "delayed", "retried", "dropped"].map((field) => countColumn(field, field)),
+  ...["waiting", "running", "delayed", "dead"].map((field) => ({
+    ...countColumn(field, field), cell: (each) => [lowerBound(each[field], each.count_problem)],
+  })),
+  { ...countColumn("oldest due", "oldest_due_s"), cell: (each) => (each.waiting ? [duration(each.oldest_due_s)] : []) },
+  ...["retried", "dropped"].map((field) => countColumn(field, field)),
+  streamsColumn("dead letters", "dead_streams"),
 ]);
 
 poll(({ view }) => view === "queues", async () => {

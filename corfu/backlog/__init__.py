@@ -1,0 +1,1 @@
+"""Counts the records that consumer groups and work queues have not finished."""

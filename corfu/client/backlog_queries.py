@@ -1,0 +1,70 @@
+"""The requests to the leader on which the count of a backlog is based."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from corfu.backend import Deletions, GroupCursors
+from corfu.client.archive import ArchiveClient
+from corfu.client.directory import DirectoryClient
+from corfu.errors import UnavailableError
+from corfu.messages import (
+    REMOVAL_VERSION,
+    DirectoryIs,
+    GetDirectory,
+    GetGroup,
+    GetGroupMapping,
+    GroupIs,
+    GroupMappingIs,
+    GroupRefusal,
+    GroupRefused,
+    PolicyOwner,
+    SlotMapping,
+    StreamState,
+)
+from corfu.types import RequestId, StreamId
+
+
+async def group_cursors(
+    directory: DirectoryClient, new_request: Callable[[], RequestId], name: str, deadline: float
+) -> GroupCursors | None:
+    """See `Backend.group_cursors`."""
+    doing, mapping = f"find group {name!r}", SlotMapping.STORED
+    info = await directory.ask(GetGroup(new_request(), name), deadline, doing)
+    if isinstance(info, GroupRefused) and info.reason is GroupRefusal.NO_GROUP:
+        return None
+    if not isinstance(info, GroupIs):
+        why = info.detail if isinstance(info, GroupRefused) else type(info).__name__
+        raise UnavailableError(f"cannot {doing}: the leader answered {why}")
+    if await directory.has_gateways(deadline):
+        leader = await directory.expect(DirectoryIs, GetDirectory(new_request()), deadline, doing)
+        # An older leader would not reply, and has no group that maps by key.
+        if leader.version >= REMOVAL_VERSION:
+            reply = await directory.ask(GetGroupMapping(new_request(), name), deadline, doing)
+            if not isinstance(reply, GroupMappingIs):
+                return None
+            mapping = reply.mapping.current
+    # The summary's cursor has skipped the offsets that hold no record of the group's streams.
+    lowest, ranges = info.summary.cursor, (each.slots for each in info.ranges)
+    cursors = [(range(each.first, each.end), max(each.cursor, lowest)) for each in ranges]
+    members = [each.member for each in info.members]
+    return GroupCursors(info.summary.streams, cursors, members, mapping)
+
+
+async def deletions(
+    archive: ArchiveClient, streams: Sequence[StreamId], deadline: float
+) -> Deletions:
+    """See `Backend.deletions`."""
+    if not await archive.is_on(fresh=False):
+        return Deletions({})
+    status, states = await archive.status(deadline), await archive.states_of(streams, deadline)
+    # Readers get a deleted record until the units have evicted it.
+    starts = {each.stream: min(each.start, status.trim_mark) for each in states}
+    if any(map(_deletes_above_start, states)):
+        return Deletions(starts, status.trim_mark, status.number)
+    return Deletions(starts)
+
+
+def _deletes_above_start(state: StreamState) -> bool:
+    is_topic = state.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED)
+    return state.policy.compacts or (is_topic and state.policy.size_bytes > 0)

@@ -1,0 +1,150 @@
+"""The job counts of queues and the lag of groups in records, for pages and metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from operator import attrgetter
+
+from corfu.backlog.counter import STILL_COUNTING
+from corfu.backlog.statistics import RecordLag
+from corfu.client.log_client import LogClient
+from corfu.errors import CorfuError
+from corfu.messages import GroupSummary
+from corfu.runtime.event_loop import background_task, wait_until_done
+from corfu.tools.cli.clients.queue_client import QueueStatus, queue_of_group, queue_status
+from corfu.tools.cli.clients.record_lag import NOT_COUNTED, record_lag
+from corfu.tools.cli.common.failure import CommandError
+
+from .metric_types import Metric
+
+_FRESH_S = 1.9
+_WAIT_S = 2.0
+"""After this time, a request gets the previous counts of the groups that are not yet done."""
+
+_COUNT_S = 1.0
+"""The time for one group in each round."""
+
+_PAUSE_PER_CPU_S = 3.0
+"""Counting takes at most a quarter of the console's time."""
+
+_UNATTENDED_S = 120.0
+"""An unfinished count continues for this long after the last request."""
+
+
+class BacklogMonitor:
+    """Counts all backlogs in rounds, in the background.
+
+    Attributes:
+        lags: The latest lag of each native group, including those of queues.
+    """
+
+    def __init__(
+        self,
+        log: Callable[[], Awaitable[LogClient]],
+        cpu_time: Callable[[], float] = time.process_time,
+    ) -> None:
+        self.lags: dict[str, RecordLag] = {}
+        self._log = log
+        self._cpu_time = cpu_time
+        self._groups: Sequence[GroupSummary] = ()
+        self._queues: dict[str, QueueStatus] = {}
+        self._round: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._fresh_until = self._requested_at = -math.inf
+
+    @property
+    def queues(self) -> list[QueueStatus]:
+        """The latest status of each queue, sorted by name."""
+        return sorted(self._queues.values(), key=attrgetter("name"))
+
+    async def poll(self, groups: Sequence[GroupSummary] | None) -> None:
+        """Bring the counts up to date. `groups` is None if no leader has listed them."""
+        if groups is None:
+            for name in self.lags:
+                self._set_problem(name, "no leader responds")
+            return
+        self._groups, self._requested_at = groups, asyncio.get_running_loop().time()
+        has_new = any(each.name not in self.lags for each in groups)
+        self.lags = {each.name: self.lags.get(each.name, NOT_COUNTED) for each in groups}
+        self._queues = {name: each for name, each in self._queues.items() if name in self.lags}
+        if has_new or self._requested_at >= self._fresh_until:
+            await wait_until_done(self._start_round(), _WAIT_S)
+
+    async def close(self) -> None:
+        """Stop counting."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._round is not None and self._round.cancel():
+            await asyncio.wait([self._round])
+
+    def _start_round(self) -> asyncio.Task[None]:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._round is None or self._round.done():
+            self._round = background_task(asyncio.get_running_loop(), self._count_all())
+        return self._round
+
+    async def _count_all(self) -> None:
+        loop, began_cpu_s = asyncio.get_running_loop(), self._cpu_time()
+        for group in sorted(self._groups, key=attrgetter("lag_offsets")):
+            try:
+                await self._count(await self._log(), group)
+            except (CommandError, CorfuError) as error:
+                self._set_problem(group.name, str(error))
+        pause_s = max(_FRESH_S, (self._cpu_time() - began_cpu_s) * _PAUSE_PER_CPU_S)
+        self._fresh_until = loop.time() + pause_s
+        is_unfinished = any(each.problem == STILL_COUNTING for each in self.lags.values())
+        if is_unfinished and loop.time() < self._requested_at + _UNATTENDED_S:
+            self._timer = loop.call_later(pause_s, self._start_round)
+
+    async def _count(self, log: LogClient, group: GroupSummary) -> None:
+        if await queue_of_group(log, group.name):
+            status = self._queues[group.name] = await queue_status(log, group, seconds=_COUNT_S)
+            lag = RecordLag(status.stats.waiting + status.stats.running, status.problem)
+        else:
+            lag = await record_lag(log, group, _COUNT_S)
+        self.lags[group.name] = lag
+
+    def _set_problem(self, group: str, problem: str) -> None:
+        self.lags[group] = self.lags.get(group, NOT_COUNTED)._replace(problem=problem)
+        if group in self._queues:
+            self._queues[group] = self._queues[group]._replace(problem=problem)
+
+
+_QUEUE_GAUGES = {
+    "waiting_jobs": ("stats.waiting", "Jobs that are due, and that no live worker has claimed."),
+    "running_jobs": ("stats.running", "Jobs that a live worker has claimed."),
+    "delayed_jobs": ("stats.delayed", "Jobs that are not yet due."),
+    "dead_jobs": ("stats.dead", "Dead letters that have not been replayed or deleted."),
+    "oldest_due_seconds": ("stats.oldest_due_s", "Time since the oldest waiting job became due."),
+    "workers": ("stats.workers", "Live workers of a queue."),
+    "parked_jobs": ("parked", "Unfinished jobs that have a row in the queue's table."),
+    "retried_jobs": ("retried", "Unfinished jobs that have used at least one try."),
+    "dropped_jobs": ("dropped", "Parked jobs whose records were deleted, since the queue began."),
+}
+"""The attribute of `QueueStatus` and the help text of each gauge."""
+
+
+def backlog_gauges(queues: Sequence[QueueStatus], lags: Mapping[str, RecordLag]) -> list[Metric]:
+    """Return the counts of each queue's jobs, and each group's lag in records."""
+    gauges: list[Metric] = [
+        (f"corfu_queue_{name}", text, [({"queue": q.name}, attrgetter(field)(q)) for q in queues])
+        for name, (field, text) in _QUEUE_GAUGES.items()
+    ]
+    groups = [({"group": name}, lag) for name, lag in lags.items()]
+    return [
+        *gauges,
+        (
+            "corfu_group_lag_records",
+            "Records of a group's streams that it has not committed.",
+            [(name, lag.records) for name, lag in groups if lag.records or not lag.problem],
+        ),
+        (
+            "corfu_group_count_complete",
+            "Whether the last count of a group's records, or of its queue's jobs, was complete.",
+            [(name, not lag.problem) for name, lag in groups],
+        ),
+    ]
