@@ -11,6 +11,7 @@ from corfu.queues.table import QueueTable
 from corfu.tools.mirror.state import MirrorSpec
 from tests.sim.archive import archive_test, read
 from tests.sim.backlog import counts, create_queue, finish_all, reject_all, take
+from tests.sim.backup import Restored, Source
 from tests.sim.mirrors import catch_up, mirror_test, promote
 from tests.sim.queues import ack_all, with_jobs, worker
 
@@ -186,3 +187,41 @@ async def test_busy_workers_do_not_starve_a_cancellation(scenario):
     for queue in queues:
         queue.stop()
     await workers
+
+
+@cluster_test
+async def test_job_of_a_killed_worker_is_waiting_and_can_be_cancelled(scenario):
+    log, jobs = await with_jobs(scenario, 1), []
+
+    async def work():
+        async with worker(await scenario.open_client(False)[0].open(timeout=20)) as queue:
+            jobs.extend(await take(queue, 1))
+            await asyncio.sleep(1000)
+
+    process = scenario.loop.group("worker")
+    process.run(asyncio.create_task, work())
+    await asyncio.sleep(3)
+    assert await counts(log) == (0, 1, 0, 0)
+    process.kill()
+    await asyncio.sleep(15)
+    assert await counts(log) == (1, 0, 0, 0)
+    assert await log.cancel_job("q", jobs[0].position)
+    assert await finish_all(log) == []
+
+
+def test_restored_queue_keeps_cancellations_and_replays():
+    async def write(source):
+        log = await with_jobs(source, 3)
+        records = await reject_all(log)
+        await log.replay_dead_letters("q", [e.position for e in await read(log, "dead")][:2])
+        assert await log.cancel_job("q", records[0].position)
+        return (await source.back_up()).end
+
+    async def check(restored):
+        log = await restored.log()
+        assert await counts(log) == (1, 0, 0, 1)
+        assert await log.replay_dead_letters("q") == 1
+        assert await finish_all(log) == [1, 2]
+
+    source = Source(archivers=0)
+    Restored(source, offset=source.play(write), archivers=0).play(check)
