@@ -205,14 +205,6 @@ BUGS = (
         options=gateway_options("gateway_stops"),
     ),
     Bug(
-        name="checkpoint-with-open-offsets",
-        broken="A checkpoint lacks the operations that replay had deferred.",
-        edits=(
-            edit(RecoveringReplayer, "_complete_copy", ("complete(copy, unapplied)", "planted()")),
-        ),
-        options=gateway_options("gateway_stops", stalled_writers=3),
-    ),
-    Bug(
         name="batch-overtakes-open-offset",
         broken="Replay applies a topic's batches before an open offset of the same topic.",
         edits=(

@@ -1,6 +1,7 @@
 """A Fetch does no work for the partitions that have not changed, and still reports every change."""
 
 import asyncio
+import cProfile
 import random
 
 import pytest
@@ -10,6 +11,7 @@ from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.handlers import fetch as fetching
 from corfu.gateway.kafka.handlers import idle_partitions
+from corfu.gateway.kafka.state.commands import CreateTopic
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_partitions import batch, batches_in
@@ -166,3 +168,33 @@ async def test_isolated_gateway_redirects_the_consumers_of_idle_partitions(scena
     scenario.network.isolate(host.address)
     await asyncio.sleep(4)
     assert (await fetch(line, {("t", 0): 0}))["t", 0].error_code is Code.NOT_LEADER_OR_FOLLOWER
+
+
+@pytest.mark.more
+@scenario_test()
+async def test_calls_for_a_record_are_independent_of_consumers_of_idle_topics(scenario):
+    await scenario.create("t")
+    gateway = scenario.gateways[0]
+    producer, consumer = gateway.connect(), gateway.connect()
+
+    async def count_calls(offsets):
+        with cProfile.Profile() as profile:
+            for offset in offsets:
+                fetched = fetch(consumer, {("t", 0): offset}, max_wait_ms=500)
+                await asyncio.gather(fetched, produce(producer, "t", 0))
+        return sum(e.callcount for e in profile.getstats() if "gateway/kafka/" in str(e.code))
+
+    await count_calls(range(5))
+    alone, names = await count_calls(range(5, 35)), [f"idle{n}" for n in range(1000)]
+    broker, waiting = gateway.gateway.broker, []
+    await asyncio.gather(
+        *[broker.write(CreateTopic(name, 100 + n, 1)) for n, name in enumerate(names)]
+    )
+    for name in names:
+        waiting.append(
+            asyncio.ensure_future(fetch(gateway.connect(), {(name, 0): 0}, max_wait_ms=3000))
+        )
+    await asyncio.sleep(1)
+    assert await count_calls(range(35, 65)) < 1.05 * alone
+    assert not any(each.done() for each in waiting)
+    await asyncio.gather(*waiting)

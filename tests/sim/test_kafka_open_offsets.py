@@ -3,6 +3,7 @@
 import asyncio
 from collections import defaultdict
 from contextlib import aclosing
+from functools import partial
 from itertools import count
 
 import pytest
@@ -11,13 +12,15 @@ from corfu.formats.disk_reserve import Reserve
 from corfu.formats.value import Value
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import open_offsets, replay
-from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.recovery import BrokerSettings, RecoveringReplayer
 from corfu.gateway.kafka.state.commands import ConfigureBroker, DeleteRecords, apply_entry
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.kafka import canonical_bytes
 from corfu.tools.lab.sim.kafka_transactions import Producer
 from corfu.types import State
+from tests.planted.planting import edit, plant
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.harness import as_test
 from tests.sim.kafka_partitions import batch, broker_of, consume, fetch, produce
@@ -76,7 +79,8 @@ async def replayed_in_order(log, packed, end):
 
 async def check_is_prefix(log, first, state):
     packed = canonical_bytes(state)
-    assert canonical_bytes(await replayed_in_order(log, first, state.at)) == packed
+    is_prefix = canonical_bytes(await replayed_in_order(log, first, state.at)) == packed
+    assert is_prefix
 
 
 async def requests_of(scenario):
@@ -258,6 +262,18 @@ async def test_deferred_batches_stay_below_the_floor(held):
 
 
 @held_test()
+async def test_checkpoint_includes_deferred_entries_without_pausing_replay(held):
+    end, checkpoints = held.broker.state.at, held.replayer.checkpoints
+    written = asyncio.ensure_future(held.replayer.checkpoint_now(Reserve.STATE))
+    assert await held.produce_other() == 1
+    held.release()
+    await written
+    assert checkpoints.pointer.at == end
+    stored = await checkpoints.read(checkpoints.pointer.last_part)
+    await check_is_prefix(held.log, held.first, stored)
+
+
+@held_test()
 async def test_checkpoint_ends_at_an_offset_that_stays_open(held):
     await held.replayer.checkpoint_now(Reserve.TRIM)
     checkpoints = held.replayer.checkpoints
@@ -307,3 +323,41 @@ async def test_entry_outside_its_token_makes_the_gateway_replay_from_the_checkpo
     writer.resume()
     await scenario.settled()
     await check_is_prefix(await scenario.log(), first, broker.state)
+
+
+_REBUILD = partial(
+    test_unreadable_open_offset_rebuilds_the_state_with_all_deferred_records, state=State.LOST
+)
+BUGS = {
+    "incomplete-checkpoint": (
+        edit(RecoveringReplayer, "_complete_copy", ("complete(copy, unapplied)", "pass")),
+        test_checkpoint_includes_deferred_entries_without_pausing_replay,
+    ),
+    "deferred-above-the-floor": (
+        edit(replay.StateReplayer, "_apply_ready", ("self._is_below_floor(first.parsed)", "True")),
+        test_deferred_batches_stay_below_the_floor,
+    ),
+    "stale-end-offset": (
+        edit(replay.StateReplayer, "catch_up", ("= resources()", "= ()")),
+        test_end_offset_includes_a_completed_append_that_replay_has_passed,
+    ),
+    "leader-with-an-older-state": (
+        edit(Broker, "_claim", ("self._replayer.replaced_at", "0")),
+        test_gateway_that_loads_an_older_checkpoint_leads_only_after_catching_up,
+    ),
+    "rebuild-below-the-floor": (
+        edit(RecoveringReplayer, "_complete_at_floor", ("draft.skip_partitions_to(floor)", "pass")),
+        _REBUILD,
+    ),
+    "rebuild-drops-deferred-entries": (
+        edit(RecoveringReplayer, "_complete_at_floor", ("self.deferred.unapplied()", "()")),
+        _REBUILD,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_planted_bug_fails_its_test(name):
+    bug, test = BUGS[name]
+    with plant([bug]), pytest.raises(AssertionError):
+        test()
