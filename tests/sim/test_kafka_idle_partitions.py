@@ -186,14 +186,14 @@ async def test_calls_for_a_record_are_independent_of_consumers_of_idle_topics(sc
 
     await count_calls(range(5))
     alone, names = await count_calls(range(5, 35)), [f"idle{n}" for n in range(1000)]
-    broker, waiting = gateway.gateway.broker, []
+    broker = gateway.gateway.broker
     await asyncio.gather(
         *[broker.write(CreateTopic(name, 100 + n, 1)) for n, name in enumerate(names)]
     )
-    for name in names:
-        waiting.append(
-            asyncio.ensure_future(fetch(gateway.connect(), {(name, 0): 0}, max_wait_ms=3000))
-        )
+    waiting = [
+        asyncio.ensure_future(fetch(gateway.connect(), {(name, 0): 0}, max_wait_ms=3000))
+        for name in names
+    ]
     await asyncio.sleep(1)
     assert await count_calls(range(35, 65)) < 1.05 * alone
     assert not any(each.done() for each in waiting)

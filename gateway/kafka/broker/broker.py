@@ -232,6 +232,11 @@ class Broker:
         return self._replayer.state
 
     @property
+    def applied_until(self) -> Offset:
+        """The first log offset that is open, deferred or not yet read."""
+        return self._replayer.deferred.applied_until
+
+    @property
     def trim_mark(self) -> Offset:
         """The lowest log offset on the units. Without an archive, `catch_up` updates it."""
         return self._replayer.trim_mark
@@ -583,7 +588,7 @@ class Broker:
         await run_until_first(
             self._membership.run(),
             ReachabilityMonitor(
-                self.log, self._membership, self.catch_up, lambda: self.state.at
+                self.log, self._membership, self.catch_up, lambda: self.applied_until
             ).run(),
             retry_until_available(self.log, self._claim),
             retry_until_available(self.log, self._run_maintenance),

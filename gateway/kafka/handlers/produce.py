@@ -46,7 +46,7 @@ from corfu.gateway.kafka.messages import (
     RequestContext,
 )
 from corfu.gateway.kafka.state.commands import AppliedEntry, CreateIndexPage, next_index_command
-from corfu.gateway.kafka.state.conflicts import Kind
+from corfu.gateway.kafka.state.conflicts import ResourceKind
 from corfu.gateway.kafka.state.deferred import DeferredOperation
 from corfu.gateway.kafka.state.errors import Code, LevelTooLowError, RefusedError
 from corfu.gateway.kafka.state.model import find_partition
@@ -248,7 +248,7 @@ class ProduceHandler:
         if Code in map(type, await context.budget.run(self._find_all(request, tenant))):
             # If the log is unavailable, use the current state; the client will retry.
             with suppress(UnavailableError):
-                producer = Kind.TRANSACTIONAL_ID, request.transactional_id or ""
+                producer = ResourceKind.TRANSACTIONAL_ID, request.transactional_id or ""
                 await self._broker.catch_up_on(resources=[producer])
         if before is not None:
             await before.wait()
@@ -441,7 +441,7 @@ class ProduceHandler:
         try:
             await self._refused.wait()
             await self._broker.catch_up_on(
-                resources=[(Kind.STREAM, each.label.topic) for each in waiting]
+                resources=[(ResourceKind.STREAM, each.label.topic) for each in waiting]
             )
         except UnavailableError:
             for key in keys:

@@ -1,6 +1,6 @@
 """The parts of the gateway state that each operation reads or changes.
 
-Two operations commute if they have no resource in common. All others of the state's fields are
+Two operations commute if they have no resource in common. The remaining fields of the state are
 either changed commutatively (`work`, `highest`), or changed only by operations that are never
 deferred (`writers`, `usage`), or changed only by *barriers*, which wait for all earlier entries.
 
@@ -38,7 +38,7 @@ from .topics import stream_of
 from .transactions import OpenTransaction
 
 
-class Kind(enum.IntEnum):
+class ResourceKind(enum.IntEnum):
     """The kinds of resource."""
 
     STREAM = 0
@@ -49,9 +49,9 @@ class Kind(enum.IntEnum):
     """The set of unnamed topics, whose size is limited."""
 
 
-Resource = tuple[Kind, int | str]
+Resource = tuple[ResourceKind, int | str]
 
-UNNAMED_TOPICS: Resource = Kind.UNNAMED_TOPICS, 0
+UNNAMED_TOPICS: Resource = ResourceKind.UNNAMED_TOPICS, 0
 
 ENDS_TRANSACTION = EndTransaction, ExpireTransaction, InitTransactionalId
 
@@ -89,20 +89,20 @@ def resources_of(state: GatewayState, operation: Operation) -> set[Resource]:
     if isinstance(operation, BatchLabel):
         return _batch_resources(state, operation)
     if isinstance(operation, _OF_PARTITION):
-        return {(Kind.STREAM, stream_of(operation.generation))}
+        return {(ResourceKind.STREAM, stream_of(operation.generation))}
     if isinstance(operation, _OF_GROUP):
-        return {(Kind.GROUP, operation.group)}
+        return {(ResourceKind.GROUP, operation.group)}
     if isinstance(operation, _INDEPENDENT):
         return set()
     if isinstance(operation, AddToTransaction):
         used = named_resources(state, dict(operation.partitions), operation.groups)
     elif isinstance(operation, AddTransactionOffsets):
-        used = {(Kind.GROUP, operation.group)}
+        used = {(ResourceKind.GROUP, operation.group)}
     else:
         assert isinstance(operation, ENDS_TRANSACTION)
         transaction = state.transactions.open.get(operation.name, OpenTransaction())
         used = named_resources(state, transaction.topics, transaction.groups)
-    return used | {(Kind.TRANSACTIONAL_ID, operation.name)}
+    return used | {(ResourceKind.TRANSACTIONAL_ID, operation.name)}
 
 
 def stream_resources(state: GatewayState, streams: Iterable[StreamId]) -> set[Resource]:
@@ -110,7 +110,7 @@ def stream_resources(state: GatewayState, streams: Iterable[StreamId]) -> set[Re
     resources: set[Resource] = set()
     for stream in streams:
         if stream != NO_STREAM:
-            resources.add((Kind.STREAM, stream))
+            resources.add((ResourceKind.STREAM, stream))
         if state.needs_unnamed_topic(stream):
             resources.add(UNNAMED_TOPICS)
     return resources
@@ -120,8 +120,10 @@ def named_resources(
     state: GatewayState, topics: Iterable[str], groups: Iterable[str]
 ) -> set[Resource]:
     """Return the resources of some groups, and of those among some topics that exist."""
-    resources: set[Resource] = {(Kind.GROUP, group) for group in groups}
-    return resources | {(Kind.STREAM, topic.stream) for topic in map(state.topic, topics) if topic}
+    resources: set[Resource] = {(ResourceKind.GROUP, group) for group in groups}
+    return resources | {
+        (ResourceKind.STREAM, topic.stream) for topic in map(state.topic, topics) if topic
+    }
 
 
 def _batch_resources(state: GatewayState, label: BatchLabel) -> set[Resource]:
@@ -132,9 +134,9 @@ def _batch_resources(state: GatewayState, label: BatchLabel) -> set[Resource]:
     if label.flags & BATCH_COPY and label.origin in uncopied:
         # A copy must follow only the commit of its batch, which has been applied.
         return set()
-    resources: set[Resource] = {(Kind.STREAM, stream_of(label.generation))}
+    resources: set[Resource] = {(ResourceKind.STREAM, stream_of(label.generation))}
     if _joins_transaction(state, label):
-        resources.add((Kind.TRANSACTIONAL_ID, transactions.names[label.producer]))
+        resources.add((ResourceKind.TRANSACTIONAL_ID, transactions.names[label.producer]))
     return resources
 
 

@@ -26,8 +26,8 @@ from .commands import (
 )
 from .conflicts import (
     ENDS_TRANSACTION,
-    Kind,
     Resource,
+    ResourceKind,
     has_commands,
     is_barrier,
     resources_of,
@@ -46,7 +46,7 @@ _PENDING = object()
 """The result of an operation that is still deferred."""
 
 
-class OpenOffset(Struct, eq=False):
+class PassedOffset(Struct, eq=False):
     """An open offset that replay has passed. `parsed` is its entry, once that is known."""
 
     offset: Offset
@@ -79,7 +79,7 @@ class DeferredOperation(Struct, eq=False):
             self.on_result(result)
 
 
-Unapplied = OpenOffset | DeferredOperation
+Unapplied = PassedOffset | DeferredOperation
 
 
 class DeferredEntries:
@@ -94,7 +94,7 @@ class DeferredEntries:
     def __init__(self, state: GatewayState) -> None:
         self._state = state
         self.by_offset: OrderedDict[Offset, dict[Unapplied, None]] = OrderedDict()
-        self.open: dict[Offset, OpenOffset] = {}
+        self.open: dict[Offset, PassedOffset] = {}
         self.ready: OrderedDict[DeferredOperation, None] = OrderedDict()
         self._queues: dict[Resource, deque[Unapplied]] = {}
         self._bytes = 0
@@ -122,7 +122,7 @@ class DeferredEntries:
 
     def pass_open(self, offset: Offset, streams: Collection[StreamId]) -> None:
         """Pass the next offset, for which `can_pass` is true."""
-        self.open[offset] = OpenOffset(offset, stream_resources(self._state, streams))
+        self.open[offset] = PassedOffset(offset, stream_resources(self._state, streams))
         self._enqueue(self.open[offset])
         self._state.at = Offset(offset + 1)
 
@@ -193,7 +193,7 @@ class DeferredEntries:
             return None
         if isinstance(operation, ENDS_TRANSACTION):
             # These may add topics and groups to the transaction.
-            for earlier in self._queues.get((Kind.TRANSACTIONAL_ID, operation.name), ()):
+            for earlier in self._queues.get((ResourceKind.TRANSACTIONAL_ID, operation.name), ()):
                 resources |= earlier.resources
         deferred = DeferredOperation(parsed.value.offset, resources, parsed, operation, at)
         self._enqueue(deferred)

@@ -239,7 +239,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
 
     def _find_violation(self, broker: Broker, applied: AppliedEntry) -> str | None:
         state = broker.state
-        if broker._replayer.deferred.by_offset:
+        if broker.applied_until < state.at:
             self._world.count("replay past an open offset")
         else:
             digest = xxhash.xxh3_64_intdigest(canonical_bytes(state))

@@ -213,11 +213,11 @@ BUGS = {
     "no-barrier-commands": (conflicts, "is_barrier", "return not _RE", "return False and _RE"),
     "unknown-producer-is-no-barrier": (conflicts, "is_barrier", "return any(", "return 0 and any("),
     "index-page-overtakes": (
-        conflicts, "resources_of", "{(Kind.STREAM, stream_of(operation.generation))}", "set()"),
+        conflicts, "resources_of", "stream_of(operation.generation)", "0"),
     "commit-overtakes-transaction": (
-        conflicts, "resources_of", "return {(Kind.GROUP, operation.group)}", "return set()"),
+        conflicts, "resources_of", "return {(ResourceKind.GROUP,", "return {(-1,"),
     "offsets-without-group": (
-        conflicts, "resources_of", "used = {(Kind.GROUP, operation.group)}", "used = set()"),
+        conflicts, "resources_of", "used = {(ResourceKind.GROUP,", "used = {(-1,"),
     "marker-overtakes": (conflicts, "resources_of", "transaction.topics", "()"),
     "end-without-groups": (conflicts, "resources_of", "transaction.groups", "()"),
     "added-topics-ignored": (conflicts, "resources_of", "dict(operation.partitions)", "()"),
