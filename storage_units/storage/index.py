@@ -114,6 +114,10 @@ _Block = tuple[int, int, "array[int]"]
 """(first, step, cells): cell i belongs to the block-relative offset `first + i * step`."""
 
 
+_REMEMBERED_OFFSETS_MIN = 64
+"""`stored_until` remembers a new range of stored offsets only if it has this many."""
+
+
 class OffsetIndex:
     """Maps offsets to cells, and counts the cells that point into each journal file."""
 
@@ -121,6 +125,8 @@ class OffsetIndex:
         self._blocks: dict[int, _Block] = {}
         self._numbers: list[int] = []
         self._step = 1
+        self._stored = range(0)
+        """Offsets that are known to hold an entry or junk."""
         self.live: Counter[int] = Counter()
         self.emptied: set[int] = set()
         """Serials of the files whose count in `live` fell to 0 since the last `take_emptied`."""
@@ -148,6 +154,8 @@ class OffsetIndex:
 
     def set(self, offset: int, cell: int) -> int:
         """Set the cell of `offset` (0 removes it), and return the previous cell."""
+        if offset in self._stored:
+            self._stored = range(0)
         number, within = offset >> _BLOCK_BITS, offset & _BLOCK_MASK
         block = self._blocks.get(number)
         if block is None:
@@ -171,10 +179,18 @@ class OffsetIndex:
         return before
 
     def stored_until(self, start: int, end: int, step: int) -> Offset:
-        """Return the first offset of a range that has neither an entry nor junk, or `end`."""
-        held = (State.DATA, State.JUNK)
-        others = (at for at in range(start, end, step) if self.get(at) & STATE_MASK not in held)
-        return Offset(next(others, end))
+        """Return the first offset of a range that has neither an entry nor junk, or `end`.
+
+        The result is remembered, because every idle follower passes the same offsets.
+        """
+        known, held = self._stored, (State.DATA, State.JUNK)
+        is_known = step == known.step and start in known
+        at = known.stop if is_known else start
+        while at < end and self.get(at) & STATE_MASK in held:
+            at += step
+        if is_known or at - start >= _REMEMBERED_OFFSETS_MIN * step:
+            self._stored = range(known.start if is_known else start, at, step)
+        return Offset(min(at, end))
 
     def live_in(self, serial: int) -> int:
         """Return the number of cells that point into a journal file."""
@@ -188,6 +204,7 @@ class OffsetIndex:
 
     def load(self, serial: int, offsets: array[int], cells: array[int]) -> None:
         """Set many non-zero cells of one journal file. Evenly spaced offsets load fastest."""
+        self._stored = range(0)
         start, count = 0, len(offsets)
         while start < count:
             number = offsets[start] >> _BLOCK_BITS
@@ -282,6 +299,7 @@ class OffsetIndex:
 
     def drop_below(self, mark: Offset, blocks_max: int) -> bool:
         """Drop up to `blocks_max` blocks of cells below `mark`; return True if none remain."""
+        self._stored = range(0)
         number, rest = mark >> _BLOCK_BITS, mark & _BLOCK_MASK
         below = bisect_left(self._numbers, number)
         dropped = self._numbers[:blocks_max] if below > blocks_max else self._numbers[:below]

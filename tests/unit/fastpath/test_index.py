@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from array import array
 from types import ModuleType
 from typing import Any
@@ -47,6 +48,35 @@ def test_index_is_the_same_in_both(
         assert answer(one, name, arguments) == answer(other, name, arguments)
     assert held(one) == held(other)
     assert list(one.items(Offset(start))) == list(other.items(start))
+
+
+def test_search_for_the_first_gap_is_exact_after_any_change(fast_path):
+    data, damaged = (pack_cell(each, Location(1, 512, 64)) for each in (State.DATA, State.DAMAGED))
+    for index in (OffsetIndex(), fast_path.OffsetIndex()):
+        rng = random.Random(0)
+        for _ in range(60):
+            answer(index, "load", (1, range(300), ()))
+            step, at = rng.randint(1, 2), rng.randrange(300)
+            index.stored_until(0, 201, step)
+            match rng.randrange(3):
+                case 0:
+                    index.set(at, rng.choice((0, damaged)))
+                case 1:
+                    index.load(1, array("Q", [at]), array("Q", [damaged]))
+                case _:
+                    index.drop_below(at, 1)
+            for _ in range(5):
+                asked = rng.randrange(150), rng.randrange(150, 350), rng.randint(1, 2)
+                gaps = (offset for offset in range(*asked) if index.get(offset) != data)
+                assert index.stored_until(*asked) == next(gaps, asked[1])
+
+
+def test_second_follower_does_not_examine_the_same_offsets_again():
+    index, examined = OffsetIndex(), []
+    answer(index, "load", (1, range(300), ()))
+    assert index.stored_until(0, 999, 1) == 300
+    index.get = lambda offset: examined.append(offset) or 0
+    assert (index.stored_until(7, 999, 1), examined) == (300, [300])
 
 
 def answer(index: Any, name: str, arguments: tuple[Any, ...]) -> object:

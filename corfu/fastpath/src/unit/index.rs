@@ -1,6 +1,7 @@
 //! The index from offsets to journal records: one 8-byte cell per offset, in blocks of 8,192
 //! offsets. The Python fallback and the cell layout are in `storage_units/storage/index.py`.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 
@@ -39,6 +40,9 @@ const CODE_MIN: u64 = 8;
 const BLOCK_BITS: u32 = 13;
 const BLOCK_OFFSETS: u64 = 1 << BLOCK_BITS;
 const WITHIN: u64 = BLOCK_OFFSETS - 1;
+
+/// `stored_until` remembers a new range of stored offsets only if it has this many.
+const REMEMBERED_OFFSETS_MIN: u64 = 64;
 
 /// The location of a journal record. In a cell, the length is an upper bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,6 +148,8 @@ pub struct OffsetIndex {
     step: u64,
     live: BTreeMap<u64, u64>,
     emptied: BTreeSet<u64>,
+    /// Start, end and step of offsets that are known to hold an entry or junk.
+    stored: Cell<(u64, u64, u64)>,
 }
 
 impl Default for OffsetIndex {
@@ -154,6 +160,7 @@ impl Default for OffsetIndex {
             step: 1,
             live: BTreeMap::new(),
             emptied: BTreeSet::new(),
+            stored: Cell::default(),
         }
     }
 }
@@ -173,6 +180,9 @@ impl OffsetIndex {
 
     /// Replaces the cell of an offset and returns the old one. A cell of 0 clears the offset.
     pub fn set(&mut self, offset: u64, cell: u64) -> u64 {
+        if self.is_known_stored(offset) {
+            self.stored.take();
+        }
         let (number, within) = (offset >> BLOCK_BITS, offset & WITHIN);
         if cell == 0 && !self.blocks.contains_key(&number) {
             return 0;
@@ -192,6 +202,7 @@ impl OffsetIndex {
     /// Sets many non-zero cells that all point into one journal file. There must be one offset per
     /// cell, preferably ascending.
     pub fn load(&mut self, serial: u64, offsets: &[u64], cells: &[u64]) {
+        self.stored.take();
         let mut cells = cells.iter();
         for part in offsets.chunk_by(|one, next| one >> BLOCK_BITS == next >> BLOCK_BITS) {
             let spacing = part.windows(2).fold(0, |all, two| gcd(all, two[0].abs_diff(two[1])));
@@ -213,9 +224,24 @@ impl OffsetIndex {
 
     /// Returns the first of every `step`-th offset in `[start, end)` that holds neither an entry
     /// nor junk, or `end`.
+    ///
+    /// The result is remembered, because every idle follower passes the same offsets.
     pub fn stored_until(&self, start: u64, end: u64, step: usize) -> u64 {
-        let lacks = |offset: &u64| !matches!(self.get(*offset) & STATE_MASK, DATA | JUNK);
-        (start..end).step_by(step).find(lacks).unwrap_or(end)
+        let ((known_start, known_end, known_step), step) = (self.stored.get(), step as u64);
+        let is_known = step == known_step && self.is_known_stored(start);
+        let (first, mut at) = if is_known { (known_start, known_end) } else { (start, start) };
+        while at < end && matches!(self.get(at) & STATE_MASK, DATA | JUNK) {
+            at += step;
+        }
+        if at - first >= REMEMBERED_OFFSETS_MIN * step {
+            self.stored.set((first, at, step));
+        }
+        at.min(end)
+    }
+
+    fn is_known_stored(&self, offset: u64) -> bool {
+        let (start, end, step) = self.stored.get();
+        (start..end).contains(&offset) && (offset - start) % step == 0
     }
 
     /// Returns how many cells point into a journal file.
@@ -282,6 +308,7 @@ impl OffsetIndex {
     /// Drops the cells below `mark`, in at most `blocks_max` whole blocks. Returns true if none
     /// remain.
     pub fn drop_below(&mut self, mark: u64, blocks_max: u64) -> bool {
+        self.stored.take();
         let number = mark >> BLOCK_BITS;
         for _ in 0..blocks_max {
             match self.blocks.first_entry() {
