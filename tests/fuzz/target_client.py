@@ -16,7 +16,14 @@ from corfu.codec import HEADER_BYTES
 from corfu.config import LinkSettings
 from corfu.errors import CorfuError
 from corfu.link import Link
-from corfu.messages import FEATURE_FILTERS, REPLIES, FeaturesAre, Message, ReadFiltered
+from corfu.messages import (
+    FEATURE_FILTERS,
+    FEATURE_PUSH,
+    REPLIES,
+    FeaturesAre,
+    Message,
+    ReadFiltered,
+)
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.types import Address, Incarnation, RequestId
@@ -81,7 +88,7 @@ class _Datagrams:
             async with asyncio.timeout(_CALL_S):
                 reply = await self._cluster.answer(to, message)
             if isinstance(reply, FeaturesAre):
-                reply = replace(reply, ways=reply.features | FEATURE_FILTERS)
+                reply = replace(reply, features=reply.features | FEATURE_FILTERS | FEATURE_PUSH)
             self._link.send(OWN, reply, self._loop.time())
             for datagram, _ in self._link.outgoing():
                 if self.receive is not None:
