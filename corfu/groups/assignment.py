@@ -72,6 +72,8 @@ class _Slot(Struct, eq=False):
     """Whether reading is paused until the slot's queue is empty."""
     closed: bool = False
     """Whether the slot is being released and delivers no more records."""
+    late: RangeCursor | None = None
+    """After a timeout has taken the slot: its cursor once the records in progress are done."""
 
     @property
     def reached(self) -> Position:
@@ -197,6 +199,8 @@ class Assignment:
         self._reporting_worker: WorkerState | None = None
         self._reported_free: set[int] = set()
         self._closed: set[int] = set()
+        self._late: dict[int, RangeCursor] = {}
+        """The unreported cursors of the slots that a timeout has taken (`late-done-counts`)."""
         self._ranges: list[_SlotRange] | None = None
         """The ranges of the latest heartbeat, unless they may have changed since."""
         self._ownership: object = None
@@ -222,9 +226,12 @@ class Assignment:
             if (isolated := self._isolation.on_heartbeat(now)) and not in_progress:
                 in_progress.append(InProgressRecord(*isolated, 0))
             self._heartbeats += 1
+            released = self._released_ranges(self._slots[number] for number in sorted(free))
+            if self._late and not released:
+                released, self._late = _merged(sorted(self._late.values())), {}
             return HeartbeatPayload(
                 self._cursor_ranges(free, stuck),
-                self._released_ranges(self._slots[number] for number in sorted(free)),
+                released,
                 tuple(in_progress),
                 self._leaving,
                 isolated is not None,
@@ -234,6 +241,7 @@ class Assignment:
         """Apply the reply to the latest heartbeat, which was first sent at time `sent`."""
         with self._lock:
             self._end_batch()
+            expired_fences = self._fences.copy() if self.now() >= self._lease_until else None
             # The leader starts its timeout on receiving the heartbeat, which is after `sent`.
             self._lease_until = sent + reply.lease_ms / 1e3
             self._apply_extension(reply)
@@ -263,6 +271,8 @@ class Assignment:
                     if number not in wanted:
                         self._close(slot)
             for slot in before.values():
+                if expired_fences is not None:
+                    self._keep_late_cursor(slot, expired_fences[slot.number])
                 slot.closed = True
                 slot.truncate(0)
             self._handle_stuck()
@@ -418,6 +428,8 @@ class Assignment:
                 _, reader, size = slot.queue.popleft()
                 slot.done = position_after(worker.position)
                 reader.free(size)
+            elif slot is not None and slot.late is not None:
+                self._report_late(slot.late)
             self._clear_worker(worker)
 
     def give_back(self, worker: WorkerState) -> None:
@@ -456,6 +468,18 @@ class Assignment:
             self.mapping, self._empty = GroupMapping(), None
             self._isolation.on_reply(None)
         self._is_serial &= self.mapping.is_leaving_stored
+
+    def _keep_late_cursor(self, slot: _Slot, fence: int) -> None:
+        cursor = RangeCursor(slot.number, slot.number + 1, fence, slot.cursor)
+        self._report_late(cursor)
+        if (worker := self._busy.get(slot.number)) is not None and worker.slot is slot:
+            last = slot.queue[worker.count - 1][0]
+            slot.late = cursor._replace(cursor=position_after(last.position))
+
+    def _report_late(self, cursor: RangeCursor) -> None:
+        if not self._late:
+            self.wake_heartbeat()
+        self._late[cursor.first] = cursor
 
     def _unread(self, batch: RecordSequence, reader: ReaderState) -> RecordSequence:
         """Return a batch without the records that their slots have read before."""
@@ -736,6 +760,14 @@ def _slot_ranges(slots: list[_Slot], stuck: set[int]) -> list[_SlotRange]:
     )
     runs = ([slot for _, slot in neighbours] for _, neighbours in groups)
     return [_SlotRange(run, min(run, key=attrgetter("read"))) for run in runs]
+
+
+def _merged(ranges: list[RangeCursor]) -> tuple[RangeCursor, ...]:
+    merged: list[RangeCursor] = []
+    for each in ranges:
+        extends = merged and merged[-1][1:] == (each.first, each.fence, each.cursor)
+        merged.append(each._replace(first=merged.pop().first) if extends else each)
+    return tuple(merged)
 
 
 def _has_foreign_slot(record: StreamRecord) -> bool:

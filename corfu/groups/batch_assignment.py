@@ -61,6 +61,8 @@ class BatchAssignment(Assignment):
             parts = [(part, slot) for part in (worker, *worker.parts) if (slot := part.slot)]
             has_changed = False
             for part, slot in parts if is_done else ():
+                if slot.late is not None:
+                    self._report_late(slot.late)
                 # If the slot was lost or reset meanwhile, its queue is empty and no cursor moves.
                 for _ in range(min(part.count, len(slot.queue))):
                     record, reader, size = slot.queue.popleft()

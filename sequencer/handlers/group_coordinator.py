@@ -174,6 +174,8 @@ class GroupCoordinator:
         self._remainder: tuple[MemberSession, Sequence[RangeCursor]] | None = None
         """Cursors that did not fit the last command. Never replaced, so they cannot starve."""
         self._released: dict[MemberSession, Sequence[RangeCursor]] = {}
+        self._late: dict[MemberSession, Sequence[RangeCursor]] = {}
+        """The progress that members have made in slots which they had lost by a timeout."""
         self._unsettled: dict[GroupId, None] = {}
         """Groups that may have ranges without a live owner."""
         self._cursors_at = now
@@ -286,7 +288,7 @@ class GroupCoordinator:
     def _arm(self) -> None:
         if self._command is not None:
             due = self._again_at
-        elif self._released or self._unsettled or self._switching:
+        elif self._released or self._late or self._unsettled or self._switching:
             due = self.now
         else:
             due = self._cursors_at if self._remainder or self._cursors else math.inf
@@ -373,6 +375,8 @@ class GroupCoordinator:
         if heartbeat.leaving:
             self._remove_target(member)
         stored = set(group.owned.get(member.id, ()))
+        if heartbeat.released and group.late_cursors(heartbeat.released):
+            self._late[member] = heartbeat.released
         if stored and heartbeat.released:
             self._released[member] = heartbeat.released
         if stored and (moved := [slots for slots in heartbeat.cursors if slots not in stored]):
@@ -487,6 +491,7 @@ class GroupCoordinator:
 
     def _next_change(self) -> ChangeRanges | None:
         builder = _CommandBuilder()
+        self._add_late_cursors(builder)
         self._add_hand_overs(builder)
         if (self._remainder or self._cursors) and self.now >= self._cursors_at:
             self._add_cursors(builder)
@@ -531,6 +536,14 @@ class GroupCoordinator:
             for owner in group.owned:
                 self.request_heartbeat(group.members.get(owner))
         group.is_paused = pauses
+
+    def _add_late_cursors(self, builder: _CommandBuilder) -> None:
+        """What does not fit is dropped, which only repeats records."""
+        while self._late:
+            member, reported = self._late.popitem()
+            if (group := self.group(member.group.id)) is not None:
+                for owner, ranges in group.late_cursors(reported).items():
+                    builder.add(group, owner, None, ranges)
 
     def _add_hand_overs(self, builder: _CommandBuilder) -> None:
         for member, ranges in list(self._released.items()):

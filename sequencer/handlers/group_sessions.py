@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from corfu.messages import (
@@ -23,6 +25,8 @@ from corfu.types import Address, StreamId
 from .group_crashes import CrashTracker
 from .group_gaps import Frontier, GroupGaps
 from .target_assignment import NO_SLOTS, TargetAssignment
+
+_FIRST = attrgetter("first")
 
 
 class MappingStep(NamedTuple):
@@ -51,7 +55,9 @@ class GroupSessions:
         """Whether all slots are being revoked, so that the slot mapping can change."""
         self.is_mapping_fixed = False
         """Whether the group has a done table, whose rows are by slot (`done-fixes-mapping`)."""
-        self._row = b""
+        self._row, self.mapping = b"", mapping
+        self._since_reset = RangeTable.unpack(row)
+        """The ranges after the last reset or change of mapping, or at the start of the term."""
         self.read(row, mapping)
         self.targets = TargetAssignment(self.table.ranges)
         self._unheard = set(filter(None, self.owned))
@@ -61,6 +67,7 @@ class GroupSessions:
 
     def read(self, row: bytes, mapping: GroupMapping) -> None:
         """Take over the group's directory rows."""
+        has_new_mapping = mapping != self.mapping
         self.mapping = mapping
         if row is not self._row:
             self._row, self.table = row, RangeTable.unpack(row)
@@ -68,6 +75,26 @@ class GroupSessions:
             for slots in self.table.ranges:
                 self.owned.setdefault(slots.member, []).append(slots.to_message())
             self.crashes.record_progress(self.table.ranges)
+        if has_new_mapping or self.table.nonce != self._since_reset.nonce:
+            self._since_reset = self.table
+
+    def late_cursors(self, reported: Sequence[RangeCursor]) -> dict[MemberId, list[RangeCursor]]:
+        """Return the progress under old fences that counts, by owner (rule `late-done-counts`)."""
+        found: dict[MemberId, list[RangeCursor]] = {}
+        suspects = None if self.of_queue else self.crashes.suspects(reported)
+        for slots in () if suspects is None else suspects.slots:
+            for slot in range(*slots):
+                late = reported[bisect_right(reported, slot, key=_FIRST) - 1]
+                first, now = (
+                    each.ranges[bisect_right(each.ranges, slot, key=_FIRST) - 1]
+                    for each in (self._since_reset, self.table)
+                )
+                if first.fence <= late.fence < now.fence and now.cursor < late.cursor:
+                    own = found.setdefault(now.member, [])
+                    extends = own and own[-1][1:] == (slot, now.fence, late.cursor)
+                    start = own.pop().first if extends else slot
+                    own.append(RangeCursor(start, slot + 1, now.fence, late.cursor))
+        return found
 
     @property
     def has_owners(self) -> bool:

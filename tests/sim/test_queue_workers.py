@@ -8,28 +8,13 @@ import pytest
 
 from corfu.tools.lab.bench.queue_mixed import job_seconds, run_in_memory
 from tests.sim.archive import archive_test
+from tests.sim.frozen import hold_the_gil, start_process
 from tests.sim.queues import ack_all, letters_of, with_jobs, worker
 
 pytestmark = pytest.mark.more
 
 cluster_test = archive_test(archivers=0)
 short_lease_test = archive_test(archivers=0, members=1)
-
-
-def start_process(scenario, work):
-    """Run `work(log, process)` in a process that can be paused or killed."""
-
-    async def main():
-        return await work(await scenario.open_client(False)[0].open(timeout=20), process)
-
-    process = scenario.loop.group("worker")
-    return process.run(asyncio.create_task, main())
-
-
-async def hold_the_gil(scenario, process, seconds):
-    scenario.loop.call_soon(process.pause, context=scenario.network.context)
-    scenario.loop.call_later(seconds, process.resume, context=scenario.network.context)
-    await asyncio.sleep(0.001)
 
 
 @pytest.mark.rule("queue-claim-before-delivery")
