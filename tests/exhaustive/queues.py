@@ -47,7 +47,7 @@ def _jobs(*slot_ranges):
     return tuple(next(p for p in positions if a <= position_slot(p) < b) for a, b in slot_ranges)
 
 
-JOBS = _jobs(HIGH, LOW, HIGH)
+JOBS = _jobs(HIGH, LOW, LOW)
 
 
 class SmallSelection(JobSelection):
@@ -366,6 +366,7 @@ def models():
         "crashes": Script(((2, 0), (2,)), events=("evict",), crashes=1),
         "cancel": Script(((2, 2, 0),), events=("cancel",)),
         "reset": Script(((2, 1, 1),), (RETRY, ACK), ("reset", "share")),
+        "sharing": Script(((2,), (1, 0)), (ACK, ACK, ACK), ("old worker", "share")),
         "old-worker": Script(((2, 1), (1,)), (ACK, ACK, ACK), ("old worker", "share")),
     }
     return {f"queue-{name}": _model(f"queue-{name}", each) for name, each in scripts.items()}
@@ -391,12 +392,12 @@ def no_fence():
 
 def late_ack_is_ignored():
     """Only the present holder of a job can finish it."""
-    own = "elif release is None and view.worker_of(position) == self.worker:"
-    return _edited(HeldJobs, "_end", "elif release is None:", own)
+    is_late = "view.worker_of(position) != self.worker"
+    return _edited(HeldJobs, "_end", "not view.is_unfinished(position)", is_late)
 
 
-def late_ack_leaves_no_mark():
-    """The acknowledgement of a job in an abandoned span only deletes its rows."""
+def finished_job_has_no_mark():
+    """Finishing a job ahead of the cursor only deletes its rows."""
     return _edited(QueueChange, "finish", "Claim(FINISHED)", "NO_CLAIM")
 
 
@@ -471,7 +472,7 @@ QUEUE_BUGS = {
         (claim_reads_only_the_fence, "claims"),
         (no_fence, "reset"),
         (late_ack_is_ignored, "dead-letters"),
-        (late_ack_leaves_no_mark, "spans"),
+        (finished_job_has_no_mark, "cancel"),
         (late_retry_releases, "claims"),
         (letter_for_finished_job, "dead-letters"),
         (running_job_leaves_span_without_row, "spans"),
@@ -483,7 +484,7 @@ QUEUE_BUGS = {
         (crash_blames_all, "crashes"),
         (suspects_run_together, "crashes"),
         (cancel_misses_span, "cancel"),
-        (sharing_drops_spans, "old-worker"),
+        (sharing_drops_spans, "sharing"),
         (reset_under_old_fence, "reset"),
     )
 }

@@ -10,6 +10,10 @@ from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.pulsar.protocol.names import parse_topic
 from corfu.gateway.pulsar.protocol.wire import SubType
 from corfu.gateway.pulsar.topics.schemas import Schema, SchemaType
+from corfu.queues.claims import Span
+from corfu.queues.ranges import UNSET
+from corfu.queues.state import Unfinished
+from corfu.queues.table import QueueTable
 from corfu.tools.lab.sim.kafka_transactions import TOPIC
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.promotion import Promotion
@@ -53,6 +57,25 @@ async def test_delayed_and_retried_jobs_keep_their_times_and_tries(east, west):
             deliveries[int(job.data)] = job.deliveries
             job.ack()
     assert deliveries == dict.fromkeys(range(900), 1) | {901: 2}
+
+
+@mirror_test()
+async def test_jobs_that_were_finished_ahead_of_the_cursor_stay_finished(east, west):
+    log = await with_jobs(east, 0)
+    at = await log.stream("jobs").append_many([b"%d" % number for number in range(9)])
+    async with worker(log) as queue:
+        (await anext(queue)).ack()
+
+    def finish_some(change):
+        change.replace_span(change.spans[0], Span(at[1], at[3], worker=7), Span(at[6], UNSET))
+        change.park(at[4], Unfinished())
+        change.finish(at[7])
+
+    await QueueTable(log.internals, "q").change(finish_some)
+    assert await catch_up(east, west, MirrorSpec(("jobs",), ("q.queue",), "")) == []
+    await promote(west)
+    async with worker(await west.log()) as queue:
+        assert await ack_all(queue) == [1, 2, 4, 6, 8]
 
 
 async def commit(scenario, offsets, topic="t"):

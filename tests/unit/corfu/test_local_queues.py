@@ -1,5 +1,8 @@
 """Work queues of the embedded log, and the validation of their arguments."""
 
+import asyncio
+import logging
+import sys
 import threading
 from datetime import timedelta
 
@@ -70,6 +73,7 @@ def test_dead_letter_that_exceeds_an_entry_omits_the_data(log):
         ("a b", {}, "a queue cannot be named 'a b'"),
         ("x" * 244, {}, "may have 243 characters"),
         ("q", {"tries": 0}, "tries must be None or from 1"),
+        ("q", {"prefetch": 10}, "prefetch must be True or False"),
         ("q", {"dead": "jobs"}, "must not be one of the queue's input streams"),
         ("q", {"streams": "jobs"}, "must be a list"),
         ("q", {"streams": ["job"]}, "did you mean 'jobs'"),
@@ -91,3 +95,55 @@ def test_invalid_delay_is_refused_and_leaves_the_job_unfinished(log):
             with pytest.raises(corfu.UsageError, match="after must be a number of seconds"):
                 job.retry(after=delay)
         job.ack()
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"handle": 5}, "takes a function"),
+        ({"parallel": 0}, "parallel must be an integer from 1"),
+        ({"backoff": -1}, "backoff must be a number of seconds"),
+        ({"timeout": 0}, "timeout must be above 0"),
+        ({"handle": asyncio.sleep}, "cannot call an `async` function"),
+    ],
+)
+def test_invalid_argument_of_run_is_refused_and_uses_no_try(log, options, text):
+    with pytest.raises(corfu.UsageError, match=text), log.queue("q", streams=["jobs"]) as queue:
+        queue.run(**{"handle": print} | options)
+    with log.queue("q", streams=["jobs"]) as queue:
+        assert ((job := next(queue)).data, job.deliveries) == (b"0", 1)
+
+
+@pytest.mark.more
+def test_blocking_run_retries_errors_and_replaces_a_thread_that_hangs(log):
+    ended, done = threading.Event(), []
+
+    def handle(job):
+        if job.data == b"1":
+            ended.wait()
+        done.append(12 // int(job.data))
+
+    with log.queue("q", streams=["jobs"], tries=2, dead="dead", idle_timeout=1) as queue:
+        queue.run(handle, parallel=2, backoff=lambda _: 0, timeout=0.5)
+    assert sorted(done) == [2, 3, 4, 6]
+    ended.set()
+    errors = {e.data: dict(e.headers)["corfu.error"][:12] for e in log.stream("dead").scan()}
+    assert errors == {b"0": b"ZeroDivision", b"1": b"TimeoutError"}
+
+
+def test_handler_that_exits_ends_run_and_becomes_a_dead_letter(log):
+    for _ in range(2):
+        queue = log.queue("q", streams=["jobs"], tries=1, dead="dead")
+        with pytest.raises(SystemExit), queue:
+            queue.run(lambda job: job.data == b"2" and sys.exit(3), parallel=3)
+    (letter,) = log.stream("dead").scan()
+    assert (letter.data, dict(letter.headers)["corfu.error"]) == (b"2", b"SystemExit: 3")
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+def test_discarded_job_is_printed_unless_logging_is_configured(log, capsys, is_configured):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [logging.NullHandler()] * is_configured)
+        with log.queue("q", streams=["jobs"]) as queue:
+            next(queue).reject("no such user")
+    assert ("no such user" in capsys.readouterr().err) != is_configured

@@ -6,9 +6,10 @@ import pytest
 
 from corfu.errors import WireError
 from corfu.messages import RangeCursor
-from corfu.queues import ranges
+from corfu.queues import claims, ranges
 from corfu.queues.rows import due_header, due_time, encode_write, load_queues, new_queue
 from corfu.queues.state import Unfinished
+from corfu.queues.view import QueueView
 from corfu.types import Position
 from tests.size import sized
 
@@ -158,3 +159,21 @@ def test_stored_rows_keep_their_bytes():
     row = ranges.QueueRange(1, Position(2, 3), 4, 5, 6, 7, 8, 9, 10).encode().hex()
     assert row == f"{2:016x}{3:08x}{4:04x}{5:016x}{6:016x}{7:016x}{8:016x}{9:08x}{10:016x}"
     assert [ranges.position_slot(Position(1, n)) for n in (0, 1)] == [632, 241]
+
+
+def test_stored_claims_keep_their_bytes():
+    job, start, end = (f"{offset:016x}{0:08x}" for offset in (2, 3, 4))
+    stored = {
+        "520000": f"{start}0400{5:016x}{0:032x}{'f' * 16}{0:024x}",
+        f"50{job}": f"{5:016x}{0:024x}01",
+        f"4a{job}": f"{5:016x}{7:016x}{1:08x}",
+        "53": f"{5:016x}{start}{end}{7:016x}00{end}7{'f' * 15}{0:024x}00",
+        f"57{7:016x}": f"{9:016x}01",
+    }
+    view = QueueView({bytes.fromhex(key): bytes.fromhex(value) for key, value in stored.items()})
+    assert [view.worker_of(Position(offset, 0)) for offset in range(1, 5)] == [0, 7, 7, 0]
+    assert (view.claim(Position(2, 0)), view.workers) == ((7, 1), {7: (9, True)})
+    assert claims.encode_spans(5, view.spans).hex() == stored["53"]
+    for key in view.rows:
+        with pytest.raises(WireError):
+            QueueView(view.rows | {key: b"short"})
