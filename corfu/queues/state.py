@@ -1,4 +1,4 @@
-"""The state of one work queue: a cursor, and the unfinished records below it. No I/O.
+"""The state of a work queue with one owner, such as a Pulsar subscription. No I/O.
 
 Every record below the cursor is finished, unless it is *parked*: it then has a row with its due
 time and its number of deliveries. A queue that is consumed in order therefore stores only cursors.
@@ -17,8 +17,8 @@ from __future__ import annotations
 import heapq
 import math
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import islice, repeat, takewhile
+from collections.abc import Collection, Iterable, Mapping
+from itertools import islice, takewhile
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -68,13 +68,11 @@ class QueueWrite(NamedTuple):
     Attributes:
         cursor: The new cursor, or None if the queue is removed.
         rows: The new value of each changed parked row, or None to delete it.
-        finished: The positions of `next_write(finish=)` that this write finishes.
         version: The value of `QueueState.stored_version` once this write is stored.
     """
 
     cursor: QueueCursor | None
     rows: dict[Position, Unfinished | None]
-    finished: list[Position]
     version: int
 
 
@@ -99,12 +97,10 @@ class QueueState:
         cursor: QueueCursor,
         parked: Mapping[Position, Unfinished] = _NO_ROWS,
         obsolete: Iterable[Position] = (),
-        taken: Iterable[Position] = (),
     ) -> None:
         """Load a stored queue. The next writes delete the rows of `obsolete`.
 
-        The parked records in `taken` are being processed. To create a queue that is not stored yet,
-        call `reset` afterwards.
+        To create a queue that is not stored yet, call `reset` afterwards.
         """
         self.read_position = self._cursor = self._wanted_cursor = cursor.position
         self.dropped = cursor.dropped
@@ -117,10 +113,8 @@ class QueueState:
         """Finds the lowest parked position. It may also hold finished ones."""
         self._changed_rows = dict.fromkeys(obsolete)
         self._ready: deque[Position] = deque()
-        self._taken = {position for position in taken if position in parked}
-        self._waiting = sorted(
-            (each.due, at) for at, each in parked.items() if at not in self._taken
-        )
+        self._taken: set[Position] = set()
+        self._waiting = sorted((each.due, at) for at, each in parked.items())
         """A heap of delayed and released records. Like `_ready`, it may hold finished ones."""
         self.version = 1 if self._changed_rows else 0
         self.stored_version = self._written_version = 0
@@ -166,11 +160,6 @@ class QueueState:
         """Whether there are changes that `next_write` has not yet returned."""
         return self._written_version < self.version
 
-    @property
-    def is_settled(self) -> bool:
-        """Whether the stored rows reflect everything below `read_position`."""
-        return not self._unparked and self.stored_version == self.version
-
     def get(self, position: Position) -> Unfinished | None:
         """Return the state of a record, or None if it is finished or has not been read."""
         return self._unparked.get(position) or self._parked.get(position)
@@ -196,16 +185,6 @@ class QueueState:
         else:
             self._ready.append(position)
         return True
-
-    def add_all(self, positions: Sequence[Position], *, taken: bool = False) -> None:
-        """Add single records without delays, in log order. They must be new, and not parked.
-
-        With `taken`, the caller delivers them without calling `take`.
-        """
-        if positions:
-            self._unparked.update(zip(positions, repeat(_NEW)))
-            (self._taken.update if taken else self._ready.extend)(positions)
-            self.read_position = _after(positions[-1])
 
     def advance(self, reached: Position) -> None:
         """Record that the stream has no further records for this queue below `reached`."""
@@ -235,11 +214,6 @@ class QueueState:
         """Count a delivery of an unfinished record, and have the count stored."""
         if (old := self.get(position)) is not None:
             self._update(position, old._replace(deliveries=old.deliveries + 1))
-
-    def park(self, position: Position) -> None:
-        """Have an unfinished record stored as a row, although nothing about it has changed."""
-        if position in self._unparked:
-            self._mark_changed(position)
 
     def release(self, position: Position, *, due: float = 0.0, counts: bool = True) -> bool:
         """Have a taken record delivered again, from `due` on. Return False if it is not taken.
@@ -346,35 +320,25 @@ class QueueState:
 
     # Storing.
 
-    def next_write(
-        self, rows_max: int, *, finish: Collection[Position] = (), force: bool = False
-    ) -> QueueWrite | None:
+    def next_write(self, rows_max: int, *, force: bool = False) -> QueueWrite | None:
         """Return the next changes to store, or None if there are none or a write is in flight.
 
         Args:
             rows_max: The most parked rows to change. The cursor advances only as far as they reach.
-            finish: At most `rows_max` records to finish atomically with this write, such as those
-                whose dead letters join its append. `QueueWrite.finished` may lack some of them.
             force: Return a write even without changes, to store how far the stream was read.
         """
-        if self._is_writing or not (self.has_changes or finish or force):
+        if self._is_writing or not (self.has_changes or force):
             return None
-        finished = [each for each in finish if each in self._parked]
-        rows: dict[Position, Unfinished | None] = dict.fromkeys(finished)
-        self.ack_all(finished)
-        if unparked := {each for each in finish if each in self._unparked}:
-            self._mark_changed(max(unparked))
+        rows: dict[Position, Unfinished | None] = {}
         # Half of the rows are left for the cursor, so that neither kind of change waits forever.
-        self._take_changed_rows(rows, (rows_max + len(rows)) // 2)
-        finished += self._advance_cursor(rows, rows_max, unparked)
+        self._take_changed_rows(rows, rows_max // 2)
+        self._advance_cursor(rows, rows_max)
         self._take_changed_rows(rows, rows_max)
         if not self._changed_rows and not self._must_park(self._cursor):
             self._written_version = self.version
         self._is_writing = True
         cursor = QueueCursor(self._cursor, self._generation, self.dropped)
-        return QueueWrite(
-            None if self.is_removed else cursor, rows, finished, self._written_version
-        )
+        return QueueWrite(None if self.is_removed else cursor, rows, self._written_version)
 
     def on_stored(self, write: QueueWrite) -> None:
         """Record that the write in flight is durable."""
@@ -393,20 +357,15 @@ class QueueState:
             del self._changed_rows[position]
             rows[position] = self._parked.get(position)
 
-    def _advance_cursor(
-        self, rows: dict[Position, Unfinished | None], rows_max: int, finish: set[Position]
-    ) -> list[Position]:
-        """Park the records that the cursor passes. Return those of `finish` that it passes."""
-        cursor, finished, passed = self.read_position, [], {}
+    def _advance_cursor(self, rows: dict[Position, Unfinished | None], rows_max: int) -> None:
+        """Park the records that the cursor passes."""
+        cursor, passed = self.read_position, {}
         for position, record in self._unparked.items():
-            if position in finish:
-                finished.append(position)
-            elif self._must_park(position) and len(rows) < rows_max:
+            if self._must_park(position) and len(rows) < rows_max:
                 rows[position] = passed[position] = record
             else:
                 cursor = position
                 break
-        self.ack_all(finished)
         self._parked |= passed
         for position in passed:
             del self._unparked[position]
@@ -414,7 +373,6 @@ class QueueState:
         if len(self._parked_heap) > 2 * len(self._parked) + 1000:
             self._parked_heap = sorted(self._parked)
         self._cursor = cursor
-        return finished
 
 
 def _after(position: Position) -> Position:

@@ -141,7 +141,7 @@ async def promote_queue(
         write_rows(tx, table, reset_ranges(rows, cursor, log.internals.tables.offset + 1).rows)
 
     def parked_rows(fence: bytes) -> list[Row]:
-        jobs = QueueWrite(QueueCursor(cursor, int.from_bytes(fence)), {**parked}, [], 0)
+        jobs = QueueWrite(QueueCursor(cursor, int.from_bytes(fence)), {**parked}, 0)
         return [*letter_rows.items(), *encode_parked(b"", jobs)]
 
     write = FencedWrite((table, FENCE_KEY), reset, table, parked_rows)

@@ -187,9 +187,7 @@ async def _translate(
             mask = each.mask if is_whole else (1 << each.mask.bit_length()) - 1
             if copy < cursor:
                 parked[copy] = each._replace(mask=mask)
-        write = QueueWrite(
-            QueueCursor(cursor, _FIRST_GENERATION + mirror.positions.end), parked, [], 0
-        )
+        write = QueueWrite(QueueCursor(cursor, _FIRST_GENERATION + mirror.positions.end), parked, 0)
         # The cursor comes last, so that an interrupted promotion skips no parked message.
         rows += reversed(encode_write(name, write))
     return rows, problem

@@ -32,7 +32,8 @@ def apply(table, rows):
 
 def filled(count):
     state = new_queue(at(0))
-    state.add_all([at(n) for n in range(count)])
+    for n in range(count):
+        state.add(at(n))
     return state
 
 
@@ -56,10 +57,10 @@ def test_delayed_record_parks_no_earlier_record():
 def test_cursor_advances_only_as_far_as_the_rows_of_one_write_reach():
     state, table = filled(10), {}
     state.ack(at(9))
-    write = store(state, table, rows_max=4, finish=[at(1), at(8)])
-    assert (state.cursor, write.finished) == (at(5), [at(1)])
+    store(state, table, rows_max=5)
+    assert state.cursor == at(5)
     assert state.stored_version < state.version
-    assert store(state, table, rows_max=4, finish=[at(8)]).finished == [at(8)]
+    store(state, table, rows_max=5)
     assert state.stored_version == state.version
 
 

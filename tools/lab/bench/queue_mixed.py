@@ -51,15 +51,17 @@ async def measure_mixed(cluster: str, longest_s: float) -> Figures:
             each.stop()
 
     async with AsyncExitStack() as stack:
-        for _ in range(WORKERS):
-            opener = corfu.connect(cluster, key=own_key(), timeout=_TIMEOUT_S)
-            log = await stack.enter_async_context(opener)
-            await log.stream(_STREAM).create()
+        openers = [
+            corfu.connect(cluster, key=own_key(), timeout=_TIMEOUT_S) for _ in range(WORKERS)
+        ]
+        logs = [await stack.enter_async_context(each) for each in openers]
+        await (stream := logs[0].stream(_STREAM)).create()
+        for log in logs:
             worker = log.queue("mixed", streams=[_STREAM], idle_timeout=_TIMEOUT_S)
             workers.append(await stack.enter_async_context(worker))
         began, in_memory = now(), asyncio.create_task(run_in_memory(seconds, WORKERS))
         stack.callback(in_memory.cancel)
-        await log.stream(_STREAM).append_many([b"%d" % number for number in range(JOBS)])
+        await stream.append_many([b"%d" % number for number in range(JOBS)])
         await asyncio.gather(*(each.run(handle) for each in workers))
         await asyncio.gather(*(each.flush() for each in workers))
         total_s = now() - began
