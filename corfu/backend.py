@@ -16,6 +16,7 @@ from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value
+from corfu.lock_queue import RowHashes
 from corfu.messages import (
     GuardedInfo,
     GuardedKind,
@@ -135,6 +136,8 @@ class Backend(abc.ABC):
     queue_rules: QueueRules
     guarded: Mapping[str, GuardedInfo]
     """The guarded streams that are known so far."""
+    on_dropped: list[Callable[[GuardedInfo], None]]
+    """Callbacks for each table that has been removed from `guarded`."""
     allows_large = False
     """Whether `append` accepts records that need a large append (`corfu.formats.large`)."""
     is_read_only = False
@@ -162,6 +165,17 @@ class Backend(abc.ABC):
     @abc.abstractmethod
     async def create_guarded(self, name: str, kind: GuardedKind, deadline: float) -> GuardedInfo:
         """Return a guarded stream, which is created with this kind if it does not exist."""
+
+    @abc.abstractmethod
+    async def drop_table(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
+        """Remove a table from the log and from `guarded`, unless its drop marker was trimmed.
+
+        Without the offset of a marker, only raise the error that would prevent this.
+        """
+
+    @abc.abstractmethod
+    async def remove_group(self, name: str, deadline: float) -> None:
+        """Remove a consumer group, if it exists. Raises UsageError if it has members."""
 
     @abc.abstractmethod
     def is_appendable(self, name: str) -> bool:
@@ -250,6 +264,19 @@ class Backend(abc.ABC):
         if name not in self.guarded and self.is_appendable(name):
             raise UsageError(not_guarded_refusal(name))
         return self.guarded.get(name)
+
+    async def refresh_guarded(self, names: Sequence[str], deadline: float) -> None:
+        """Update `guarded` for these names, whose tables other clients may have dropped."""
+        return
+
+    def lock_rows(
+        self, rows: RowHashes, lease_s: float, released: asyncio.Future[None]
+    ) -> asyncio.Future[Offset | None] | None:
+        """Lock rows against other clients until `released` is done; return None if there are none.
+
+        The future gets the tail once the lock is held, or None if the lock is unavailable.
+        """
+        return None
 
     def has_shape(self, names: Sequence[str]) -> bool:
         """Return True if a gateway is known to have partitioned one of these streams."""

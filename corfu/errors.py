@@ -197,6 +197,10 @@ class ChangedError(NotAppendedError):
     """Nothing was appended, because something that the append depends on has changed."""
 
 
+class TableDroppedError(ChangedError):
+    """A table was dropped while it was in use. This ends a `watch`; other calls start again."""
+
+
 class AppendUnknownError(AppendError):
     """The record may be in the log, or may still arrive there.
 

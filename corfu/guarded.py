@@ -28,6 +28,7 @@ from corfu.messages import GuardedInfo, GuardedKind
 from corfu.places import checked_offset
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream
+from corfu.table_reader import checked_kind
 from corfu.types import Offset, Position
 
 
@@ -152,17 +153,10 @@ async def open_guarded(
     backend: Backend, name: str, kind: GuardedKind, deadline: float
 ) -> GuardedInfo:
     """Return a guarded stream, which is created if necessary. It must be of this kind."""
+    if name in backend.guarded and backend.guarded[name].kind is not kind:
+        await backend.refresh_guarded((name,), deadline)
     found = backend.guarded.get(name) or await backend.create_guarded(name, kind, deadline)
     return checked_kind(found, kind)
-
-
-def checked_kind(stream: GuardedInfo, kind: GuardedKind) -> GuardedInfo:
-    """Return `stream`, or raise UsageError if it is of another kind."""
-    if stream.kind is kind:
-        return stream
-    if stream.kind is GuardedKind.TABLE:
-        raise UsageError(f"{stream.name!r} is a table: write to it with log.table(name)")
-    raise UsageError(f"{stream.name!r} is a guarded stream, and not a table")
 
 
 def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> None:

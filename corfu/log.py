@@ -50,6 +50,7 @@ from corfu.places import (
     time_us,
 )
 from corfu.queues.context import QueueOptions, queue_group
+from corfu.queues.removal import drop_queue
 from corfu.queues.work_queue import SessionRunner, WorkQueue
 from corfu.read_batch import Batch, EntrySlice
 from corfu.scans import arrow
@@ -152,7 +153,7 @@ class Log(abc.ABC):
 
         Transactions are strictly serializable. If another one changes a row that the function has
         read, it is called again, so it must have no effects outside the transaction. If it raises,
-        nothing is written.
+        nothing is written. Transactions that have had a conflict take turns, so none starves.
 
         Raises:
             ChangedError: The conflicts lasted until the timeout. Nothing was written.
@@ -161,6 +162,13 @@ class Log(abc.ABC):
             AppendUnknownError: The transaction may have been committed. It is not retried.
         """
         return await run_transaction(self.internals, Caller(), function, args, timeout)
+
+    async def drop_queue(self, name: str, *, timeout: float | None = None) -> None:
+        """Remove a work queue, if it exists, and drop its table. No records are deleted.
+
+        It raises UsageError if the queue has workers. See `Table.drop` for the other errors.
+        """
+        await drop_queue(self.internals, name, self.internals.deadline(timeout))
 
     async def streams(self, *, timeout: float | None = None) -> list[str]:
         """Return the sorted names of all streams that were created before this call."""

@@ -14,6 +14,7 @@ from corfu.backlog.counter import RecordCounter
 from corfu.client.appends.large_limits import check_large, check_record_size
 from corfu.client.appends.packing import AnyRecord, chunks
 from corfu.config import ENTRY_BYTES_MAX
+from corfu.contention import ClientLocks
 from corfu.errors import AppendError, UsageError
 from corfu.formats.labels import NewRecord
 from corfu.log_context import LogContext
@@ -21,6 +22,7 @@ from corfu.messages import SlotMapping
 from corfu.places import Edge, checked_offset, trim_end
 from corfu.queues.view_cache import ViewCache
 from corfu.scans.scanner import Scanner
+from corfu.table_cache import TableCache
 from corfu.table_follower import TableFollower
 from corfu.types import Offset, Position
 
@@ -49,6 +51,8 @@ class LogInternals(LogContext):
     Attributes:
         scanner: Reads values, records and batches.
         tables: The rows of the tables that were read.
+        table_cache: Serves their stale reads.
+        locks: The row locks of transactions that have had a conflict.
         counter: The indexes of the backlogs that were counted.
         queue_views: The decoded rows of the queues that were counted or changed.
         members: The group members that must leave when the log is closed.
@@ -77,6 +81,9 @@ class LogInternals(LogContext):
         )
         self.scanner = Scanner(self, self._mapping_for)
         self.tables = TableFollower(self.scanner)
+        self.table_cache = TableCache(self, self.tables)
+        self.locks = ClientLocks(self)
+        backend.on_dropped += self.tables.on_dropped, self.table_cache.on_dropped
         self.counter = RecordCounter(self.scanner)
         self.queue_views = ViewCache()
         self.members: list[JoinedMember] = []

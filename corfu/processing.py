@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import closing
 from typing import NamedTuple, TypeVar
 
-from corfu.errors import CorfuError, NotAwaitedError, TooLargeError
+from corfu.contention import TransactionLock
+from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
 from corfu.formats.labels import NewRecord
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.log_internals import LogInternals
@@ -42,6 +44,12 @@ follow an unprocessed record of its slot.
 
 _HANDLING_S = 0.2
 """After this much time in the handler, the records so far are committed."""
+
+_LOCKED_HANDLING_S = 0.025
+"""The same after a conflict, when other clients may be waiting for the rows."""
+
+_LOCKED_ATTEMPTS = 4
+"""After this many further conflicts, a member pauses, and checks that it still has its batch."""
 
 
 def done_row(slot: int, position: Position) -> tuple[bytes, bytes]:
@@ -106,6 +114,8 @@ class Processor:
         self._pause = pause
         self._size = PROCESS_BATCH_SIZE
         """The number of records per transaction, halved when they do not fit in one append."""
+        self._handling_s = _HANDLING_S
+        """The time per transaction. It shrinks after a conflict, because locks delay others."""
 
     async def open(self) -> bool:
         """Create the done table. Return False if the member has stopped meanwhile."""
@@ -131,7 +141,7 @@ class Processor:
             if tried >= options.tries:
                 progress = await self._give_up(left[0], error)
             else:
-                progress = await self._until_available(lambda: self._attempt(left[: self._size]))
+                progress = await self._until_available(lambda: self._transact(left[: self._size]))
             if progress is None:
                 return False
             del left[: progress.records]
@@ -168,12 +178,25 @@ class Processor:
         except _BatchReturnedError:
             return None
 
-    async def _attempt(self, records: list[StreamRecord]) -> _Progress:
+    async def _transact(self, records: list[StreamRecord]) -> _Progress:
+        """Like `_attempt`, but repeat it with a lock on its rows after a conflict."""
+        with closing(TransactionLock(self._log.locks, is_batch=True)) as lock:
+            tx = Transaction(self._log, None, lock)
+            for _ in range(_LOCKED_ATTEMPTS):
+                try:
+                    return await self._attempt(tx, records)
+                except ChangedError:
+                    self._handling_s = min(self._handling_s / 2, _LOCKED_HANDLING_S)
+                tx = await self._caller.in_loop(tx._next_attempt(0))
+            return await self._attempt(tx, records)
+
+    async def _attempt(self, tx: Transaction, records: list[StreamRecord]) -> _Progress:
         """Handle leading records until one fails or the time is up, and commit them."""
-        tx, progress = Transaction(self._log, None), _Progress(0)
+        progress = _Progress(0)
         try:
             processed = await self._caller.in_loop(self._read_done(tx, records))
-            progress = await self._handle(tx, records, processed)
+            with tx._running():
+                progress = await self._handle(tx, records, processed)
             await self._caller.in_loop(tx._commit())
         except TooLargeError as error:
             # Rule `one-entry`.
@@ -181,6 +204,7 @@ class Processor:
             return _Progress(0, error if progress.records == 1 else None)
         finally:
             tx._end()
+        self._handling_s = min(_HANDLING_S, self._handling_s + _LOCKED_HANDLING_S / 2)
         if progress.records == self._size:
             self._size = min(PROCESS_BATCH_SIZE, self._size + self._size // 16 + 1)
         return progress
@@ -200,7 +224,7 @@ class Processor:
     async def _handle(
         self, tx: Transaction, records: list[StreamRecord], processed: set[Position]
     ) -> _Progress:
-        options, call, until = self._options, self._caller.call, self._now() + _HANDLING_S
+        options, call, until = self._options, self._caller.call, self._now() + self._handling_s
         handled: dict[int, Position] = {}
         count, failure = 0, None
         for record in records:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection, Coroutine, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from copy import copy
 from functools import partial
 from typing import Any, TypeVar
@@ -18,21 +18,24 @@ from corfu.errors import (
     ArchiveFileError,
     LostError,
     MissedTombstoneError,
+    TableDroppedError,
     TrimmedError,
     UnavailableError,
 )
-from corfu.messages import GuardedInfo
+from corfu.messages import GuardedInfo, GuardedKind, is_droppable
 from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.table_reader import (
+    DROP_MARKER_KEY,
     GAP_ERRORS,
     Rows,
     TableReader,
     TableSource,
     apply_record,
     apply_records,
+    checked_kind,
     explain_loss,
     snapshot_end,
 )
@@ -73,15 +76,17 @@ class TableFollower:
         rows: The rows of the loaded tables, by name. They are valid only while `has` is True.
         offset: The rows reflect exactly the entries below this offset.
         read_sets: The read sets of the running transactions.
-        confirmed_at: When a confirmed tail was last requested that `offset` has since reached.
-        written_until: This client's commits are below this offset. Stale reads include them.
+        written_until: This client's commits are below this offset.
     """
 
     def __init__(self, scanner: Scanner) -> None:
         self.rows: dict[str, Rows] = {}
         self.offset = Offset(0)
         self.read_sets: dict[ReadSet, None] = {}
-        self.confirmed_at = -math.inf
+        self._confirmed_at = -math.inf
+        """When a confirmed tail was last requested that `offset` has since reached."""
+        self._unconfirmed: dict[str, float] = {}
+        """Tables that may be dropped, each with the offset from which a lookup can refute that."""
         self.written_until = Offset(0)
         self._log = scanner.log
         self._scanner = scanner
@@ -97,21 +102,80 @@ class TableFollower:
     def has(self, tables: Iterable[TableSource]) -> bool:
         """Return True if the tables are loaded, and all rows are a state that really existed."""
         return self._is_snapshot and all(
-            each.stream.name in self.rows and self._loss(each) is None for each in tables
+            each.stream.name in self.rows and self._exists(each.stream) and self._loss(each) is None
+            for each in tables
         )
 
     def _loss(self, table: TableSource) -> TrimmedError | LostError | None:
         return None if table.on_lost == "skip" else self.losses.get(table.stream.name)
 
-    def on_written(self, offset: Offset) -> None:
-        """Record that this client has committed at an offset."""
-        self.written_until = max(self.written_until, Offset(offset + 1))
+    def _exists(self, stream: GuardedInfo) -> bool:
+        return self._log.backend.guarded.get(stream.name) == stream
+
+    def may_be_dropped(self, name: str) -> bool:
+        """Return True if only the directory can show that a loaded table still exists."""
+        return name in self._unconfirmed
+
+    def confirmed_at(self, name: str) -> float:
+        """Return a time at which a table's rows were current."""
+        is_known = name in self.rows and not self.may_be_dropped(name)
+        return self._confirmed_at if is_known else -math.inf
+
+    def on_dropped(self, table: GuardedInfo) -> None:
+        """Forget a table that was dropped, and restart the transactions that have read it."""
+        for by_name in (self.rows, self.losses, self._preloads, self._unconfirmed):
+            by_name.pop(table.name, None)
+        for reads in list(self.read_sets):
+            reads.has_changed |= table.name in reads.keys
+
+    async def read(self, name: str, on_lost: OnLost, deadline: float) -> Rows:
+        """Return a table's present rows, which may change when the caller next waits."""
+        while (stream := await self._log.backend.find_guarded(name, deadline)) is not None:
+            with suppress(TableDroppedError):
+                table = TableSource(checked_kind(stream, GuardedKind.TABLE), on_lost)
+                await self.catch_up((table,), deadline)
+                return self.rows[name]
+        return {}
 
     async def catch_up(self, tables: Collection[TableSource], deadline: float) -> None:
-        """Like `reach`, for a tail that is confirmed during this call."""
+        """Like `reach_existing`, for a tail that is confirmed during this call."""
         began = self._log.now()
-        await self.reach((await self._log.backend.edges(deadline)).tail, tables, deadline)
-        self.confirmed_at = max(self.confirmed_at, began)
+        await self.reach_existing((await self._log.backend.edges(deadline)).tail, tables, deadline)
+        self._confirmed_at = max(self._confirmed_at, began)
+
+    async def reach_existing(
+        self, until: Offset, tables: Collection[TableSource], deadline: float
+    ) -> None:
+        """Like `reach`, but also notice tables that other clients have dropped."""
+        try:
+            await self.reach(until, tables, deadline)
+        except (TrimmedError, LostError):
+            await self._log.backend.refresh_guarded([e.stream.name for e in tables], deadline)
+            self._check_existing(tables)
+            raise
+        if self._unconfirmed:
+            await self.confirm(tables, deadline)
+            await self.reach(until, tables, deadline)
+
+    async def confirm(self, tables: Collection[TableSource], deadline: float) -> None:
+        """Raise TableDroppedError if a loaded table was dropped below `offset`."""
+        if names := [each.stream.name for each in tables if each.stream.name in self._unconfirmed]:
+            offset = self.offset
+            await self._log.backend.refresh_guarded(names, deadline)
+            for name in names:
+                if self._unconfirmed.get(name, math.inf) <= offset:
+                    del self._unconfirmed[name]
+        self._check_existing(tables)
+
+    def _check_existing(self, tables: Iterable[TableSource]) -> None:
+        for each in tables:
+            if not self._exists(each.stream):
+                raise TableDroppedError(f"the table {each.stream.name} was dropped")
+
+    def _suspect_drop(self, stream: GuardedInfo, until: float) -> None:
+        """Rule `marker-before-drop`: a marker was read, or may have been deleted unread."""
+        if is_droppable(stream) and self._exists(stream):
+            self._unconfirmed[stream.name] = max(until, self._unconfirmed.get(stream.name, 0))
 
     async def reach(self, until: Offset, tables: Collection[TableSource], deadline: float) -> None:
         """Wait until `has(tables)`, at an offset of at least `until`, which must be granted.
@@ -121,6 +185,7 @@ class TableFollower:
         Raises:
             TrimmedError, LostError: A table may lack rows, and its source does not accept that.
             ArchiveFileError: Until the deadline, no archiver had a file of one of the tables.
+            TableDroppedError: One of the tables is known to be dropped.
         """
         log = self._log
         missing_file: ArchiveFileError | None = None
@@ -129,6 +194,7 @@ class TableFollower:
             self._drop_failed_preloads(tables)
         while not (self.offset >= until and self.has(tables)):
             log.enter()
+            self._check_existing(tables)
             for loss in filter(None, map(self._loss, tables)):
                 raise copy(loss)
             step, is_own = self._next_work(until, tables)
@@ -191,19 +257,30 @@ class TableFollower:
             self._scanner, (stream,), stream.start, tombstones, on_lost, waits_for_files=False
         )
         rows: Rows = {}
-        await reader.read(self.offset, partial(apply_records, rows))
+        await reader.read(self.offset, partial(self._apply_loaded, stream, rows))
         return reader, rows
 
+    def _apply_loaded(self, stream: GuardedInfo, rows: Rows, records: list[StreamRecord]) -> None:
+        apply_records(rows, records)
+        if DROP_MARKER_KEY in [each.key for each in records if each.data is None]:
+            self._suspect_drop(stream, math.inf)
+
     async def _read_rows(self, stream: GuardedInfo, on_lost: OnLost) -> None:
+        if not self._exists(stream):
+            return
         preload = self._preloads.pop(stream.name, None)
         try:
             reader, rows = await (preload or self._read_from_start(stream, on_lost))
             is_snapshot = reader.is_snapshot
             if reader.offset < self.offset:
                 # The other tables have advanced during the preload.
-                await reader.read(self.offset, partial(apply_records, rows))
+                await reader.read(self.offset, partial(self._apply_loaded, stream, rows))
         except MissedTombstoneError:
             return
+        if not self._exists(stream):
+            return
+        if on_lost == "skip" or not (is_snapshot and reader.is_snapshot):
+            self._suspect_drop(stream, self.offset)
         self.rows[stream.name] = rows
         self._is_snapshot = is_snapshot and reader.is_snapshot
 
@@ -224,19 +301,29 @@ class TableFollower:
             except (*GAP_ERRORS, ArchiveFileError):
                 # Tables are loaded one at a time, so only those that are affected fail again.
                 self._unload()
+            finally:
+                for each in () if reader.is_snapshot else tables:
+                    self._suspect_drop(each, until)
         self.offset = max(self.offset, until)
         self._is_snapshot = reader.is_snapshot or not self.rows
 
     def _apply(self, records: list[StreamRecord]) -> None:
         changed: dict[str, set[bytes | None]] = {}
         for record in records:
-            apply_record(self.rows[record.stream], record)
-            changed.setdefault(record.stream, set()).add(record.key)
+            # The table may have been dropped during this step.
+            if (rows := self.rows.get(record.stream)) is not None:
+                apply_record(rows, record)
+                changed.setdefault(record.stream, set()).add(record.key)
+        for name in [name for name, own in changed.items() if DROP_MARKER_KEY in own]:
+            self._suspect_drop(self._log.backend.guarded[name], math.inf)
         # A blocking transaction removes its read set from another thread.
         for reads in list(self.read_sets) if changed else ():
             for name in changed.keys() & reads.keys.keys():
                 keys = reads.keys[name]
                 reads.has_changed |= keys is None or not changed[name].isdisjoint(keys)
+            if reads.has_changed:
+                # Thousands of such transactions may be waiting for one row's lock.
+                self.read_sets.pop(reads, None)
 
     def _unload(self) -> None:
         self.rows, self.losses = {}, {}

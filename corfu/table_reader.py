@@ -10,9 +10,9 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from corfu.backend import ScanRules, TombstoneCheck
-from corfu.errors import LostError, MissedTombstoneError, TrimmedError
+from corfu.errors import LostError, MissedTombstoneError, TrimmedError, UsageError
 from corfu.log_context import LogContext
-from corfu.messages import GuardedInfo
+from corfu.messages import GuardedInfo, GuardedKind
 from corfu.places import EARLIEST, OnLost
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
@@ -20,6 +20,9 @@ from corfu.types import Offset
 
 Rows = dict[bytes, bytes]
 Apply = Callable[[list[StreamRecord]], None]
+
+DROP_MARKER_KEY = b"\xffcorfu.drop"
+"""A tombstone of this key announces that its table may be dropped (rule `marker-before-drop`)."""
 
 GAP_ERRORS = (MissedTombstoneError, TrimmedError, LostError)
 """After one of these, rows cannot be brought up to date, and must be loaded again."""
@@ -105,6 +108,15 @@ class TableReader:
         await self.read(end, apply)
         while not self.is_snapshot:
             await self.read(await snapshot_end(self._log), apply)
+
+
+def checked_kind(stream: GuardedInfo, kind: GuardedKind) -> GuardedInfo:
+    """Return `stream`, or raise UsageError if it is of another kind."""
+    if stream.kind is kind:
+        return stream
+    if stream.kind is GuardedKind.TABLE:
+        raise UsageError(f"{stream.name!r} is a table: write to it with log.table(name)")
+    raise UsageError(f"{stream.name!r} is a guarded stream, and not a table")
 
 
 async def snapshot_end(log: LogContext) -> Offset:

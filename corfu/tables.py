@@ -4,30 +4,47 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable
-from contextlib import aclosing, suppress
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Mapping
+from contextlib import aclosing, closing, suppress
 from functools import partial
 from typing import NamedTuple, TypeVar, overload
 
 from corfu.backend import TombstoneCheck
-from corfu.errors import NotAppendedError, UnavailableError, UsageError
+from corfu.contention import TransactionLock, is_nested
+from corfu.errors import (
+    AppendError,
+    NotAppendedError,
+    TableDroppedError,
+    UnavailableError,
+    UsageError,
+)
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import NewRecord, new_record
-from corfu.guarded import check_one_append, checked_kind, open_guarded
+from corfu.guarded import check_one_append, open_guarded
 from corfu.log_internals import LogInternals
-from corfu.messages import GuardedKind
+from corfu.messages import MIRROR_REGISTRY, GuardedInfo, GuardedKind, is_droppable
 from corfu.places import OnLost, checked_timeout
 from corfu.policy_arguments import Duration, checked_policy
+from corfu.runtime.event_loop import wait_until_done
 from corfu.scans.iterators import ResumableIterator
+from corfu.stream_records import StreamRecord
 from corfu.streams import checked_bytes
-from corfu.table_reader import GAP_ERRORS, Rows, TableReader, TableSource, apply_records
+from corfu.table_reader import (
+    DROP_MARKER_KEY,
+    GAP_ERRORS,
+    Rows,
+    TableReader,
+    TableSource,
+    apply_records,
+    checked_kind,
+)
 from corfu.types import Position
 
 T = TypeVar("T")
 
-_STALE_S = 1.0
-_REFRESH_S = 0.5
-"""A stale read waits this long for rows that are older than `_STALE_S` to be refreshed."""
+_DROP_POLL_S = 0.5
+"""After a drop marker, an idle watcher asks this often whether its table still exists."""
 
 
 class Change(NamedTuple):
@@ -63,7 +80,43 @@ class Table:
 
     async def create(self, *, timeout: float | None = None) -> None:
         """Create the table if it does not exist. Raises UsageError if a stream has its name."""
-        await self._open(self._log.deadline(timeout))
+        await self._open_current(self._log.deadline(timeout))
+
+    async def drop(self, *, timeout: float | None = None) -> None:
+        """Delete the table with all its rows, if it exists, and free its name.
+
+        This is atomic, and needs an admin key. Afterwards reads find no rows, and a write or a
+        transaction creates a new table. A running `watch` raises TableDroppedError.
+
+        Raises:
+            UsageError: A group reads the table, a mirror writes it, or a stream has its name.
+            OldReplicaError: A replica must be upgraded first.
+            UnavailableError: The table may or may not have been dropped.
+        """
+        log, backend, name = self._log, self._log.backend, self._name
+        deadline = log.deadline(timeout)
+        await backend.refresh_guarded((name,), deadline)
+        if (stream := await backend.find_guarded(name, deadline)) is None:
+            return
+        checked_kind(stream, GuardedKind.TABLE)
+        if mirror := (await read_rows(log, MIRROR_REGISTRY, "skip", deadline)).get(name.encode()):
+            raise UsageError(
+                f"the mirror {mirror.decode()} writes the table {name}: promote it first"
+            )
+        await backend.drop_table(stream, None, deadline)
+        while backend.guarded.get(name) == stream:
+            # Rule `marker-before-drop`.
+            condition = Condition.always({stream.id: [DROP_MARKER_KEY]})
+            marker = self._record(DROP_MARKER_KEY, None)
+            try:
+                (position,) = await backend.append_if((marker,), condition, deadline)
+                await backend.drop_table(stream, position.offset, deadline)
+            except TableDroppedError:
+                await backend.refresh_guarded((name,), deadline)
+            except AppendError as error:
+                raise UnavailableError(f"the table {name} was not dropped: {error}") from error
+            except UnavailableError as error:
+                raise UnavailableError(str(error), "unknown") from error
 
     @overload
     async def get(
@@ -86,26 +139,39 @@ class Table:
         """Return a row's value, or `default`. It includes every write that ended before this call.
 
         With `stale`, it may lack the last second of other clients' writes, and usually needs no
-        request. While the cluster is unreachable, it then returns the last known value.
+        request. While the cluster is unreachable, it then returns the last known value. Only the
+        reads that discover the outage wait, for at most a quarter of a second.
         """
-        own = checked_key(key)
-        return (await self._rows(timeout, stale=stale)).get(own, default)
+        own, cache, deadline = checked_key(key), self._log.table_cache, self._log.deadline(timeout)
+        if not stale:
+            return (await cache.read(self._name, self._on_lost, deadline)).get(own, default)
+        rows, written = await cache.read_stale(self._name, self._on_lost, deadline)
+        value = written[own][1] if own in written else rows.get(own)
+        return default if value is None else value
 
     async def items(
-        self, *, stale: bool = False, timeout: float | None = None
+        self, prefix: bytes | str = b"", *, stale: bool = False, timeout: float | None = None
     ) -> list[tuple[bytes, bytes]]:
-        """Return all rows as of one moment, sorted by key. See `get` for `stale`."""
-        return sorted((await self._rows(timeout, stale=stale)).items())
+        """Return the rows whose keys begin with `prefix`, as of one moment, sorted by key.
+
+        See `get` for `stale`.
+        """
+        own, cache = checked_prefix(prefix), self._log.table_cache
+        deadline = self._log.deadline(timeout)
+        if not stale:
+            return sorted_rows(await cache.read(self._name, self._on_lost, deadline), {}, own)
+        rows, written = await cache.read_stale(self._name, self._on_lost, deadline)
+        return sorted_rows(rows, {key: value for key, (_, value) in written.items()}, own)
 
     async def put(
         self, key: bytes | str, value: bytes | str, *, timeout: float | None = None
     ) -> Position:
         """Set a row, whatever it holds. Raises the errors of `Log.append`."""
-        return await self._write(self._record(checked_key(key), checked_value(value)), timeout)
+        return await self._write(checked_key(key), checked_value(value), timeout)
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> Position:
         """Delete a row, if it exists. Raises the errors of `Log.append`."""
-        return await self._write(self._record(checked_key(key), None), timeout)
+        return await self._write(checked_key(key), None, timeout)
 
     async def retain(
         self, *, max_compaction_lag: Duration | None = None, timeout: float | None = None
@@ -129,80 +195,155 @@ class Table:
         policy = checked_policy(
             None, None, None, forever=False, compact=True, max_compaction_lag=max_compaction_lag
         )
-        await self._open(deadline)
+        await self._open_current(deadline)
         await self._log.backend.set_policy(self._name, policy, deadline)
 
-    def watch(self, *, idle_timeout: float | None = None) -> AsyncGenerator[Change, None]:
+    def watch(
+        self, prefix: bytes | str = b"", *, idle_timeout: float | None = None
+    ) -> AsyncGenerator[Change, None]:
         """Iterate over the present rows, and then over their changes, waiting for new ones.
 
         A reader that is far behind may get only the last of a key's changes. It creates the table
         if necessary. See `Log.follow` for `idle_timeout`, and for cancelled waits.
+
+        It yields only keys that begin with `prefix`. If the table is dropped, it yields the
+        deletion of each row, and then raises TableDroppedError.
         """
         self._log.check()
         idle_s = checked_timeout(idle_timeout, name="idle_timeout")
-        return ResumableIterator(self._changes(), idle_s)
+        return ResumableIterator(self._changes(checked_prefix(prefix)), idle_s)
 
     def _record(self, key: bytes, value: bytes | None) -> NewRecord:
         return new_record(self._name, value, key, (), None)
 
     async def _open(self, deadline: float) -> TableSource:
+        await self._log.table_cache.check_id(self._name, deadline)
         stream = await open_guarded(self._log.backend, self._name, GuardedKind.TABLE, deadline)
         return TableSource(stream, self._on_lost)
 
-    def _rows(self, timeout: float | None, *, stale: bool) -> Awaitable[Rows]:
-        log = self._log
-        return read_rows(log, self._name, self._on_lost, log.deadline(timeout), stale=stale)
+    async def _open_current(self, deadline: float) -> TableSource:
+        """Like `_open`, but do not trust a cached id."""
+        if is_droppable(self._log.backend.guarded.get(self._name)):
+            await self._log.backend.refresh_guarded((self._name,), deadline)
+        return await self._open(deadline)
 
-    async def _write(self, record: NewRecord, timeout: float | None) -> Position:
-        log = self._log
+    async def _write(self, key: bytes, value: bytes | None, timeout: float | None) -> Position:
+        log, record, open_table = self._log, self._record(key, value), self._open
         deadline = log.deadline(timeout)
         check_one_append((record,), large=log.backend.allows_large)
-        try:
-            stream = (await self._open(deadline)).stream
-        except UnavailableError as error:
-            raise NotAppendedError(str(error)) from error
-        condition = Condition.always({stream.id: [record.key or b""]})
-        (position,) = await log.backend.append_if((record,), condition, deadline)
-        log.tables.on_written(position.offset)
-        return position
+        while True:
+            try:
+                stream = (await open_table(deadline)).stream
+            except UnavailableError as error:
+                raise NotAppendedError(str(error)) from error
+            condition, lock = Condition.always({stream.id: [key]}), TransactionLock(log.locks)
+            with closing(lock), suppress(TableDroppedError):
+                if not (is_nested() or await lock.before_commit(condition, deadline)):
+                    raise NotAppendedError("not written in time: transactions had locked the row")
+                if log.backend.guarded.get(self._name) == stream:
+                    (position,) = await log.backend.append_if((record,), condition, deadline)
+                    if log.backend.guarded.get(self._name) == stream:
+                        log.table_cache.on_written(position.offset, {(self._name, key): value})
+                    return position
+            open_table = self._open_current
 
-    async def _changes(self) -> AsyncGenerator[list[Change], None]:
+    async def _changes(self, prefix: bytes) -> AsyncGenerator[list[Change], None]:
         log, follower = self._log, self._log.tables
-        table = await self._open(log.deadline(None))
+        is_known = self._name in log.backend.guarded
+        table = await log.ask_until_available(self._open_current, log.timeout_s, waits=is_known)
         seen: Rows = {}
         while True:
-            catch_up = partial(follower.catch_up, (table,))
-            await log.ask_until_available(catch_up, log.timeout_s, waits=True)
-            start, rows = follower.offset, dict(follower.rows[self._name])
+            catch_up = partial(self._catch_up, table)
+            if not await log.ask_until_available(catch_up, log.timeout_s, waits=True):
+                break
+            start, rows = follower.offset, _with_prefix(follower.rows[self._name], prefix)
+            is_marked = follower.may_be_dropped(self._name)
             changes = [Change(key, None) for key in seen if key not in rows]
             changes += [Change(*row) for row in rows.items() if seen.get(row[0]) != row[1]]
             seen = rows
             if changes:
                 yield changes
             reader = TableReader(log.scanner, (table.stream,), start, TombstoneCheck.ALL)
+            batches = _until_dropped(log, table.stream, reader, is_marked=is_marked)
             # Rule `dropped-tombstone-is-loud`: after a gap, the difference is yielded.
             with suppress(*GAP_ERRORS):
-                async with aclosing(reader.batches(None)) as batches:
+                async with aclosing(batches):
                     async for records in batches:
-                        if records:
-                            apply_records(seen, records)
-                            yield [Change(each.key or b"", each.data) for each in records]
+                        if own := [e for e in records if (e.key or b"").startswith(prefix)]:
+                            apply_records(seen, own)
+                            yield [Change(each.key or b"", each.data) for each in own]
+        if seen:
+            yield [Change(key, None) for key in seen]
+        raise TableDroppedError(f"the table {self._name} was dropped")
+
+    async def _catch_up(self, table: TableSource, deadline: float) -> bool:
+        """Bring the table's rows up to date. Return False if it was dropped."""
+        with suppress(TableDroppedError):
+            await self._log.tables.catch_up((table,), deadline)
+            return True
+        return False
 
 
-async def read_rows(
-    log: LogInternals, name: str, on_lost: OnLost, deadline: float, *, stale: bool = False
-) -> Rows:
+async def _until_dropped(
+    log: LogInternals, table: GuardedInfo, reader: TableReader, *, is_marked: bool
+) -> AsyncGenerator[list[StreamRecord], None]:
+    """Yield a table's records without its drop markers, until the table is dropped."""
+
+    async def exists() -> bool:
+        refresh = partial(log.backend.refresh_guarded, (table.name,))
+        await log.ask_until_available(refresh, log.timeout_s, waits=True)
+        return log.backend.guarded.get(table.name) == table
+
+    async def next_while_existing() -> list[StreamRecord] | None:
+        task = asyncio.ensure_future(anext(batches))
+        try:
+            await wait_until_done(task, _DROP_POLL_S)
+            while await exists():
+                if await wait_until_done(task, _DROP_POLL_S):
+                    return task.result()
+            return None
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async with aclosing(reader.batches(None)) as batches:
+        while True:
+            start = reader.offset
+            if (records := await (next_while_existing() if is_marked else anext(batches))) is None:
+                return
+            rows = [e for e in records if e.data is not None or e.key != DROP_MARKER_KEY]
+            is_marked |= len(rows) < len(records)
+            yield rows
+            # The archive deletes the marker of a dropped table.
+            if start < log.backend.archived_until and not await exists():
+                return
+
+
+def read_rows(log: LogInternals, name: str, on_lost: OnLost, deadline: float) -> Awaitable[Rows]:
     """Return a table's rows, which may change when the caller next waits. See `Table.get`."""
-    follower = log.tables
-    if (stream := await log.backend.find_guarded(name, deadline)) is None:
-        return {}
-    tables = (TableSource(checked_kind(stream, GuardedKind.TABLE), on_lost),)
-    if stale and follower.has(tables) and log.now() - follower.confirmed_at > _STALE_S:
-        with suppress(UnavailableError):
-            await follower.catch_up(tables, min(deadline, log.now() + _REFRESH_S))
-    if not (stale and follower.has(tables) and follower.offset >= follower.written_until):
-        await follower.catch_up(tables, deadline)
-    return follower.rows[name]
+    return log.tables.read(name, on_lost, deadline)
+
+
+def sorted_rows(
+    rows: Rows, writes: Mapping[bytes, bytes | None], prefix: bytes
+) -> list[tuple[bytes, bytes]]:
+    """Return the rows whose keys begin with a prefix, after some writes, sorted by key."""
+    found = _with_prefix(rows, prefix)
+    for key, value in writes.items():
+        if value is None:
+            found.pop(key, None)
+        elif key.startswith(prefix):
+            found[key] = value
+    return sorted(found.items())
+
+
+def _with_prefix(rows: Rows, prefix: bytes) -> Rows:
+    return {k: v for k, v in rows.items() if k.startswith(prefix)} if prefix else dict(rows)
+
+
+def checked_prefix(prefix: bytes | str) -> bytes:
+    """Return a prefix of keys as bytes. Raises UsageError."""
+    return _row_bytes(prefix, "the prefix")
 
 
 def checked_key(key: bytes | str) -> bytes:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any, TypeVar, overload
 
 from corfu.client.directory import checked_name
+from corfu.contention import RUNNING, TransactionLock, is_nested
 from corfu.errors import (
     ChangedError,
     NotAppendedError,
+    TableDroppedError,
     TooLargeError,
     UnavailableError,
     UnknownStreamError,
@@ -19,14 +22,14 @@ from corfu.errors import (
 )
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord
-from corfu.guarded import GuardedStream, check_one_append, checked_kind
+from corfu.guarded import GuardedStream, check_one_append
 from corfu.log_internals import LogInternals
 from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream
 from corfu.table_follower import ReadSet
-from corfu.table_reader import Rows, TableSource
-from corfu.tables import Table, checked_key, checked_value
+from corfu.table_reader import Rows, TableSource, checked_kind
+from corfu.tables import Table, checked_key, checked_prefix, checked_value, sorted_rows
 from corfu.types import Offset, Position
 
 T = TypeVar("T")
@@ -44,11 +47,16 @@ class Transaction:
     date; let that propagate, and the function is called again.
     """
 
-    def __init__(self, log: LogInternals, deadline: float | None) -> None:
+    def __init__(
+        self, log: LogInternals, deadline: float | None, lock: TransactionLock | None = None
+    ) -> None:
         """Without a deadline, each read and the commit have the log's default timeout."""
         self._log = log
         self._follower = log.tables
         self._fixed_deadline = deadline
+        self._lock = lock
+        self._needs_tail = True
+        """False if the follower has passed a tail that was confirmed for an earlier attempt."""
         self._reads = ReadSet()
         self._sources: dict[str, TableSource] = {}
         """The tables that were read."""
@@ -84,13 +92,16 @@ class Transaction:
             keys.add(own)
         return rows.get(own, default)
 
-    async def items(self, table: Table) -> list[tuple[bytes, bytes]]:
-        """Return all rows, sorted by key. The commit depends on no row being added or changed."""
-        name = self._checked(table)
-        rows: dict[bytes, bytes | None] = dict(await self._rows(table))
+    async def items(self, table: Table, prefix: bytes | str = b"") -> list[tuple[bytes, bytes]]:
+        """Return the rows whose keys begin with `prefix`, sorted by key.
+
+        The commit depends on no row of the whole table being added or changed.
+        """
+        name, start = self._checked(table), checked_prefix(prefix)
+        rows = await self._rows(table)
         self._reads.keys[name] = None
-        rows |= {key: value for (own, key), value in self._writes.items() if own == name}
-        return sorted((key, value) for key, value in rows.items() if value is not None)
+        writes = {key: value for (own, key), value in self._writes.items() if own == name}
+        return sorted_rows(rows, writes, start)
 
     def put(self, table: Table, key: bytes | str, value: bytes | str) -> None:
         """Set a row."""
@@ -163,8 +174,8 @@ class Transaction:
         follower, deadline = self._follower, self._deadline()
         source = await table._open(deadline)
         tables = [*self._sources.values(), source]
-        if self._sources:
-            await follower.reach(follower.offset, tables, deadline)
+        if self._sources or not self._needs_tail:
+            await follower.reach_existing(follower.offset, tables, deadline)
         else:
             await follower.catch_up(tables, deadline)
         self._check_running()
@@ -209,6 +220,9 @@ class Transaction:
         log, backend, tables = self._log, self._log.backend, self._written_tables
         rows = [tables[name]._record(key, value) for (name, key), value in self._writes.items()]
         if not (records := (*rows, *self._appends)):
+            if len(self._sources) > 1:
+                # One table may have been read after the drop of another.
+                await self._follower.confirm(self._sources.values(), self._deadline())
             return
         self._has_ended = True
         check_one_append(records, large=large or backend.allows_large)
@@ -218,18 +232,82 @@ class Transaction:
             snapshot = await self._check_log(Offset(0), Offset(0), deadline)
         except UnavailableError as error:
             raise NotAppendedError(str(error)) from error
-        guarded = backend.guarded
-        read = {guarded[name].id: keys for name, keys in self._reads.keys.items()}
-        written = {guarded[name].id: keys for name, keys in written_keys(records, guarded).items()}
+        if any(name not in backend.guarded for name in tables):
+            raise TableDroppedError("a table was dropped")
+        streams = [backend.guarded[name] for name in tables]
+        slots = [None] * len(rows) + self._slots if self._slots else None
+        condition = self._condition(snapshot, written_keys(records, backend.guarded))
+        if self._lock is not None and log.locks.queue.locks:
+            is_in_time = await self._lock.before_commit(condition, deadline)
+            if not is_in_time or any(backend.guarded.get(each.name) != each for each in streams):
+                raise ChangedError(_CHANGED)
+            self._check_unchanged()
+        try:
+            first, *_ = await self._append_if(records, condition, deadline, slots)
+        except TableDroppedError:
+            with suppress(UnavailableError):
+                await backend.refresh_guarded([*self._sources, *tables], deadline)
+            raise
+        if dropped := [each.name for each in streams if backend.guarded.get(each.name) != each]:
+            self._writes = {row: v for row, v in self._writes.items() if row[0] not in dropped}
+        log.table_cache.on_written(first.offset, self._writes)
+        if self._lock is not None:
+            self._lock.on_committed(condition)
+
+    def _condition(
+        self, snapshot: Offset, keys_written: Mapping[str, Collection[bytes]]
+    ) -> Condition:
+        guarded = self._log.backend.guarded
+        read = {self._sources[name].stream.id: keys for name, keys in self._reads.keys.items()}
+        written = {guarded[name].id: keys for name, keys in keys_written.items()}
         if len(read) + len(written) > CONDITION_HASHES_MAX // 2:
             most = CONDITION_HASHES_MAX // 4
             raise TooLargeError(
                 f"a transaction may use at most {most:,} tables and guarded streams"
             )
-        slots = [None] * len(rows) + self._slots if self._slots else None
-        condition = Condition(snapshot, read, written, self._check_log)
-        first, *_ = await self._append_if(records, condition, deadline, slots)
-        log.tables.on_written(first.offset)
+        return Condition(snapshot, read, written, self._check_log)
+
+    async def _next_attempt(self, pause_s: float) -> Transaction:
+        """After a conflict, wait for the lock on this attempt's rows, and return a new attempt.
+
+        Without a lease from the leader, it also waits for `pause_s`.
+        """
+        log, lock, deadline = self._log, self._lock, self._deadline()
+        self._end()
+        tx = Transaction(log, self._fixed_deadline, lock)
+        if lock is not None:
+            written: dict[str, list[bytes]] = {}
+            for name, key in self._writes:
+                if name in log.backend.guarded:
+                    written.setdefault(name, []).append(key)
+            await lock.before_retry(self._condition(Offset(0), written), deadline)
+        if lock is None or lock.tail is None:
+            await asyncio.sleep(min(pause_s, deadline - log.now()))
+        elif self._sources:
+            # After an error, the new attempt asks for the tail, and reports an outage itself.
+            with suppress(UnavailableError):
+                await log.tables.reach(max(lock.tail, log.tables.written_until), (), deadline)
+                # Rule `retry-keeps-tail`.
+                tx._needs_tail = False
+        if lock is not None:
+            lock.limit_hold()
+        return tx
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        """Measure the time in the program's function, and mark its calls as nested."""
+        if (lock := self._lock) is None:
+            yield
+            return
+        began, outer = self._log.now(), RUNNING.get()
+        RUNNING.set(lock)
+        try:
+            yield
+        finally:
+            # The garbage collector may close an abandoned call in another context.
+            if RUNNING.get() is lock:
+                RUNNING.set(outer)
+            lock.function_s = self._log.now() - began
 
     def _append_if(
         self,
@@ -293,30 +371,27 @@ async def run_transaction(
     async def begin() -> tuple[float, Callable[[], float]]:
         return log.deadline(timeout), log.backend.new_backoff()
 
-    async def pause(attempts: int) -> None:
-        if (left := deadline - log.now()) > 0 and attempts > 1:
-            await asyncio.sleep(min(left, next_pause_s()))
-        if log.now() >= deadline:
-            raise ChangedError(f"not committed in time, after {attempts} attempts: {_CHANGED}")
-
     if not callable(function):
         raise UsageError(f"transact() takes a function, not {type(function).__name__}")
     deadline, next_pause_s = await caller.in_loop(begin())
-    attempts = 0
-    while True:
-        tx, attempts, result = Transaction(log, deadline), attempts + 1, None
-        try:
+    lock = TransactionLock(log.locks)
+    tx, attempts = Transaction(log, deadline, None if is_nested() else lock), 0
+    try:
+        while True:
+            attempts, result = attempts + 1, None
             try:
-                result = await caller.call(function, tx, *args)
+                with tx._running():
+                    result = await caller.call(function, tx, *args)
             except Exception:
                 if not isinstance(tx._failure, ChangedError):
                     raise
-            try:
+            with suppress(ChangedError):
                 tx._raise_failure()
                 await caller.in_loop(tx._commit())
-            except ChangedError:
-                await caller.in_loop(pause(attempts))
-            else:
                 return result
-        finally:
-            tx._end()
+            tx = await caller.in_loop(tx._next_attempt(next_pause_s() if attempts > 1 else 0))
+            if log.now() >= deadline:
+                raise ChangedError(f"not committed in time, after {attempts} attempts: {_CHANGED}")
+    finally:
+        tx._end()
+        lock.close()

@@ -52,6 +52,7 @@ from corfu.messages import (
     ListKeys,
     ListRights,
     ListStreams,
+    LockRows,
     LogBounds,
     Message,
     Moved,
@@ -129,6 +130,7 @@ from .paxos.proposer import ProposalCallback
 from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operations
 from .settings import SequencerSettings
 from .state.directory import Directory
+from .state.dropped_tables import dropped_tables
 from .state.guarded_rows import has_mirrors
 from .state.machine import find_replica
 from .state.marks import log_start_of
@@ -262,6 +264,7 @@ class ReplicaCore:
             GetTokenStreams: self._on_get_token_streams,
             RelayAppendIf: self._on_get_token,
             GetFeatures: self._on_get_features,
+            LockRows: self._on_lock_rows,
             GetTail: self._on_get_tail,
             **dict.fromkeys(get_args(_Query), self._on_query),
             GetHoles: self._on_get_holes,
@@ -286,7 +289,7 @@ class ReplicaCore:
             **self.tenant_handler.handlers,
             **self._gateway_reports.handlers,
             **GuardedHandler(
-                self, self.directory_handler, self.group_handler.is_remapping
+                self, self.directory_handler, self.group_handler.is_remapping, lambda: self.tail
             ).handlers,
         }
 
@@ -470,6 +473,7 @@ class ReplicaCore:
             self._reports, self._times,
         )  # fmt: skip
         self._token_handler = TokenHandler(granted, self._settings)
+        self._token_handler.refuse_tables(dropped_tables(self.directory))
         self._relay_handler = None
         if self._settings.carries:
             self._relay_handler = RelayHandler(
@@ -541,6 +545,8 @@ class ReplicaCore:
         self._times.forget_below(self.state.closed_until)
         if handler is not None:
             handler.grants.forget_below(self.state.closed_until)
+        if handler is not None:
+            handler.refuse_tables(dropped_tables(self.directory))
         if handler is not None and self.state.active.epoch != handler.epoch:
             # The epoch is over, and the units are sealed against its tokens. Waiting requests are
             # answered when the next epoch starts granting.
@@ -597,6 +603,7 @@ class ReplicaCore:
         )
         # Early, so that a window that could not be proposed is retried with each heartbeat.
         self._token_timer = timers.add(self._serve_waiting, self._token_deadline, early=True)
+        self._locks_timer = timers.add(self._serve_locks)
         self._waiters_timer = timers.add(
             self._redirect_waiters, lambda: self._leader_waiters.deadline
         )
@@ -734,9 +741,25 @@ class ReplicaCore:
             self._answer(handler.handle(message, sender, now, paused=paused))
         elif self._relay_handler is not None:
             self._answer(self._relay_handler.handle(message, sender, now, paused=paused))
+        self._locks_timer.set(handler.locks.deadline)
         if not paused:
             self._token_timer.set(handler.deadline)
             self._reserve(now)
+
+    def _on_lock_rows(self, message: LockRows, sender: Address, now: float) -> None:
+        if self._token_handler is None:
+            self.not_leader(message.request, sender)
+        else:
+            self._token_handler.locks.handle(message, sender, now)
+            self._serve_locks(now)
+
+    def _serve_locks(self, now: float) -> None:
+        if (handler := self._token_handler) is not None:
+            self._answer(handler.serve_locks(now, paused=self._paused))
+            if not self._paused:
+                self._token_timer.set(handler.deadline)
+                self._reserve(now)
+        self._locks_timer.set(None if handler is None else handler.locks.deadline)
 
     @property
     def _paused(self) -> bool:

@@ -140,7 +140,7 @@ PROTOCOL_SETTINGS = StateKind(
 )
 TABLES = StateKind(
     "tables",
-    "directory.GUARDED Topic.is_read_only",
+    "directory.GUARDED directory.DROPPED Topic.is_read_only",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=_COPIED,

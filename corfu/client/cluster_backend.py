@@ -31,6 +31,7 @@ from corfu.client.reads.internal_streams import InternalEntryFilter
 from corfu.client.reads.interrupts import FollowerInterrupter
 from corfu.client.reads.read import Reader
 from corfu.client.reads.tail_estimate import estimate_tail
+from corfu.client.row_locks import RowLockClient
 from corfu.client.tenants import TenantClient
 from corfu.errors import (
     AccessError,
@@ -47,8 +48,13 @@ from corfu.groups.group_connection import ClusterGroupConnection
 from corfu.groups.heartbeat import HeartbeatRunner
 from corfu.keys import Role
 from corfu.link.access import role_text
+from corfu.lock_queue import RowHashes
 from corfu.messages import (
     Fill,
+    GetGroup,
+    GroupIs,
+    GroupRefusal,
+    GroupRefused,
     GuardedInfo,
     GuardedKind,
     HeldOffset,
@@ -56,10 +62,12 @@ from corfu.messages import (
     Message,
     Rejected,
     Rejection,
+    RemoveGroup,
     StreamPolicy,
     Trim,
     TrimReached,
     Write,
+    is_droppable,
     not_guarded_refusal,
 )
 from corfu.stats import AppendStats
@@ -96,6 +104,8 @@ class ClusterBackend(Backend):
         self.directory = directory
         self.guarded = directory.guarded
         self.guarded_directory = GuardedDirectory(cluster, directory)
+        self.on_dropped = directory.on_dropped
+        self._row_locks = RowLockClient(cluster, self._spawn)
         self.tenants = TenantClient(cluster, directory)
         self.codec = cluster.codec
         self.allows_large = cluster.settings.large
@@ -165,6 +175,8 @@ class ClusterBackend(Backend):
         self, names: Sequence[str], deadline: float, *, create: bool
     ) -> tuple[StreamId, ...]:
         """See `Backend`."""
+        if tables := [name for name in names if is_droppable(self.guarded.get(name))]:
+            await self.refresh_guarded(tables, deadline)
         return await self._run(self.directory.stream_ids(names, deadline, create=create))
 
     async def list_streams(self, deadline: float) -> dict[StreamId, str]:
@@ -194,6 +206,32 @@ class ClusterBackend(Backend):
                 if name not in self.guarded:
                     raise UsageError(not_guarded_refusal(name))
         return self.guarded.get(name)
+
+    async def refresh_guarded(self, names: Sequence[str], deadline: float) -> None:
+        """See `Backend`."""
+        await self._run(self.guarded_directory.refresh(names, deadline))
+
+    async def drop_table(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
+        """See `Backend`."""
+        await self._run(self.guarded_directory.drop(table, marker, deadline))
+
+    async def remove_group(self, name: str, deadline: float) -> None:
+        """See `Backend`."""
+        ask, request, doing = self.directory.ask, self._endpoint.new_request, f"remove {name!r}"
+        reply = await self._run(ask(GetGroup(request(), name), deadline, doing))
+        if isinstance(reply, GroupIs):
+            message = RemoveGroup(request(), name, reply.summary.group)
+            reply = await self._run(ask(message, deadline, doing))
+        if isinstance(reply, GroupRefused) and reply.reason is not GroupRefusal.NO_GROUP:
+            raise UsageError(f"cannot {doing}: {reply.detail}")
+
+    def lock_rows(
+        self, rows: RowHashes, lease_s: float, released: asyncio.Future[None]
+    ) -> asyncio.Future[Offset | None] | None:
+        """See `Backend`. A reader's key must not delay writers."""
+        if self.is_read_only or self._end_error is not None:
+            return None
+        return self._row_locks.lock(rows, lease_s, released)
 
     def is_appendable(self, name: str) -> bool:
         """See `Backend`."""

@@ -171,6 +171,8 @@ class DirectoryClient:
         """Shapes of the known streams that have one. Set before a stream enters `known`."""
         self.guarded: dict[str, GuardedInfo] = {}
         """The known streams that are guarded. `GuardedDirectory` adds them."""
+        self.on_dropped: list[Callable[[GuardedInfo], None]] = []
+        """See `Backend`."""
         self.find_guarded: Callable[[Sequence[str], float], Awaitable[None]] | None = None
         """Caches those of some names that are guarded. Without it, they cannot be read."""
         self.deleted: set[str] = set()
@@ -450,6 +452,13 @@ class DirectoryClient:
 
     # Updating the cache.
 
+    def forget_table(self, table: GuardedInfo) -> None:
+        """Forget a dropped table. Its id keeps its name, for the records that scans still find."""
+        if self.guarded.get(table.name) == table:
+            del self.guarded[table.name], self.known[table.name]
+            for callback in self.on_dropped:
+                callback(table)
+
     async def _learn(self, streams: Sequence[NamedStream], deadline: float) -> None:
         new = tuple(each.name for each in streams if each.id not in self.names)
         if new and (COMMANDS_STREAM in new or COMMANDS_STREAM in self.known):
@@ -463,6 +472,8 @@ class DirectoryClient:
             # Replies can arrive out of order, and a name's newer stream has the higher id.
             if old > stream.id:
                 continue
+            if stream.name in self.guarded:
+                self.forget_table(self.guarded[stream.name])
             if stream.name in self.permanent or stream.name not in self.shapes:
                 self.permanent[stream.name] = stream.id
             else:

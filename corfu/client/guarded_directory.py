@@ -5,20 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from corfu.errors import OldReplicaError
+from corfu.errors import OldReplicaError, UsageError
 from corfu.messages import (
+    DROPS_VERSION,
     GUARDED_VERSION,
     NAMES_PER_MESSAGE_MAX,
     CreateGuarded,
     DirectoryIs,
+    DropTable,
     FindGuarded,
     GetDirectory,
     GuardedAre,
     GuardedInfo,
     GuardedKind,
     Message,
+    is_droppable,
+    not_guarded_refusal,
 )
-from corfu.types import StreamId
+from corfu.types import Offset, StreamId
 
 from .directory import DirectoryClient, VersionSurvey, replica_names
 
@@ -27,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class GuardedDirectory:
-    """Creates and finds guarded streams. Every call raises the errors of `DirectoryClient.ask`.
+    """Creates, finds and drops guarded streams. Calls raise the errors of `DirectoryClient.ask`.
 
     Their ids enter `DirectoryClient.known`, so that they can be read, but never `permanent`, which
     plain appends use (rule `guarded-from-birth`).
@@ -42,29 +46,50 @@ class GuardedDirectory:
 
     async def create(self, name: str, kind: GuardedKind, deadline: float) -> GuardedInfo:
         """Return a guarded stream, which is created with this kind if it does not exist."""
-        if (found := self._directory.guarded.get(name)) is None:
+        while (found := self._directory.guarded.get(name)) is None:
             if not self._directory.guarded:
-                await self._require_support()
+                await self._require_support(GUARDED_VERSION, "guarded streams and tables")
             message = CreateGuarded(self._cluster.endpoint.new_request(), name, kind)
-            (found,) = (await self._ask(message, deadline, f"create {name!r}")).streams
+            await self._ask(message, deadline, f"create {name!r}")
+            if name in self._directory.permanent:
+                raise UsageError(not_guarded_refusal(name))
         return found
 
     async def find(self, names: Sequence[str], deadline: float) -> None:
         """Cache those of the named streams that are guarded."""
-        missing = [name for name in names if name not in self._directory.guarded]
-        if missing and await self._leader_supports(deadline):
-            for at in range(0, len(missing), NAMES_PER_MESSAGE_MAX):
-                part = tuple(missing[at : at + NAMES_PER_MESSAGE_MAX])
+        await self.refresh(
+            [name for name in names if name not in self._directory.guarded], deadline
+        )
+
+    async def refresh(self, names: Sequence[str], deadline: float) -> None:
+        """Like `find`, but also ask for cached names, and forget the tables that were dropped."""
+        if names and await self._leader_supports(deadline):
+            for at in range(0, len(names), NAMES_PER_MESSAGE_MAX):
+                part = tuple(names[at : at + NAMES_PER_MESSAGE_MAX])
+                cached = list(filter(None, map(self._directory.guarded.get, part)))
                 message = FindGuarded(self._cluster.endpoint.new_request(), part)
-                await self._ask(message, deadline, f"find {part[0]!r}")
+                found = set((await self._ask(message, deadline, f"find {part[0]!r}")).streams)
+                for each in cached:
+                    if is_droppable(each) and each not in found:
+                        self._directory.forget_table(each)
+
+    async def drop(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
+        """See `Backend.drop_table`."""
+        if marker is None:
+            await self._require_support(DROPS_VERSION, "tables that can be dropped")
+        message = DropTable(self._cluster.endpoint.new_request(), table.name, table.id, marker)
+        if table not in (await self._ask(message, deadline, f"drop {table.name!r}")).streams:
+            self._directory.forget_table(table)
 
     async def list_all(self, deadline: float) -> list[GuardedInfo]:
         """Return all guarded streams that were created before this call, internal ones too."""
+        cached = self._directory.guarded.values()
+        await self.refresh([each.name for each in cached if is_droppable(each)], deadline)
         await self.learn_new(deadline)
         return sorted(self._directory.guarded.values(), key=lambda each: each.id)
 
     async def learn_new(self, deadline: float) -> None:
-        """Cache all guarded streams. Their ids ascend, and none is ever removed."""
+        """Cache the guarded streams that were created since the last call. Their ids ascend."""
         more = await self._leader_supports(deadline)
         while more:
             message = FindGuarded(self._cluster.endpoint.new_request(), (), self._listed_until)
@@ -76,6 +101,11 @@ class GuardedDirectory:
         directory = self._directory
         reply = await directory.expect(GuardedAre, message, deadline, doing)
         for each in reply.streams:
+            # Replies can arrive out of order, and a name's newer stream has the higher id.
+            if directory.known.get(each.name, each.id) > each.id:
+                continue
+            if (old := directory.guarded.get(each.name, each)) != each:
+                directory.forget_table(old)
             directory.guarded[each.name] = each
             directory.known[each.name], directory.names[each.id] = each.id, each.name
         return reply
@@ -88,8 +118,8 @@ class GuardedDirectory:
         reply = await self._directory.expect(DirectoryIs, message, deadline, "find guarded streams")
         return reply.version >= GUARDED_VERSION
 
-    async def _require_support(self) -> None:
-        versions = VersionSurvey(GUARDED_VERSION)
+    async def _require_support(self, version: int, what: str) -> None:
+        versions = VersionSurvey(version)
         await versions.survey(self._cluster.endpoint, self._cluster.layout.replicas)
         if versions.old:
-            raise OldReplicaError(replica_names(versions.old), "guarded streams and tables")
+            raise OldReplicaError(replica_names(versions.old), what)

@@ -55,6 +55,11 @@ class LocalGroup:
         runs = tuple((len(list(slots)), cursor) for cursor, slots in groupby(self._cursors))
         return StoredGroup(self.streams, self._fence, runs)
 
+    @property
+    def has_members(self) -> bool:
+        """Whether a member wants or owns slots."""
+        return bool(self._members) or any(self._owners)
+
     def handle_heartbeat(self, member: _Member, payload: HeartbeatPayload) -> GroupHeartbeatReply:
         """Apply a member's cursors and released slots, and give it the free slots of its share."""
         for run in (*payload.cursors, *payload.released):
@@ -124,6 +129,17 @@ class LocalCoordinator:
             )
         return group
 
+    def reader_of(self, stream: str) -> str | None:
+        """Return the name of a group that reads a stream; None if there is none."""
+        return next((name for name, each in self._groups.items() if stream in each.streams), None)
+
+    async def remove(self, name: str) -> None:
+        """See `Backend.remove_group`."""
+        if name in self._groups and self._groups[name].has_members:
+            raise UsageError(f"cannot remove {name!r}: it has members, so stop them first")
+        self._groups.pop(name, None)
+        await self.store(name)
+
     def cursors(self, name: str) -> GroupCursors | None:
         """See `Backend.group_cursors`."""
         if (group := self._groups.get(name)) is None:
@@ -137,7 +153,11 @@ class LocalCoordinator:
     async def store(self, name: str) -> None:
         """Make a group's current state durable. Raises UnavailableError if that fails."""
         async with self._store_lock:
-            stored = {**self._stored, name: self._groups[name].stored}
+            stored = dict(self._stored)
+            if name in self._groups:
+                stored[name] = self._groups[name].stored
+            else:
+                stored.pop(name, None)
             if stored == self._stored:
                 return
             if self.closed:

@@ -18,7 +18,9 @@ from corfu.errors import (
     AppendUnknownError,
     ConflictError,
     NotAppendedError,
+    TableDroppedError,
     UnavailableError,
+    UsageError,
     WireError,
 )
 from corfu.formats.compression import Compression, EntryCodec
@@ -74,6 +76,7 @@ class LocalBackend(Backend):
         self._on_close = on_close
         self._names = LocalNames(store.streams, worker)
         self.guarded = self._names.guarded
+        self.on_dropped = self._names.on_dropped
         self._condition_lock = asyncio.Lock()
         self.coordinator = LocalCoordinator(store.groups, worker)
         self._resolver = StreamResolver(
@@ -186,6 +189,31 @@ class LocalBackend(Backend):
         """See `Backend`."""
         return await self._names.create_guarded(name, kind, self.known.tail, deadline)
 
+    async def drop_table(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
+        """See `Backend`."""
+        if (group := self.coordinator.reader_of(table.name)) is not None:
+            raise UsageError(
+                f"the table {table.name} cannot be dropped: the group {group} reads it"
+            )
+        if marker is None:
+            return
+        try:
+            async with asyncio.timeout_at(deadline), self._condition_lock:
+                await self._wait_for_batch()
+                await self._names.drop(table, self.known, deadline)
+        except TimeoutError:
+            raise UnavailableError("not dropped in time: the disk is slow", "unknown") from None
+
+    async def remove_group(self, name: str, deadline: float) -> None:
+        """See `Backend`."""
+        await self.coordinator.remove(name)
+
+    async def _wait_for_batch(self) -> None:
+        """Wait for the batch, which may hold a conditional append that was given up."""
+        batch = self._batch
+        while batch and self._batch is batch and not self._stopped:
+            await shielded(self._progress)
+
     def is_appendable(self, name: str) -> bool:
         """See `Backend`."""
         return name in self._names.permanent
@@ -199,14 +227,14 @@ class LocalBackend(Backend):
     ) -> tuple[Position, ...]:
         """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
         assert slots is None, "only mirrors give slots, and their target is a cluster"
-        is_locked = False
+        names = {getattr(each, "stream", "") for each in records}
+        written, is_locked = list(filter(None, map(self.guarded.get, names))), False
         try:
             async with asyncio.timeout_at(deadline):
                 is_locked = await self._condition_lock.acquire()
-                # An earlier one that timed out or was cancelled may still be in this batch.
-                batch = self._batch
-                while batch and self._batch is batch and not self._stopped:
-                    await shielded(self._progress)
+                await self._wait_for_batch()
+                if any(self.guarded.get(each.name) != each for each in written):
+                    raise TableDroppedError("a table was dropped")
                 await condition.advance(self.known.tail, deadline)
             if self._stopped or self._closing:
                 raise NotAppendedError("the log was closed")

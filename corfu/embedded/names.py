@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import xxhash
 
+from corfu.backend import KnownEdges
 from corfu.client.directory import nearest
 from corfu.errors import (
     CorruptionError,
@@ -44,6 +45,9 @@ _GUARD = struct.Struct(">BQ")
 """In version 2, after each name: its `GuardedKind` or 0, and its start."""
 _DIGEST_BYTES = 8
 _ID_MAX = 2**32 - 1
+
+_DROPPED_PREFIX = "dropped:"
+"""With its id, the name of a dropped table. This reserves the id until its start is trimmed."""
 
 
 class StoredNames(NamedTuple):
@@ -111,6 +115,8 @@ class LocalNames:
         self._ids = dict(known)
         """All ids, including those that are not durable yet."""
         self._taken = set(known.values())
+        self._dropped = {name for name in known if name.startswith(_DROPPED_PREFIX)}
+        self.on_dropped: list[Callable[[GuardedInfo], None]] = []
         self._worker = worker
         self._writing: asyncio.Future[OSError | None] | None = None
         self.closed = False
@@ -142,9 +148,26 @@ class LocalNames:
         await self._wait_until_durable((name,), deadline)
         return self.guarded[name]
 
+    async def drop(self, table: GuardedInfo, edges: KnownEdges, deadline: float) -> None:
+        """Free a table's name. All its records must be below the tail."""
+        name = f"{_DROPPED_PREFIX}{table.id}"
+        if self._guarded.get(table.name) == table:
+            trimmed = [n for n in self._dropped if self._guarded[n].start <= edges.trim_mark]
+            self._dropped = self._dropped.difference(trimmed) | {name}
+            for old in (table.name, *trimmed):
+                del self._ids[old], self._guarded[old]
+                self.known.pop(old, None)
+                self.guarded.pop(old, None)
+            self._ids[name] = table.id
+            self._guarded[name] = GuardedInfo(name, table.id, table.kind, edges.tail)
+            for callback in self.on_dropped:
+                callback(table)
+        await self._wait_until_durable(sorted(self._dropped), deadline)
+
     async def _wait_until_durable(self, names: Sequence[str], deadline: float) -> None:
-        while new := [name for name in names if name not in self.known]:
-            doing = f"creating the stream {new[0]!r}"
+        while new := [name for name in names if name in self._ids and name not in self.known]:
+            is_drop = new[0] in self._dropped
+            doing = "dropping a table" if is_drop else f"creating the stream {new[0]!r}"
             try:
                 async with asyncio.timeout_at(deadline):
                     error = await shielded(self._writing or self._write())
@@ -155,7 +178,7 @@ class LocalNames:
                 raise UnavailableError(f"{doing}: {error.strerror or error}", "unknown")
 
     def _add(self, name: str) -> None:
-        if len(self._ids) >= STREAMS_MAX:
+        if len(self._ids) - len(self._dropped) >= STREAMS_MAX:
             raise LimitError("streams", STREAMS_MAX)
         id_ = xxhash.xxh3_64_intdigest(name.encode()) % _ID_MAX + 1
         while id_ in self._taken:
@@ -173,8 +196,10 @@ class LocalNames:
         def done(error: OSError | None) -> None:
             self._writing = None
             if error is None:
-                self.known.update(ids)
-                self.guarded.update(guarded)
+                # A table may have been dropped during the write.
+                kept = {name: id_ for name, id_ in ids.items() if self._ids.get(name) == id_}
+                self.known.update(kept)
+                self.guarded.update(each for each in guarded.items() if each[0] in kept)
                 self.permanent.update(each for each in ids.items() if each[0] not in guarded)
             writing.set_result(error)
 

@@ -96,6 +96,11 @@ class Condition:
             self.snapshot = await self._check_log(self.snapshot, until, deadline)
 
 
+def stream_hashes(stream: StreamId) -> tuple[int, int]:
+    """Return two hashes, of which every condition that reads or writes a stream has one."""
+    return _hash(stream + _ANY_RECORD), _hash(stream + _EVERY_KEY)
+
+
 def _hash(seed: int, key: bytes = b"") -> int:
     return xxh3_64_intdigest(key, seed) & HASH_MASK
 

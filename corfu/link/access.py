@@ -111,6 +111,8 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.GetTokenIf: "appending",
     messages.GetStreamToken: "appending",
     messages.GetStreamTokenIf: "appending",
+    messages.LockRows: "locking rows",
+    messages.DropTable: "dropping a table",
     messages.CreateGuarded: "creating a guarded stream or table",
     messages.RelayAppendIf: "appending",
     messages.Write: "appending",

@@ -1,4 +1,4 @@
-"""Messages about guarded streams and conditional appends, numbered 171 to 179.
+"""Messages about guarded streams, conditional appends and row locks.
 
 A replica older than `GUARDED_VERSION` does not reply to them.
 """
@@ -17,6 +17,17 @@ from corfu.types import Epoch, Offset, StreamId
 
 GUARDED_VERSION = 6
 """The version in `DirectoryIs` from which a replica supports guarded streams."""
+
+ROW_LOCKS_VERSION = DROPS_VERSION = 9
+"""The version from which a replica supports `LockRows` and `DropTable`."""
+
+LOCK_POLL_S = 0.2
+"""The leader answers a request that waits for a row lock after at most this long."""
+
+LOCK_LEASE_S_MAX = 1.0
+
+TABLE_WAS_DROPPED = "a table was dropped: connect again to use its name"
+"""The reason with which the leader refuses a token to a request that uses a dropped table."""
 
 GUARDED_MAX = 20_000
 """The maximum number of guarded streams and tables, including the internal ones."""
@@ -61,6 +72,13 @@ class GuardedInfo(Struct, frozen=True):
     id: StreamId
     kind: GuardedKind
     start: Offset
+
+
+def is_droppable(stream: GuardedInfo | None) -> bool:
+    """Return True if a stream is the table of a program or of a work queue."""
+    if stream is None or stream.kind is not GuardedKind.TABLE:
+        return False
+    return ":" not in stream.name.removeprefix(QUEUE_PREFIX)
 
 
 def guarded_name_problem(name: str) -> str | None:
@@ -128,3 +146,44 @@ class GuardedAre(SequencerMessage, frozen=True):
 
     streams: tuple[GuardedInfo, ...]
     more: bool = False
+
+
+@numbered(123, Role.ADMIN)
+class DropTable(SequencerMessage, frozen=True):
+    """Client to leader: drop a table, if its name still has this id. The reply is a `GuardedAre`.
+
+    `marker` is the offset of its drop marker. Without one, only check that it can be dropped.
+    """
+
+    name: str
+    id: StreamId
+    marker: Offset | None
+
+
+@numbered(142, Role.WRITER)
+class LockRows(SequencerMessage, frozen=True):
+    """Client to leader: request or renew the client's lock number `lock`; with no lease, end it.
+
+    See `GetTokenIf` for `reads` and `hashes`. The reply is a `RowsLocked`.
+    """
+
+    lock: int
+    lease_ms: int
+    reads: int
+    hashes: bytes
+
+
+class LockState(enum.IntEnum):
+    """The state of a row lock. A client that is WAITING repeats its request to keep its place."""
+
+    NONE = 0
+    WAITING = 1
+    HELD = 2
+
+
+@numbered(143, reply=True)
+class RowsLocked(SequencerMessage, frozen=True):
+    """Leader to client: the state of a lock, and the unconfirmed tail."""
+
+    state: LockState
+    tail: Offset

@@ -7,12 +7,12 @@ from contextlib import aclosing, suppress
 from functools import partial
 
 from corfu.backend import TombstoneCheck
-from corfu.errors import ChangedError
+from corfu.errors import ChangedError, TableDroppedError, UsageError
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord, new_record
 from corfu.guarded import check_one_append
 from corfu.log_internals import LogInternals
-from corfu.messages import QUEUE_PREFIX
+from corfu.messages import QUEUE_PREFIX, GuardedInfo
 from corfu.places import OnLost
 from corfu.queues.ranges import RangeChange
 from corfu.queues.table import QueueTable
@@ -36,6 +36,8 @@ class QueueFollower:
         self._log = log
         self._name = QUEUE_PREFIX + name
         self._table = QueueTable(log, name, on_lost)
+        self._stream: GuardedInfo | None = None
+        self._is_dropped = False
         self._on_change = on_change
         self._reads: set[bytes] = set()
         """The keys on which the commit in flight depends."""
@@ -44,6 +46,7 @@ class QueueFollower:
     async def load(self) -> None:
         """Read all rows. Raises the errors of `QueueTable.rows`."""
         rows = await self._table.rows()
+        self._existing_stream()
         if self._log.tables.offset > self.offset:
             self.view, self.offset = QueueView(rows), self._log.tables.offset
             self._has_conflict = True
@@ -79,10 +82,25 @@ class QueueFollower:
         check_one_append(records, large=large)
         self._reads, self._has_conflict = set(change.reads), False
         written = {guarded[name].id: keys for name, keys in written_keys(records, guarded).items()}
-        read = {guarded[self._name].id: change.reads}
+        read = {self._existing_stream().id: change.reads}
         condition = Condition(self.offset, read, written, partial(self._check_log, self._reads))
-        positions = await log.backend.append_if(records, condition, log.deadline(None))
+        try:
+            positions = await log.backend.append_if(records, condition, log.deadline(None))
+        except TableDroppedError:
+            # The next attempt ends the worker.
+            self._is_dropped = True
+            raise
         return Offset(positions[0].offset + 1)
+
+    def _existing_stream(self) -> GuardedInfo:
+        present = self._log.backend.guarded.get(self._name)
+        self._stream = self._stream or present
+        if self._is_dropped or present is None or present != self._stream:
+            raise UsageError(
+                f"queue {self._name.removeprefix(QUEUE_PREFIX)} was dropped while this worker was "
+                "starting or unreachable: start a new worker to create it again"
+            )
+        return present
 
     async def _check_log(
         self, reads: set[bytes], _start: Offset, until: Offset, _deadline: float
@@ -95,7 +113,7 @@ class QueueFollower:
 
     async def _read(self, until: Offset | None) -> None:
         """Read up to an offset, or load the rows again after a gap. Calls may overlap."""
-        table = self._log.backend.guarded[self._name]
+        table = self._existing_stream()
         reader = TableReader(self._log.scanner, (table,), self.offset, TombstoneCheck.ALL)
         with suppress(*GAP_ERRORS):
             async with aclosing(reader.batches(until)) as batches:

@@ -111,6 +111,10 @@ class SyncLog:
         )
         return result
 
+    def drop_queue(self, name: str, *, timeout: float | None = None) -> None:
+        """See `Log.drop_queue`."""
+        self._thread.call(self._log.drop_queue(name, timeout=timeout))
+
     def streams(self, *, timeout: float | None = None) -> list[str]:
         """See `Log.streams`."""
         return self._thread.call(self._log.streams(timeout=timeout))

@@ -45,6 +45,10 @@ class SyncTable:
         """See `Table.create`."""
         self._thread.call(self._table.create(timeout=timeout))
 
+    def drop(self, *, timeout: float | None = None) -> None:
+        """See `Table.drop`."""
+        self._thread.call(self._table.drop(timeout=timeout))
+
     @overload
     def get(
         self, key: bytes | str, *, stale: bool = ..., timeout: float | None = ...
@@ -67,10 +71,10 @@ class SyncTable:
         return self._thread.call(self._table.get(key, default, stale=stale, timeout=timeout))
 
     def items(
-        self, *, stale: bool = False, timeout: float | None = None
+        self, prefix: bytes | str = b"", *, stale: bool = False, timeout: float | None = None
     ) -> list[tuple[bytes, bytes]]:
         """See `Table.items`."""
-        return self._thread.call(self._table.items(stale=stale, timeout=timeout))
+        return self._thread.call(self._table.items(prefix, stale=stale, timeout=timeout))
 
     def put(
         self, key: bytes | str, value: bytes | str, *, timeout: float | None = None
@@ -90,10 +94,12 @@ class SyncTable:
             self._table.retain(max_compaction_lag=max_compaction_lag, timeout=timeout)
         )
 
-    def watch(self, *, idle_timeout: float | None = None) -> Generator[Change, None, None]:
+    def watch(
+        self, prefix: bytes | str = b"", *, idle_timeout: float | None = None
+    ) -> Generator[Change, None, None]:
         """See `Table.watch`."""
         self._thread.check()
-        return blocking(self._thread, self._table.watch(idle_timeout=idle_timeout))
+        return blocking(self._thread, self._table.watch(prefix, idle_timeout=idle_timeout))
 
 
 class SyncTransaction:
@@ -113,9 +119,9 @@ class SyncTransaction:
         """See `Transaction.get`."""
         return self._thread.call(self._tx.get(_table_of(table), key, default))
 
-    def items(self, table: SyncTable) -> list[tuple[bytes, bytes]]:
+    def items(self, table: SyncTable, prefix: bytes | str = b"") -> list[tuple[bytes, bytes]]:
         """See `Transaction.items`."""
-        return self._thread.call(self._tx.items(_table_of(table)))
+        return self._thread.call(self._tx.items(_table_of(table), prefix))
 
     def put(self, table: SyncTable, key: bytes | str, value: bytes | str) -> None:
         """See `Transaction.put`."""

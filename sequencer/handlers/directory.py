@@ -14,17 +14,18 @@ from corfu.messages import (
     ARCHIVE_IS_OFF,
     COMMANDS_STREAM,
     DIRECTORY_VERSION,
+    DROPS_VERSION,
     GATEWAYS_VERSION,
     HANDLES_REMOVAL,
     NAMES_PER_MESSAGE_MAX,
     REMOVAL_VERSION,
     SHAPES_PER_COMMAND_MAX,
-    TABLE_POLICIES_VERSION,
     CellsAre,
     ChangeRights,
     CreateGuarded,
     CreateKey,
     DirectoryIs,
+    DropTable,
     FindLogins,
     FindStreams,
     GetCells,
@@ -192,6 +193,8 @@ class DirectoryHandler:
             is_open = core.directory.supports_archive
         elif isinstance(message, CreateGuarded):
             is_open = core.directory.supports_guarded
+        elif isinstance(message, DropTable):
+            is_open = core.directory.supports_drops
         elif isinstance(message, ChangeRights | MarkGateway):
             is_open = core.directory.supports_tenants
         why = "too many wait" if is_open else "not every replica has answered it"
@@ -230,7 +233,7 @@ class DirectoryHandler:
 
     def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
         own, is_open = self._core.identity.incarnation, self._core.directory.is_open
-        self.send(sender, DirectoryIs(message.request, own, TABLE_POLICIES_VERSION, is_open))
+        self.send(sender, DirectoryIs(message.request, own, DROPS_VERSION, is_open))
 
     def _on_directory_is(self, message: DirectoryIs, _sender: Address, now: float) -> None:
         replicas = {replica.incarnation for replica in self._core.state.replicas}

@@ -14,6 +14,7 @@ from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.formats.token_streams import (
     TokenStreams,
 )
+from corfu.lock_queue import RowHashes
 from corfu.messages import GetToken, GetTokenIf
 from corfu.sequencer.settings import STEADY_S, SequencerSettings
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
@@ -228,6 +229,8 @@ class Grants:
         self._open = OpenTokens()
         self._marks = WriteMarks(first, settings.written_hashes_max)
         self._budget = ConditionBudget()
+        self._locked: set[int] = set()
+        self._dropped: set[int] = set()
         self._granted = self._granted_conditionally = 0
 
     def handler(self) -> FastPathHandler | None:
@@ -278,6 +281,22 @@ class Grants:
     def forget_below(self, closed_until: Offset) -> None:
         """Forget the streams and clients of closed offsets."""
         self._open.forget_below(closed_until)
+
+    def watch_locked(self, added: list[int], removed: list[int]) -> None:
+        """Change the hashes of locked rows. The fast path leaves their writes to Python."""
+        self._locked.update(added)
+        self._locked.difference_update(removed)
+
+    def watch_dropped(self, added: list[int]) -> None:
+        """Add hashes of dropped tables. The fast path leaves their requests to Python."""
+        self._dropped.update(added)
+
+    def is_watched(self, request: GetTokenIf) -> bool:
+        """Return True if a well-formed request writes a locked row, or uses a dropped table."""
+        if not (self._locked or self._dropped):
+            return False
+        reads, writes = RowHashes.decode(request.reads, request.hashes)
+        return not (self._locked.isdisjoint(writes) and self._dropped.isdisjoint(reads | writes))
 
     def admits(self, request: GetTokenIf, now: float) -> bool:
         """Deduct a well-formed request from the budget; return False if it does not fit."""

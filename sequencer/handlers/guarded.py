@@ -1,4 +1,4 @@
-"""Handles the requests that create and find guarded streams. No I/O."""
+"""Handles the requests that create and find guarded streams, and drop tables. No I/O."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ from collections.abc import Callable
 from itertools import islice
 
 from corfu.messages import (
+    DROPS_VERSION,
     GUARDED_VERSION,
     NAMES_PER_MESSAGE_MAX,
     CreateGuarded,
+    DropTable,
     FindGuarded,
     GroupId,
     GuardedAre,
@@ -16,44 +18,42 @@ from corfu.messages import (
     Rejection,
     guarded_name_problem,
 )
+from corfu.sequencer.state.dropped_tables import OpenDrops, RemoveTable
 from corfu.sequencer.state.guarded import AddGuarded, OpenGuarded, group_of_done_table
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded
 from corfu.sequencer.state.model import ApplyResult
-from corfu.types import Address, RequestId
+from corfu.types import Address, Offset, RequestId
 
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
 
 
 class GuardedHandler:
-    """Handles `CreateGuarded` and `FindGuarded`."""
+    """Handles `CreateGuarded`, `FindGuarded` and `DropTable`."""
 
     def __init__(
         self,
         core: HandlerContext,
         directory: DirectoryHandler,
         is_remapping: Callable[[GroupId, float], bool],
+        tail: Callable[[], Offset | None],
     ) -> None:
-        """`is_remapping` returns True if a group's slot mapping is about to change."""
+        """`is_remapping` returns True if a group's slot mapping is about to change.
+
+        `tail` returns None unless this replica grants tokens.
+        """
+        self._tail = tail
         self._core = core
         self._directory = directory
         self._is_remapping = is_remapping
-        self._creating: set[RequestId] = set()
+        self._proposed: set[RequestId] = set()
         self.handlers: dict[type[Message], Handler] = {
             CreateGuarded: self._on_create,
             FindGuarded: self._on_find,
+            DropTable: self._on_drop,
         }
 
     def _on_create(self, message: CreateGuarded, sender: Address, now: float) -> None:
-        def done(outcome: ApplyResult | None) -> None:
-            self._creating.discard(message.request)
-            if outcome is None:
-                self._directory.ask_to_retry(message, sender)
-            elif outcome.accepted:
-                self._directory.send(sender, self._named(message, (message.name,)))
-            else:
-                self._directory.refuse(message, sender, outcome.reason)
-
         if problem := guarded_name_problem(message.name):
             self._directory.refuse(message, sender, problem)
         elif not self._directory.admits(message, sender):
@@ -66,9 +66,42 @@ class GuardedHandler:
         elif (group := group_of_done_table(message.name)) and self._is_remapping(group, now):
             # The table fixes the group's mapping, so a pending change comes first.
             self._core.reject(message.request, sender, Rejection.BUSY, "the slots are changing")
-        elif message.request not in self._creating:
-            self._creating.add(message.request)
-            self._directory.propose(AddGuarded(message.name, message.kind), done, now)
+        else:
+            self._propose(AddGuarded(message.name, message.kind), message, sender, now)
+
+    def _on_drop(self, message: DropTable, sender: Address, now: float) -> None:
+        if not self._directory.admits(message, sender):
+            return
+        command = RemoveTable(message.name, message.id, message.marker or Offset(0))
+        if problem := guarded_name_problem(message.name) or command.problem(self._core.directory):
+            self._directory.refuse(message, sender, problem)
+        elif not self._core.directory.supports_drops:
+            self._directory.poll_replicas(OpenDrops(DROPS_VERSION))
+            self._directory.ask_to_retry(message, sender)
+        elif message.marker is None or message.marker < self._core.log_start:
+            # A reader may have missed a trimmed marker. The client then appends another one.
+            self._directory.send(sender, self._named(message, (message.name,)))
+        elif self._tail() is None:
+            # Until the units are sealed, the previous leader can still grant tokens for the table.
+            self._core.reject(message.request, sender, Rejection.BUSY, "its epoch has not begun")
+        else:
+            self._propose(command, message, sender, now)
+
+    def _propose(
+        self, command: AddGuarded | RemoveTable, message: Message, sender: Address, now: float
+    ) -> None:
+        def done(outcome: ApplyResult | None) -> None:
+            self._proposed.discard(message.request)
+            if outcome is None:
+                self._directory.ask_to_retry(message, sender)
+            elif outcome.accepted:
+                self._directory.send(sender, self._named(message, (command.name,)))
+            else:
+                self._directory.refuse(message, sender, outcome.reason)
+
+        if message.request not in self._proposed:
+            self._proposed.add(message.request)
+            self._directory.propose(command, done, now)
 
     def _on_find(self, message: FindGuarded, sender: Address, now: float) -> None:
         def answer(leads: bool) -> None:

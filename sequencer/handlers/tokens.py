@@ -9,16 +9,19 @@ Source: CORFU, NSDI 2012, section 3.4 (the sequencer); the window makes it safe 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from corfu.config import WINDOW_OFFSETS_MAX
+from corfu.formats.conditions import stream_hashes
 from corfu.formats.token_streams import (
     TokenStreams,
 )
+from corfu.lock_queue import RowHashes
 from corfu.messages import (
+    TABLE_WAS_DROPPED,
     TOKEN_STREAMS_MAX,
     Deliver,
     GetStreamToken,
@@ -30,14 +33,17 @@ from corfu.messages import (
     Rejected,
     Rejection,
     Relayed,
+    RowsLocked,
     TokenRange,
 )
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
+from corfu.sequencer.state.dropped_tables import DroppedTable
 from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.types import Address, Epoch, Offset, RequestId
 
 from .conditions import is_well_formed
 from .grants import GrantFields, Grants
+from .row_locks import RowLocks
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import FastPathHandler
@@ -56,7 +62,7 @@ class TokenReply(Struct, frozen=True):
     """A message to send in response to a token request, and its destination."""
 
     to: Address
-    message: Grant | MayHaveChanged | Rejected | Relayed | Deliver
+    message: Grant | MayHaveChanged | Rejected | Relayed | Deliver | RowsLocked
 
 
 class TokenHandler:
@@ -78,6 +84,8 @@ class TokenHandler:
         self._waiting: OrderedDict[RequestId, tuple[GetToken, Address, float]] = OrderedDict()
         self._wanted = 0
         self._ran_out = False
+        self.locks = RowLocks(grants)
+        self._dropped: set[int] = set()
         self.outage = NO_OUTAGE
         """The chains that accept no appends."""
         self.after_wait: Callable[[TokenReply, float], list[TokenReply]] = lambda reply, _: [reply]
@@ -129,12 +137,14 @@ class TokenHandler:
             if waiting is not None:
                 self._wanted -= waiting[0].count
             return [self._reject(request, sender, Rejection.TOO_OLD, "")]
-        if request.request in self._waiting:
+        if request.request in self._waiting or self.locks.is_delayed(request.request):
             return []
         if self.outage.is_total and not paused:
             return [self._reject_for_outage(request, sender)]
         if isinstance(request, GetTokenIf) and (refusal := self._admit(request, sender, now)):
             return [refusal]
+        if isinstance(request, GetTokenIf) and self.locks.delays(request, sender, now):
+            return []
         grants.record_request(request, now)
         if not self._waiting and not paused and self._has_room(request.count):
             return [self._grant(request, sender, now)]
@@ -161,6 +171,16 @@ class TokenHandler:
                 break
             self._waiting.popitem(last=False)
             self._wanted -= request.count
+        return [each for answer in answers for each in self.after_wait(answer, now)]
+
+    def serve_locks(self, now: float, *, paused: bool) -> list[TokenReply]:
+        """Return the replies to lock requests, and to token requests that locks have delayed."""
+        answers: list[TokenReply] = []
+
+        def resume(request: GetTokenIf, sender: Address, at: float) -> None:
+            answers.extend(self.handle(request, sender, at, paused=paused))
+
+        answers.extend([TokenReply(*each) for each in self.locks.serve(now, resume)])
         return [each for answer in answers for each in self.after_wait(answer, now)]
 
     @property
@@ -218,7 +238,22 @@ class TokenHandler:
 
     def waiting(self) -> list[tuple[GetToken, Address]]:
         """Return the waiting requests with their senders."""
-        return [(request, sender) for request, sender, _ in self._waiting.values()]
+        waiting = [(request, sender) for request, sender, _ in self._waiting.values()]
+        return [*waiting, *self.locks.delayed()]
+
+    def refuse_tables(self, latest_first: Iterable[DroppedTable]) -> None:
+        """Grant no more tokens to requests that use these tables (rule `dropped-id-is-refused`)."""
+        for each in latest_first:
+            if self._dropped.issuperset(hashes := stream_hashes(each.table.id)):
+                break
+            self._dropped.update(hashes)
+            self.grants.watch_dropped(list(hashes))
+
+    def _uses_dropped_table(self, request: GetTokenIf) -> bool:
+        if not (self._dropped and self.grants.is_watched(request)):
+            return False
+        reads, writes = RowHashes.decode(request.reads, request.hashes)
+        return not self._dropped.isdisjoint(reads | writes)
 
     def token_ranges(self, start: Offset) -> tuple[TokenRange, ...]:
         """Return the streams of the grants from `start`, as many as fit in one reply."""
@@ -247,6 +282,8 @@ class TokenHandler:
         offsets = self.outage.next_range(self.next, request.count)
         # Rule `checked-at-grant`: a request may have waited, while others were granted.
         if isinstance(request, GetTokenIf):
+            if self._uses_dropped_table(request):
+                return self._reject(request, sender, Rejection.MALFORMED, TABLE_WAS_DROPPED)
             if (until := self.grants.snapshot_needed(request)) > request.snapshot:
                 return TokenReply(sender, MayHaveChanged(request.request, self.epoch, until))
             self.grants.mark(request, offsets.start)

@@ -69,6 +69,8 @@ WITH_TENANTS_VERSION = 8
 """Format version of a folder whose directory is open to tenants."""
 WITH_TABLE_POLICIES_VERSION = 9
 """Format version of a folder whose tables may have a maximum compaction lag."""
+WITH_DROPS_VERSION = 10
+"""Format version of a folder whose tables may be dropped."""
 
 _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
@@ -108,10 +110,10 @@ def read_identity(disk: Disk) -> ReplicaIdentity:
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a sequencer replica")
     _, version, digest = _HEADER.unpack_from(data)
-    if not FORMAT_VERSION <= version <= WITH_TABLE_POLICIES_VERSION:
+    if not FORMAT_VERSION <= version <= WITH_DROPS_VERSION:
         raise CorruptionError(
             IDENTITY_NAME,
-            f"format version {version}; this program knows up to {WITH_TABLE_POLICIES_VERSION}",
+            f"format version {version}; this program knows up to {WITH_DROPS_VERSION}",
         )
     body = data[_HEADER.size :]
     if digest != xxhash.xxh3_64_intdigest(body):
@@ -477,6 +479,8 @@ def _keep_old_versions_out(
 
 
 def _version_with(directory: Directory) -> int:
+    if directory.supports_drops:
+        return WITH_DROPS_VERSION
     if directory.supports_table_policies:
         return WITH_TABLE_POLICIES_VERSION
     if directory.supports_tenants:

@@ -54,6 +54,7 @@ class Kind(enum.IntEnum):
     GUARDED = 16
     RULE = 17
     KEY_SETTINGS = 18
+    DROPPED = 19
 
 
 KEYS_VERSION = 2
@@ -78,7 +79,7 @@ EXEMPT_STREAMS = b"exempt"
 """The row with the number of streams that do not count towards the limit; see `StartRemoval`."""
 
 GUARDED_OPEN, TENANTS_OPEN = b"guarded", b"tenants"
-TABLE_POLICIES_OPEN = b"table-policies"
+TABLE_POLICIES_OPEN, DROPS_OPEN = b"table-policies", b"drops"
 
 ARCHIVE_OPEN, ARCHIVE_CONFIG = b"open", b"config"
 STREAMS_REVISION, HIDDEN_STREAMS = b"revision", b"hidden"
@@ -195,6 +196,11 @@ class Directory:
     def supports_table_policies(self) -> bool:
         """Whether tables may have a maximum compaction lag."""
         return self.get(Kind.OWN, TABLE_POLICIES_OPEN) is not None
+
+    @property
+    def supports_drops(self) -> bool:
+        """Whether tables may be dropped."""
+        return self.get(Kind.OWN, DROPS_OPEN) is not None
 
     @property
     def has_archive(self) -> bool:

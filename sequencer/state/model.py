@@ -48,6 +48,7 @@ from .archive import (
 )
 from .credentials import ChangeKeys
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
+from .dropped_tables import OpenDrops, RemoveTable
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
 from .guarded import AddGuarded, OpenGuarded
@@ -480,6 +481,8 @@ KINDS: dict[int, type[Command]] = {
     61: AddGatewayStream,
     62: ChangeGatewayStream,
     63: OpenTablePolicies,
+    64: OpenDrops,
+    65: RemoveTable,
     90: LoseOffsets,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

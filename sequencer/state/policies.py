@@ -162,7 +162,7 @@ def reveal(directory: Directory, names: Iterable[str]) -> None:
             store_state(directory, replace(old, owner=owner, is_hidden=False))
 
 
-def _streams_of_groups(directory: Directory) -> dict[StreamId, str]:
+def streams_of_groups(directory: Directory) -> dict[StreamId, str]:
     """Return a group that reads it for each stream that has one."""
     return {
         StreamId(int.from_bytes(row[at : at + 4], "little")): name.decode()
@@ -212,7 +212,7 @@ class ChangeStream(DirectoryCommand, frozen=True):
             is_done = (old.owner, old.policy) == (change.owner, change.policy)
             is_done &= old.start >= change.start and old.is_hidden >= change.hides
             return None if is_done else STREAM_HAS_CHANGED
-        if change.hides and (group := _streams_of_groups(directory).get(change.stream)):
+        if change.hides and (group := streams_of_groups(directory).get(change.stream)):
             return f"the group {group} reads the stream: remove it first (corfu group rm {group})"
         # The version rises even if the policy stays, so that a duplicate cannot hide the stream
         # again (rule `name-keeps-id`).

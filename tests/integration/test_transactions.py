@@ -274,3 +274,25 @@ def test_programs_of_038a95d_cannot_append_to_guarded_streams(cluster, tmp_path)
         assert [each.data for each in log.stream("old.guarded").scan(start)] == [b"new"]
         assert log.table("old.table").items() == [(b"key", b"new")]
         assert [each.data for each in log.stream("old.plain").scan(start)].count(b"both") == 1
+
+
+def test_commands_take_a_prefix_and_drop_tables_and_removed_queues(cluster):
+    def run(*words):
+        return run_corfu(*words, "--cluster", cluster.cluster)
+
+    with corfu.sync.connect(cluster.cluster) as log:
+        table = log.table("drop.table")
+        table.put("a/1", "x")
+        table.put("b/1", "y")
+        assert run("table", "drop", table.name, "--dry-run").returncode == 0
+        found = run("table", "get", table.name, "--prefix", "a/", "-o", "json")
+        assert json.loads(found.stdout) == [{"key": "a/1", "value": "x"}]
+        assert run("table", "drop", table.name, "--yes").returncode == 0
+        table.put("new", "z")
+        assert table.items() == [(b"new", b"z")]
+
+        log.stream("drop.jobs").append(b"job")
+        with log.queue("drop.queue", streams=["drop.jobs"]) as queue:
+            next(queue).ack()
+        verbs = "rm", "drop", "drop"
+        assert [run("queue", each, "drop.queue", "--yes").returncode for each in verbs] == [0, 0, 1]

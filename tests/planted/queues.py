@@ -69,12 +69,12 @@ BUGS = (
         "A worker stores its cursor in one append, and the parked rows in the next.",
         *(QueueFollower, "commit"),
         (
-            "    positions = await",
+            "    try:",
             "    first = tuple(each for each in records if each.key == b'R\\0\\0')\n"
             "    if planted.when(bool(first)):\n"
             "        await log.backend.append_if(first, condition, log.deadline(None))\n"
             "        condition = Condition.always(written)\n"
-            "    positions = await",
+            "    try:",
         ),
         network=LOSSY,
         queue_workers=1,
@@ -85,9 +85,8 @@ BUGS = (
         *(QueueFollower, "commit"),
         ("records = (*rows, *letters)", "records = tuple(rows)"),
         (
-            "    positions = await",
-            "    await log.append_all(tuple(planted(letters)), log.deadline(None))\n"
-            "    positions = await",
+            "    try:",
+            "    await log.append_all(tuple(planted(letters)), log.deadline(None))\n    try:",
         ),
     ),
     _bug(

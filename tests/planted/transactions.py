@@ -105,13 +105,13 @@ BUGS = (
     _bug(
         "only-writes-checked",
         "A transaction's condition covers only the tables that it writes.",
-        *(Transaction, "_commit", "Condition(snapshot, read,"),
+        *(Transaction, "_condition", "Condition(snapshot, read,"),
         "Condition(snapshot, {s: k for s, k in read.items() if planted(s in written)},",
     ),
     _bug(
         "reads-without-catching-up",
         "A transaction reads the rows that its client already has, without a confirmed tail.",
-        *(Transaction, "_load", "if self._sources:", "if self._sources or planted(follower.rows):"),
+        *(Transaction, "_load", "not self._needs_tail:", "planted(follower.rows):"),
     ),
     _bug(
         "change-unnoticed",
@@ -127,15 +127,8 @@ BUGS = (
     _bug(
         "unknown-taken-for-done",
         "A member treats a batch as done when its commit has failed.",
-        *(
-            Processor,
-            "_until_available",
-            "return await retry(attempt, pause, ends_on=LASTING_ERRORS)",
-        ),
-        "from corfu.errors import ChangedError\n"
-        "        return await retry(attempt, pause, ends_on=(*LASTING_ERRORS, ChangedError))\n"
-        "    except ChangedError:\n"
-        "        return planted(_Progress(1))",
+        *(Processor, "_transact", "tx = await self._caller.in_loop(tx._next_attempt(0))"),
+        "return planted(_Progress(1))",
     ),
     Bug(
         name="hole-passed",

@@ -53,7 +53,7 @@ async def test_table_accepts_only_a_lag_and_only_with_upgraded_replicas(scenario
     log = await scenario.archive_on()
     table = log.table("users")
     with monkeypatch.context() as patch:
-        patch.setattr(directory, "TABLE_POLICIES_VERSION", TENANTS_VERSION)
+        patch.setattr(directory, "DROPS_VERSION", TENANTS_VERSION)
         with pytest.raises(OldReplicaError, match="compaction lag"):
             await table.retain(max_compaction_lag=60)
     assert max(folder_versions(scenario)) < WITH_TABLE_POLICIES_VERSION

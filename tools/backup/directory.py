@@ -10,7 +10,14 @@ from msgspec.structs import replace
 
 from corfu import schema
 from corfu.client.empty_ranges import EMPTY_RANGES_CELL
-from corfu.messages import ArchiveRun, StoredFile, StreamState
+from corfu.messages import (
+    QUEUE_GROUP_SUFFIX,
+    QUEUE_PREFIX,
+    ArchiveRun,
+    GuardedInfo,
+    StoredFile,
+    StreamState,
+)
 from corfu.sequencer.state.archive import (
     ArchiveProgress,
     ConfigureArchive,
@@ -20,18 +27,33 @@ from corfu.sequencer.state.archive import (
 from corfu.sequencer.state.directory import (
     ARCHIVE_CONFIG,
     ARCHIVE_OPEN,
+    DROPS_OPEN,
     EXEMPT_STREAMS,
     GUARDED_OPEN,
     Directory,
     Kind,
 )
+from corfu.sequencer.state.dropped_tables import dropped_tables, remove_table
 from corfu.sequencer.state.gateways import cell_of, shape_of
-from corfu.sequencer.state.groups import RangeTable, highest_fence, restart_groups
+from corfu.sequencer.state.groups import (
+    DeleteGroup,
+    RangeTable,
+    find_group,
+    highest_fence,
+    restart_groups,
+)
 from corfu.sequencer.state.guarded import group_of_done_table
-from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, store_guarded
+from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readable_id, store_guarded
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, UNCOUNTED_UNTIL, mark_of
 from corfu.sequencer.state.model import RESTORED_SLOT
-from corfu.sequencer.state.policies import is_hidden, reveal, state_of, states_after, store_state
+from corfu.sequencer.state.policies import (
+    is_hidden,
+    reveal,
+    set_guarded_policies,
+    state_of,
+    states_after,
+    store_state,
+)
 from corfu.sequencer.state.retention import limit_samples
 from corfu.sequencer.state.tenants import keep_rights_revision
 from corfu.trim_holds import POINTER_CELL
@@ -84,30 +106,40 @@ def merge_later(directory: Directory, later: Directory, end: Offset) -> None:
 
     That is the names of new or reused streams, the gateways' offset floor, and the groups' fences.
     """
-    for name in (b"opened", b"version", b"id", EXEMPT_STREAMS, GUARDED_OPEN):
+    dropped = _merge_drops(directory, later, end)
+    for name in (b"opened", b"version", b"id", EXEMPT_STREAMS, GUARDED_OPEN, DROPS_OPEN):
         if (row := later.get(Kind.OWN, name)) is not None:
             directory.put(Kind.OWN, name, row)
     for name, row in later.entries(Kind.STREAM).items():
+        if name in directory.entries(Kind.GUARDED):
+            # A table had this name at the end.
+            continue
         if directory.get(Kind.STREAM, name) != row:
             _add_stream(directory, later, name)
         elif not is_hidden(later, name.decode()):
             reveal(directory, [name.decode()])
+        if later.is_permanent(name.decode()):
+            directory.put(Kind.PERMANENT, name, b"")
     _add_guarded(directory, later)
     for name in later.entries(Kind.SHAPE):
         shape = shape_of(later, name.decode())
         # A shape's revision is a log offset. One beyond the log would reject all new shapes.
         if shape is not None and shape.revision <= end:
             _copy_rows(directory, later, name, Kind.SHAPE, Kind.COMPACTED)
-    for name in later.entries(Kind.PERMANENT):
-        directory.put(Kind.PERMANENT, name, b"")
+    _raise_floor(directory, later)
+    if directory.is_open:
+        restart_groups(directory, Position(end, 0), max(map(highest_fence, (directory, later))))
+    for table in dropped:
+        _remove_groups_of(directory, table)
+
+
+def _raise_floor(directory: Directory, later: Directory) -> None:
     pointer, newer = cell_of(directory, POINTER_CELL), cell_of(later, POINTER_CELL)
     if pointer is not None and newer is not None:
         value = bytearray(pointer.value)
         value[_FLOOR] = max(pointer.value[_FLOOR], newer.value[_FLOOR])
         row = pointer.number.to_bytes(8, "little") + value
         directory.put(Kind.CELL, POINTER_CELL.encode(), row)
-    if directory.is_open:
-        restart_groups(directory, Position(end, 0), max(map(highest_fence, (directory, later))))
 
 
 def _copy_rows(directory: Directory, later: Directory, name: bytes, *kinds: Kind) -> None:
@@ -130,6 +162,36 @@ def _add_guarded(directory: Directory, later: Directory) -> None:
         if has_owner and find_guarded(directory, stream.name) is None:
             store_guarded(directory, stream)
             _copy_policy(directory, later, stream.id)
+    streams = list(all_guarded(directory))
+    # Listings rely on the order of the ids, which `_merge_drops` may have broken.
+    if streams != (ordered := sorted(streams, key=lambda each: each.id)):
+        for stream in ordered:
+            directory.remove(Kind.GUARDED, stream.name.encode())
+            store_guarded(directory, stream)
+
+
+def _merge_drops(directory: Directory, later: Directory, end: Offset) -> list[GuardedInfo]:
+    """Drop and return the tables whose markers are below `end`. Add those dropped later."""
+    last_id, dropped = directory.number(Kind.OWN, b"id"), []
+    for table, marker in reversed(list(dropped_tables(later))):
+        is_new = table.id > last_id and table.start < end
+        if is_new and readable_id(directory, table.name) is None:
+            store_guarded(directory, table)
+            if directory.has_archive:
+                set_guarded_policies(directory, [table])
+        if marker < end and readable_id(directory, table.name) == table.id:
+            remove_table(directory, table, marker)
+            dropped.append(table)
+    return dropped
+
+
+def _remove_groups_of(directory: Directory, table: GuardedInfo) -> None:
+    """Remove the groups that had to be removed before a table could be dropped."""
+    for name in [each.decode() for each in directory.entries(Kind.GROUP)]:
+        group = find_group(directory, name)
+        is_queue = QUEUE_PREFIX + name == table.name + QUEUE_GROUP_SUFFIX
+        if group is not None and (is_queue or table.id in group[1]):
+            DeleteGroup(name, group[0]).apply(directory)
 
 
 def _copy_policy(directory: Directory, later: Directory, stream: StreamId) -> None:

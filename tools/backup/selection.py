@@ -9,6 +9,7 @@ from typing import NamedTuple
 from corfu.archiver.store import ArchiveStore
 from corfu.display import exact_time_text
 from corfu.errors import UsageError
+from corfu.sequencer.state.dropped_tables import dropped_tables
 from corfu.sequencer.state.guarded_rows import all_tables
 from corfu.sequencer.state.policies import state_of
 from corfu.types import Offset, Range, StreamId
@@ -199,7 +200,12 @@ class Selector:
         if plan.later is not None and plan.evicted is not None:
             source, offsets = plan.later, plan.evicted
         compacted = await self._compacted(source, offsets)
-        tables = all_tables(await read_image(self._store, source.image))
+        directory = await read_image(self._store, source.image)
+        if source is not plan.point:
+            dropped = dropped_tables(directory)
+            if names := [t.name for t, marker in dropped if t.start < plan.end <= marker]:
+                return f"tables of that time were dropped, with their records ({names_text(names)})"
+        tables = all_tables(directory)
         if names := [table.name for table in tables if table.id in compacted]:
             # Rule `whole-or-error`: the rows would be a mixture of several times.
             return f"compaction may have removed rows that tables had then ({names_text(names)})"

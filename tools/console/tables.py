@@ -41,7 +41,7 @@ class _TableCopy:
     def __init__(self, log: LogClient, table: GuardedInfo, bytes_max: int) -> None:
         self.log = log
         self.lock = asyncio.Lock()
-        self._table = table
+        self.table = table
         self._bytes_max = bytes_max
         self._rows: dict[bytes, StreamRecord] = {}
         self._bytes = 0
@@ -63,7 +63,7 @@ class _TableCopy:
         update = self._update
         await asyncio.wait((update,), timeout=_WAIT_S)
         if not update.done() or update.cancelled():
-            start = self._table.start
+            start = self.table.start
             return min(1.0, (self._reader.offset - start) / max(1, self._tail - start))
         # A table that is too large keeps its error, so that it is not loaded again and again.
         if not isinstance(update.exception(), ValueError):
@@ -72,7 +72,7 @@ class _TableCopy:
         return None
 
     def _new_reader(self) -> TableReader:
-        scanner, table = self.log.internals.scanner, self._table
+        scanner, table = self.log.internals.scanner, self.table
         return TableReader(scanner, (table,), table.start, TombstoneCheck.SINCE_FIRST_PAGE)
 
     async def _read_to_tail(self) -> None:
@@ -94,7 +94,7 @@ class _TableCopy:
         except BaseException as error:
             self._rows = {}
             if isinstance(error, TrimmedError | LostError):
-                name = self._table.name
+                name = self.table.name
                 explain_loss(
                     error, name, f"see the remaining ones with corfu table get {name} --skip-lost"
                 )
@@ -112,7 +112,7 @@ class _TableCopy:
             self._rows = {}
             raise ValueError(
                 f"the table needs more than the {self._bytes_max >> 20} MiB that the "
-                f"console allows: use corfu table get {self._table.name}"
+                f"console allows: use corfu table get {self.table.name}"
             )
 
     def page(self, text: str, skip: int, count: int) -> dict[str, object]:
@@ -160,7 +160,7 @@ class TableBrowser:
 
     def _copy_of(self, log: LogClient, table: GuardedInfo) -> _TableCopy:
         name = table.name
-        if name in self._copies and self._copies[name][0].log is log:
+        if (old := self._copies.get(name)) and old[0].log is log and old[0].table == table:
             copy, timer = self._copies.pop(name)
             timer.cancel()
         else:

@@ -36,6 +36,7 @@ from corfu.types import Offset, Position, StreamId
 
 from .commit_queue import CommitQueue
 from .creation import MirrorCreator
+from .dropped_tables import begin_copy, source_table_ids
 from .history import Predecessor, equalize_tables, read_tables, without_shared
 from .positions import CommitPositions
 from .queues import NO_TOPIC, decode_queues, encode_queues
@@ -205,6 +206,7 @@ class Mirror:
             tail, tables = await read_tables(source, [*self._state.spec.streams, *done.values()])
         end, is_busy = max(start, Position(tail, 0)), False
         if start < end or snapshot is not None:
+            await self._follow_drops(snapshot)
             shapes = await self._reader.read_shapes(tail)
             await put(partial(self._settings.copy_shapes, shapes, start.offset))
             if snapshot is not None:
@@ -221,6 +223,26 @@ class Mirror:
         deleted_until = max([source.internals.backend.known.trim_mark, *starts])
         await put(partial(self._end_step, _Step(start, end, began, is_busy, deleted_until)))
         return end
+
+    async def _follow_drops(self, snapshot: SourceSnapshot | None) -> None:
+        """After reading a tail, stop reading dropped tables, and begin with their successors."""
+        for name, id_ in (await source_table_ids(self._source, self._store)).items():
+            if id_ == decode_stream(self._store.rows, name).id:
+                continue
+            if id_ is not None:
+                await self._commits.put(partial(begin_copy, self._store, name, id_))
+                await self._commits.drain()
+            elif name not in self._reader.dropped:
+                self._warn(f"the source has dropped the table {name}: its copy is kept as it is")
+            self._reader.set_table(name, id_)
+            self._streams = {old: own for old, own in self._streams.items() if own != name}
+            if (
+                snapshot is not None
+                and name in snapshot.states
+                and snapshot.states[name].stream != id_
+            ):
+                # The policy of a dropped table deletes all its records.
+                del snapshot.states[name]
 
     async def _copy_policies(self, snapshot: SourceSnapshot, shapes: SourceShapes) -> None:
         await self._settings.copy_policies(snapshot, shapes)
@@ -287,7 +309,9 @@ class Mirror:
 
     async def _copy_segments(self, start: Position, end: Offset, shapes: SourceShapes) -> bool:
         """Like `_copy_range`, but update the shards and partitions where they have changed."""
-        self._streams |= {id_: name for name, id_ in shapes.ids.items()}
+        self._streams |= {
+            id_: name for name, id_ in shapes.ids.items() if name not in self._reader.dropped
+        }
         wanted = self._streams | await self._reader.done_tables(self._source_groups)
         if (history := self._state.history) and history.is_failback and start < history.until:
             name = positions_stream(history.mirror)

@@ -13,7 +13,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.guarded import open_guarded
-from corfu.messages import MIRROR_REGISTRY, GuardedKind
+from corfu.messages import MIRROR_REGISTRY, GuardedKind, is_droppable
 from corfu.queues.rows import Row
 from corfu.transactions import Transaction
 from corfu.types import Offset, Position
@@ -98,11 +98,14 @@ class MirrorCreator:
             if predecessor not in (None, history and (history.mirror, history.is_failback)):
                 raise UsageError(f"mirror {self._name} already exists: use another name")
         options = replace(options, **choices)
-        # Streams cannot be renamed, and tables not removed, so check before anything is created.
+        # Streams cannot be renamed, so check before anything is created.
         await self._check_source(spec, options, is_new=is_new)
         until = BEGINNING if earlier is None else await self._shared_until(earlier)
         if is_new and earlier is None:
             await self._refuse_repetition(spec)
+        if not is_new:
+            copies = [spec.target_name(name) for name in spec.streams]
+            await target.guarded.find(copies, target.internals.deadline(None))
         for name in spec.streams:
             await self._create_stream(name, spec.target_name(name), options, is_new=is_new)
         await open_guarded(
@@ -259,6 +262,9 @@ class MirrorCreator:
     ) -> None:
         """Open the stream `own` in the target, which is created like the source's stream `name`."""
         source, target = self._source, self._target
+        if not is_new and is_droppable(target.directory.guarded.get(own)):
+            # The source may have dropped the table.
+            return
         if (guarded := source.directory.guarded.get(name)) is not None:
             await open_guarded(
                 target.internals.backend, own, guarded.kind, target.internals.deadline(None)

@@ -66,9 +66,19 @@ class SourceReader:
     def __init__(self, log: LogClient, spec: MirrorSpec, ids: Mapping[str, StreamId]) -> None:
         self.kafka = KafkaState(log)
         self._log, self._spec, self._ids = log, spec, dict(ids)
+        self.dropped: set[str] = set()
+        """The mirrored tables that the source no longer has."""
         self._catalogs = CatalogReader(log, spec.streams)
         self._kafka_groups = KafkaGroupReader(self.kafka, spec.streams)
         self._subscriptions = SubscriptionReader(log)
+
+    def set_table(self, name: str, id_: StreamId | None) -> None:
+        """Record the present id of a table, or None if it is dropped."""
+        if id_ is None:
+            self.dropped.add(name)
+        else:
+            self.dropped.discard(name)
+            self._ids[name] = id_
 
     async def read_snapshot(self, options: MirrorOptions) -> SourceSnapshot:
         """Read the consumers and policies."""
@@ -111,10 +121,14 @@ class SourceReader:
                 return {}
             await directory.refresh_shapes(request_deadline(self._log), self._spec.streams)
         for name, old in self._ids.items():
+            if name in self.dropped:
+                topics[name] = SourceTopic(is_deleted=True)
+                continue
             topic = self.kafka.state.topic(name)
-            self._ids[name] = max(
-                old, directory.known.get(name, old), topic.stream if topic else old
-            )
+            if name not in directory.guarded:
+                self._ids[name] = max(
+                    old, directory.known.get(name, old), topic.stream if topic else old
+                )
             earlier = () if topic is None else tuple(topic.earlier)
             if is_current and topic is not None:
                 topics[name] = SourceTopic(

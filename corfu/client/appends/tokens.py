@@ -13,13 +13,20 @@ from msgspec import Struct
 from corfu.client.appends.packing import GrantedToken, OutgoingEntry, RelayRequest
 from corfu.client.appends.stream_naming import Ask, StreamNaming
 from corfu.client.cluster import Cluster, Spawn
-from corfu.errors import AppendError, CorfuError, NotAppendedError, UnavailableError
+from corfu.errors import (
+    AppendError,
+    CorfuError,
+    NotAppendedError,
+    TableDroppedError,
+    UnavailableError,
+)
 from corfu.formats.conditions import Condition
 from corfu.formats.token_streams import (
     union_of,
 )
 from corfu.layout import Layout
 from corfu.messages import (
+    TABLE_WAS_DROPPED,
     AnyRelayAppend,
     GetToken,
     GetTokenIf,
@@ -243,6 +250,10 @@ class TokenFetcher:
                 if self._cluster.layout.epoch == layout.epoch:
                     await self._cluster.endpoint.sleep(backoff.next_s())
                 continue
+            if isinstance(grant, Rejected):
+                if not waiters[0][1].done():
+                    waiters[0][1].set_exception(TableDroppedError("a table was dropped"))
+                return
             if isinstance(grant, MayHaveChanged):
                 if not waiters[0][1].done():
                     waiters[0][1].set_exception(_MayHaveChangedError(grant.until))
@@ -278,7 +289,7 @@ class TokenFetcher:
 
     async def _ask(
         self, entries: list[OutgoingEntry], pending: TokenRequest
-    ) -> Grant | MayHaveChanged | None:
+    ) -> Grant | MayHaveChanged | Rejected | None:
         """Send one token request. On failure, set each entry's `last_error` and return None."""
         try:
             condition = entries[0].condition if entries else None
@@ -306,6 +317,8 @@ class TokenFetcher:
                 return reply
             last_error = "the leader sent an unexpected reply"
             if isinstance(reply, Rejected):
+                if reply.detail == TABLE_WAS_DROPPED and condition is not None:
+                    return reply
                 last_error = (
                     f"the leader refused tokens: {reply.reason.name} {reply.detail}".rstrip()
                 )

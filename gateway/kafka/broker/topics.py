@@ -29,7 +29,7 @@ from corfu.gateway.kafka.state.commands import (
 from corfu.gateway.kafka.state.conflicts import UNNAMED_TOPICS, Resource
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
-from corfu.messages import IS_GUARDED, KeyHash, Shape, StreamPolicy, is_internal
+from corfu.messages import IS_GUARDED, KeyHash, Shape, StreamPolicy, is_droppable, is_internal
 from corfu.types import StreamId
 
 from .checkpoints import request_deadline
@@ -76,6 +76,7 @@ async def discover_topics(broker: StateWriter) -> None:
     """Catch up, and create a topic for each native stream that does not have one yet."""
     directory = broker.log.directory
     await asyncio.gather(_learn_streams(broker), broker.catch_up_on(resources=[UNNAMED_TOPICS]))
+    await _delete_dropped_tables(broker)
     await _name_guarded_streams(broker)
     # A stream with a shape needs a name only if it has native records. Otherwise the gateway that
     # created it will write its command. The cached name may be that of a removed stream.
@@ -100,6 +101,17 @@ async def _learn_streams(broker: StateWriter) -> None:
     log = broker.log
     await log.directory.learn_new_streams(request_deadline(log))
     await log.guarded.learn_new(request_deadline(log))
+
+
+async def _delete_dropped_tables(broker: StateWriter) -> None:
+    """Delete the topics of tables that were dropped, which frees their names."""
+    log, guarded = broker.log, broker.log.directory.guarded
+    topics = [each for each in broker.state.topics.values() if each.is_read_only]
+    names = [name for name, each in guarded.items() if is_droppable(each) and ":" not in name]
+    names += [each.name for each in topics if each.name not in guarded]
+    await log.guarded.refresh(names, request_deadline(log))
+    dropped = [e for e in topics if e.name not in guarded or guarded[e.name].id > e.stream]
+    await asyncio.gather(*(broker.write(DeleteTopic(each.generation)) for each in dropped))
 
 
 async def _name_guarded_streams(broker: StateWriter) -> None:

@@ -51,6 +51,7 @@ ENDLESS = (
     "ImagePart",
     "ArchivePart",
     "GetTokenIf",
+    "LockRows",
     "GetStreamTokenIf",
     "Write",
     "Forward",

@@ -4,11 +4,13 @@ import ast
 import asyncio
 import re
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 import corfu
+from corfu.embedded import names
 from corfu.errors import ChangedError, TrimmedError, UsageError
 
 SMALL = {"file_bytes": 4 << 20}
@@ -90,3 +92,70 @@ async def test_recipes_of_the_guide_run_as_written(tmp_path):
             code = compile(recipe, "transactions.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
             await eval(code, {"log": log, "corfu": corfu, "asyncio": asyncio})
         assert [record.data async for record in log.stream("jobs").scan()] == [b"job-1"]
+
+
+def test_prefix_selects_rows_changes_and_buffered_writes(tmp_path):
+    with corfu.sync.local(tmp_path, **SMALL) as log:
+        table = log.table("t")
+        log.transact(lambda tx: [tx.put(table, key, "") for key in ("a", "a/1", "b/1")])
+        changes = table.watch("a/")
+        assert [next(changes)] == table.items("a/") == table.items(prefix=b"a/", stale=True)
+
+        def change(tx):
+            tx.put(table, "b/2", "")
+            tx.delete(table, "a/1")
+            tx.put(table, "a/2", "")
+            return tx.items(table, "a/")
+
+        assert log.transact(change) == [(b"a/2", b"")]
+        assert [next(changes), next(changes)] == [(b"a/1", None), (b"a/2", b"")]
+        with pytest.raises(UsageError, match="prefix must be bytes or str"):
+            table.items(1)
+
+
+@pytest.mark.more
+def test_dropped_tables_and_queues_free_their_names_and_stay_dropped(tmp_path, monkeypatch):
+    monkeypatch.setattr(names, "STREAMS_MAX", 2)
+    for key in (b"a", b"b", b"c"):
+        with corfu.sync.local(tmp_path, **SMALL) as log:
+            table = log.table("t")
+            table.put(key, "1")
+            changes = table.watch()
+            assert table.items() == [next(changes)] == [(key, b"1")]
+            table.drop()
+            assert table.items(stale=True) == log.streams() == []
+            assert next(changes) == (key, None)
+            with pytest.raises(corfu.TableDroppedError):
+                next(changes)
+    for name in ("q", "q", "other"):
+        with corfu.sync.local(tmp_path, **SMALL) as log:
+            log.stream("t").append(name.encode())
+            with log.queue(name, streams=["t"]) as queue:
+                job = next(queue)
+                assert (job.data, job.position) == (b"q", next(log.stream("t").scan()).position)
+                job.ack()
+                with pytest.raises(UsageError, match="has members"):
+                    log.drop_queue(name)
+            log.drop_queue(name)
+
+
+@pytest.mark.more
+async def test_increments_beside_drops_count_from_one_in_each_table(tmp_path):
+    async with corfu.local(tmp_path, **SMALL) as log:
+        table = log.table("t")
+
+        async def increment(tx):
+            value = b"%d" % (int(await tx.get(table, "n", b"0")) + 1)
+            tx.put(table, "n", value)
+            tx.append("values", value)
+
+        async def work(number):
+            for step in range(20):
+                await log.transact(increment)
+                await (table.drop() if step % 7 == number else table.put("other", ""))
+
+        await asyncio.gather(*map(work, range(8)))
+        values = [int(each.data) async for each in log.stream("values").scan()]
+        assert len(values) == 160
+        assert 1 < values.count(1) <= 21
+        assert all(value in (1, before + 1) for before, value in pairwise(values))

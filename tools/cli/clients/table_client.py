@@ -17,6 +17,9 @@ async def table_names(log: LogClient) -> list[str]:
 
 async def find_table(log: LogClient, name: str) -> GuardedInfo:
     """Return a user's table. Raises CommandError, with a similar name, if there is none."""
+    await log.guarded.refresh(
+        [name] if name in log.directory.guarded else [], request_deadline(log)
+    )
     known = log.directory.guarded.get(name)
     is_cached = known is not None and known.kind is GuardedKind.TABLE and ":" not in name
     if not is_cached and name not in (names := await table_names(log)):

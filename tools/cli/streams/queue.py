@@ -11,7 +11,8 @@ import click
 from corfu.display import duration_text
 from corfu.errors import AccessError
 from corfu.keys import Role
-from corfu.messages import GroupIs
+from corfu.messages import GroupIs, GroupSummary
+from corfu.queues.context import queue_group
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.queue_client import (
     Progress,
@@ -19,6 +20,7 @@ from corfu.tools.cli.clients.queue_client import (
     find_queue,
     is_half_removed,
     list_queues,
+    queue_of_group,
     queue_status,
     remove_queue,
     reset_queue,
@@ -237,19 +239,17 @@ def reset(name: str, to: ResetTarget, opts: CommonOptions) -> None:
 @click.argument("name", shell_complete=complete_queue)
 @change_options
 def rm(name: str, opts: CommonOptions) -> None:
-    """Remove a queue that has no workers, and its parked jobs. No records are deleted."""
+    """Remove a queue that has no workers, and its parked jobs. No records are deleted.
+
+    Its empty table remains, and counts towards the limit of tables: see corfu queue drop.
+    """
 
     async def plan(groups: GroupClient) -> QueueStatus | None:
         return None if await is_half_removed(groups, name) else (await _find(groups, name))[1]
 
     status = run_with_groups(opts, plan)
     group, parked = (None, 0) if status is None else (status.group, status.parked)
-    if group is not None and group.members:
-        raise CommandError(
-            f"queue {name} has {counted(group.members, 'worker')}: stop all workers first (a "
-            "killed worker counts until its lease expires)",
-            Status.NO,
-        )
+    _require_no_workers(name, group)
     execute_change(
         opts,
         _with_progress(lambda groups, progress: remove_queue(groups, name, group, progress)),
@@ -257,3 +257,36 @@ def rm(name: str, opts: CommonOptions) -> None:
         f"queue {name}, with {counted(parked, 'parked job')}",
         {"name": name, "parked": parked},
     )
+
+
+@queue.command(epilog="\b\nExamples:\n  corfu queue drop trial --dry-run\n  corfu queue drop trial")
+@click.argument("name", shell_complete=complete_queue)
+@change_options
+def drop(name: str, opts: CommonOptions) -> None:
+    """Remove a queue that has no workers, or was removed before, and drop its table.
+
+    This frees its place in the limit of tables. No records are deleted.
+    """
+
+    async def plan(groups: GroupClient) -> GroupIs | None:
+        if await queue_of_group(groups.log, queue_group(name)):
+            return await groups.find(queue_group(name))
+        return await find_queue(groups, name)
+
+    info = run_with_groups(opts, plan)
+    _require_no_workers(name, None if info is None else info.summary)
+    what = (
+        f"the removed queue {name}" if info is None else f"queue {name}, with its unfinished jobs"
+    )
+    execute_change(
+        opts, lambda groups: groups.log.drop_queue(name), ("drop", "dropped"), what, {"name": name}
+    )
+
+
+def _require_no_workers(name: str, group: GroupSummary | None) -> None:
+    if group is not None and group.members:
+        raise CommandError(
+            f"queue {name} has {counted(group.members, 'worker')}: stop all workers first (a "
+            "killed worker counts until its lease expires)",
+            Status.NO,
+        )

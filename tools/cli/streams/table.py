@@ -1,4 +1,4 @@
-"""`corfu table`: list, read, change and watch tables."""
+"""`corfu table`: list, read, change, watch and drop tables."""
 
 from __future__ import annotations
 
@@ -12,18 +12,23 @@ from contextlib import aclosing
 import click
 
 from corfu.client.log_client import LogClient
-from corfu.errors import TooLargeError
+from corfu.errors import TableDroppedError, TooLargeError
 from corfu.escaping import escape_bytes
 from corfu.tables import Change, Table
 from corfu.tools.cli.clients.table_client import find_table, table_names
-from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.position_json import position_fields
 from corfu.types import Position
 
+from .group_options import execute_change
+
 _skip_lost_option = click.option(
     "--skip-lost", is_flag=True, help="Load the table even if offsets were trimmed or lost."
+)
+_prefix_option = click.option(
+    "--prefix", default="", metavar="TEXT", help="Print only the rows whose keys begin with TEXT."
 )
 
 
@@ -58,20 +63,24 @@ def ls(opts: CommonOptions) -> None:
 Examples:
   corfu table get stock mug    print one value; exit with 1 if there is no such row
   corfu table get stock        print all rows, with a tab between key and value
+  corfu table get stock --prefix mug/
 """
 )
 @click.argument("name")
 @click.argument("row", metavar="[KEY]", required=False)
+@_prefix_option
 @_skip_lost_option
 @dictionary_option
 @common_options
-def get(name: str, row: str | None, skip_lost: bool, opts: CommonOptions) -> None:
+def get(name: str, row: str | None, prefix: str, skip_lost: bool, opts: CommonOptions) -> None:
     """Print a row's value, or all rows. This loads the whole table."""
+    if prefix and row is not None:
+        raise CommandError("pass either a KEY or --prefix, not both", Status.USAGE)
 
     async def rows(log: LogClient) -> list[tuple[bytes, bytes]]:
         found = await _existing(log, name, skip_lost=skip_lost)
         if row is None:
-            return await found.items()
+            return await found.items(os.fsencode(prefix))
         if (value := await found.get(os.fsencode(row))) is None:
             raise CommandError(f"the table {name} has no row {row!r}", Status.NO)
         return [(os.fsencode(row), value)]
@@ -121,14 +130,16 @@ def rm(name: str, row: str, opts: CommonOptions) -> None:
 
 @table.command(epilog="\b\nExamples:\n  corfu table watch stock\n  corfu table watch stock -o json")
 @click.argument("name")
+@_prefix_option
 @_skip_lost_option
 @dictionary_option
 @common_options
-def watch(name: str, skip_lost: bool, opts: CommonOptions) -> None:
+def watch(name: str, prefix: str, skip_lost: bool, opts: CommonOptions) -> None:
     """Print all rows, and then each change, until Ctrl-C.
 
     A line has a key, a tab and the value, or only the key if the row was deleted. With -o json,
-    each line is an object, whose value is null for a deletion.
+    each line is an object, whose value is null for a deletion. If the table is dropped, the exit
+    status is 1.
     """
 
     def line(change: Change) -> bytes:
@@ -138,11 +149,32 @@ def watch(name: str, skip_lost: bool, opts: CommonOptions) -> None:
 
     async def follow(log: LogClient) -> None:
         found = await _existing(log, name, skip_lost=skip_lost)
-        async with aclosing(found.watch()) as changes:
-            async for change in changes:
-                _print_lines([line(change)])
+        async with aclosing(found.watch(os.fsencode(prefix))) as changes:
+            try:
+                async for change in changes:
+                    _print_lines([line(change)])
+            except TableDroppedError as error:
+                raise CommandError(str(error), Status.NO) from error
 
     opts.run(follow)
+
+
+@table.command(epilog="\b\nExamples:\n  corfu table drop trial --dry-run\n  corfu table drop trial")
+@click.argument("name")
+@change_options
+def drop(name: str, opts: CommonOptions) -> None:
+    """Delete a table with all its rows, and free its name. This needs an admin key.
+
+    A program that still writes to the table creates a new, empty one.
+    """
+    opts.run(lambda log: find_table(log, name))
+    execute_change(
+        opts,
+        lambda groups: groups.log.table(name).drop(),
+        ("drop", "dropped"),
+        f"table {name}, with all its rows",
+        {"name": name},
+    )
 
 
 async def _existing(log: LogClient, name: str, *, skip_lost: bool = False) -> Table:

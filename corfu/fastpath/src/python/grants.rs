@@ -287,6 +287,24 @@ impl Grants {
         self.0.with(|grants| grants.open.forget_below(closed_until));
     }
 
+    fn watch_locked(&self, added: Vec<u64>, removed: Vec<u64>) {
+        self.0.with(|grants| {
+            grants.watched.locked.extend(added);
+            for hash in removed {
+                grants.watched.locked.remove(&hash);
+            }
+        });
+    }
+
+    fn watch_dropped(&self, added: Vec<u64>) {
+        self.0.with(|grants| grants.watched.dropped.extend(added));
+    }
+
+    fn is_watched(&self, request: ConditionFields) -> PyResult<bool> {
+        let condition = request.checked()?;
+        Ok(self.0.with(|grants| grants.watched.matches(&condition)))
+    }
+
     fn admits(&self, request: ConditionFields, now: f64) -> PyResult<bool> {
         let condition = request.checked()?;
         caught(|| self.0.with(|grants| grants.admits(&condition, now)))

@@ -1,8 +1,9 @@
 //! The leader's state for the conditional appends of one epoch. The Python fallback is in
 //! `sequencer/handlers/conditions.py`.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
+use crate::link::token_messages::Condition;
 use crate::planted::planted;
 
 /// While plain tokens are requested too, this many hashes are checked per second.
@@ -52,6 +53,23 @@ impl WriteMarks {
             self.old_until = after;
             self.old = std::mem::take(&mut self.new);
         }
+    }
+}
+
+/// The hashes of locked rows and dropped tables. Python handles the requests that they affect.
+#[derive(Debug, Default)]
+pub struct WatchedHashes {
+    /// A request that writes one of these may have to wait.
+    pub locked: HashSet<u64>,
+    /// A request that reads or writes one of these is refused.
+    pub dropped: HashSet<u64>,
+}
+
+impl WatchedHashes {
+    /// Returns true if a condition writes a locked row, or uses a dropped table.
+    pub fn matches(&self, condition: &Condition<&[u8]>) -> bool {
+        condition.writes().any(|hash| self.locked.contains(&hash))
+            || condition.reads().chain(condition.writes()).any(|hash| self.dropped.contains(&hash))
     }
 }
 

@@ -11,7 +11,7 @@ use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::token_messages::{Condition, GetToken, Grant};
 use crate::planted::planted;
-use crate::sequencer::conditions::{ConditionBudget, WriteMarks};
+use crate::sequencer::conditions::{ConditionBudget, WatchedHashes, WriteMarks};
 use crate::sequencer::grant_times::GrantTimes;
 use crate::sequencer::open_tokens::{OpenGrant, OpenTokens};
 use crate::sequencer::relay::{RelayAppend, Relayer};
@@ -148,6 +148,8 @@ pub struct Grants {
     rate: Rate,
     marks: WriteMarks,
     budget: ConditionBudget,
+    /// The hashes whose requests Python must handle.
+    pub watched: WatchedHashes,
     /// The number of offsets granted, and how many of them were conditional.
     granted: u64,
     granted_conditionally: u64,
@@ -178,6 +180,7 @@ impl Grants {
             rate: Rate::default(),
             marks: WriteMarks::new(first, settings.written_hashes_max),
             budget: ConditionBudget::default(),
+            watched: WatchedHashes::default(),
             granted: 0,
             granted_conditionally: 0,
         }
@@ -310,12 +313,12 @@ impl Grants {
 }
 
 impl Grants {
-    /// Marks a condition's writes at the next offset, if it holds and fits in the budget. Otherwise
-    /// this changes nothing and returns false, and Python sends the refusal.
+    /// Marks a condition's writes at the next offset, if it holds, fits in the budget and is not
+    /// watched. Otherwise this changes nothing and returns false, and Python handles the request.
     fn check_and_mark(&mut self, condition: &Condition<&[u8]>, now: f64) -> bool {
         let holds = (self.snapshot_needed(condition)..=self.next).contains(&condition.snapshot);
         let budget = self.budget;
-        if !(holds && self.admits(condition, now)) {
+        if !(holds && self.admits(condition, now)) || self.watched.matches(condition) {
             self.budget = budget;
             return false;
         }

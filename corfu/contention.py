@@ -1,0 +1,254 @@
+"""Orders the transactions that have had a conflict, so that each of them commits.
+
+A retry first locks its rows among the transactions of its own client, and then gets a lease on them
+from the leader. See "Row locks" in docs/reference/protocol.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from corfu.formats.conditions import Condition
+from corfu.lock_queue import LockQueue, RowHashes
+from corfu.log_context import LogContext
+from corfu.messages import CONDITION_HASHES_MAX
+from corfu.runtime.event_loop import call_soon_if_open, wait_until_done
+from corfu.types import Offset
+
+_HOLD_S_MIN, _HOLD_S_MAX = 0.25, 10.0
+"""Bounds of the time for which a function may run with a lock."""
+
+_TURN_COMMITS, _TURN_S = 16, 0.2
+"""Consecutive transactions share a lease within both limits, which saves most handovers."""
+
+_IDLE_S_MIN, _IDLE_S_MAX = 0.002, 0.025
+
+_LEASES_MAX = 64
+
+_EXPIRIES_MAX = 3
+"""After this many expired locks in a row, all waiters run: the holders may be waiting for one."""
+
+_LocalLock = asyncio.Future[None]
+"""A lock within the client. It is done once the lock is held, or was given up."""
+
+
+@dataclass(eq=False, slots=True)
+class _Lease:
+    """A lock at the leader. See `Backend.lock_rows`."""
+
+    rows: RowHashes
+    granted: asyncio.Future[Offset | None]
+    released: asyncio.Future[None]
+    shared_until: float = math.inf
+    commits: int = 0
+    users: int = 0
+
+
+class ClientLocks:
+    """The locks and leases of one log. Without conflicts, there are none."""
+
+    def __init__(self, log: LogContext) -> None:
+        self.log = log
+        self.queue: LockQueue[_LocalLock] = LockQueue()
+        self.leases: list[_Lease] = []
+        self.began_at = self.committed_at = -math.inf
+        """When a transaction last began, and when one last committed."""
+        self.last_commit: Condition | None = None
+        self.append_s = 0.0
+        """The smoothed duration of the commits that had a lease, which no lock has delayed."""
+        self._expiries = 0
+        self._idle_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def idle_s(self) -> float:
+        """Transactions are consecutive if one begins this soon after the commit of another."""
+        return min(max(_IDLE_S_MIN, self.append_s), _IDLE_S_MAX)
+
+    def unlock(self, local: _LocalLock, *, has_expired: bool = False) -> bool:
+        """Remove a lock, and return True if that has ended another one's wait."""
+        self._expiries = self._expiries + 1 if has_expired else 0
+        ready = self.queue.remove(local)
+        if self._expiries >= _EXPIRIES_MAX:
+            ready, self.queue, self._expiries = list(self.queue.locks), LockQueue(), 0
+        for each in ready:
+            if not each.done():
+                each.set_result(None)
+        return bool(ready)
+
+    def lease(self, rows: RowHashes, lease_s: float, *, needs_all: bool) -> _Lease | None:
+        """Return a lease for one more user. Unless `needs_all`, one updated row may be enough."""
+        now, updated = self.log.now(), rows.reads & rows.writes
+        for lease in self.leases:
+            fits = lease.rows.covers(rows) or (not needs_all and updated & lease.rows.writes)
+            if fits and now < lease.shared_until:
+                break
+        else:
+            self.release_unused()
+            if len(self.leases) >= _LEASES_MAX or rows.size > CONDITION_HASHES_MAX:
+                return None
+            released = asyncio.get_running_loop().create_future()
+            if (granted := self.log.backend.lock_rows(rows, lease_s, released)) is None:
+                return None
+            lease = _Lease(rows, granted, released)
+            self.leases.append(lease)
+        lease.users += 1
+        return lease
+
+    def release_unused(self, expected: frozenset[int] = frozenset()) -> None:
+        """Release the leases without users, except those on rows that are `expected` next."""
+        now, ends = self.log.now(), []
+        for lease in [each for each in self.leases if not each.users]:
+            if now < lease.shared_until < math.inf and expected & lease.rows.reads:
+                ends.append(lease.shared_until)
+            else:
+                self.leases.remove(lease)
+                lease.released.set_result(None)
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        if ends:
+            loop = asyncio.get_running_loop()
+            self._idle_timer = loop.call_later(self.idle_s, self._release_if_idle, now, min(ends))
+
+    def _release_if_idle(self, since: float, shared_until: float) -> None:
+        left_s = shared_until - self.log.now() if self.began_at >= since else 0
+        self._idle_timer = asyncio.get_running_loop().call_later(left_s, self.release_unused)
+
+
+class TransactionLock:
+    """The lock of one transaction, through all its attempts. Use it in the log's event loop.
+
+    Attributes:
+        function_s: How long the transaction's function last ran.
+        tail: With a lease, other clients' writes to the rows are below this offset.
+    """
+
+    function_s = 0.0
+    tail: Offset | None = None
+    _rows = RowHashes()
+    _local: _LocalLock | None = None
+    _lease: _Lease | None = None
+    _timer: asyncio.TimerHandle | None = None
+    _is_unused = False
+    """Whether the lock was acquired after the function last ran."""
+    _runs = 0
+    _commit_began = math.inf
+
+    def __init__(self, locks: ClientLocks, *, is_batch: bool = False) -> None:
+        """A batch of records is a whole turn, so it shares its lease with no later commit."""
+        self._is_batch = is_batch
+        self._locks = locks
+        locks.began_at = locks.log.now()
+        is_consecutive = locks.began_at - locks.committed_at < locks.idle_s
+        self._previous = locks.last_commit if is_consecutive else None
+
+    @property
+    def is_held(self) -> bool:
+        """Whether other transactions of this client may be waiting for this one."""
+        return self._local is not None
+
+    @property
+    def _hold_s(self) -> float:
+        return min(_HOLD_S_MIN * 2 ** min(self._runs, 6) + 2 * self.function_s, _HOLD_S_MAX)
+
+    async def before_retry(self, condition: Condition, deadline: float) -> None:
+        """Lock the rows of an attempt that has had a conflict, or wait until the deadline."""
+        locks, log = self._locks, self._locks.log
+        if not self._is_unused:
+            await self._acquire(RowHashes.decode(condition.reads, condition.hashes), deadline)
+        self._is_unused = False
+        if self._local in locks.queue.locks and self._rows.reads and log.now() < deadline:
+            lease = self._lease = locks.lease(self._rows, self._hold_s, needs_all=self._runs > 0)
+            if lease is not None and await wait_until_done(lease.granted, deadline - log.now()):
+                lease.shared_until = min(lease.shared_until, log.now() + _TURN_S)
+                self.tail = lease.granted.result()
+
+    def limit_hold(self) -> None:
+        """Have the lock expire unless the function, which runs next, ends in time."""
+        self._timer = asyncio.get_running_loop().call_later(self._hold_s, self._expire)
+        self._runs += 1
+
+    async def before_commit(self, condition: Condition, deadline: float) -> bool:
+        """Wait for this client's locks on the written rows. Return False at the deadline."""
+        queue = self._locks.queue
+        if not queue.locks:
+            return True
+        rows = RowHashes.decode(condition.reads, condition.hashes)
+        if self._timer is not None:
+            self._timer.cancel()
+        if queue.is_read(rows.writes - self._rows.writes if self.is_held else rows.writes):
+            await self._acquire(rows, deadline)
+            self._is_unused = True
+        self._commit_began = self._locks.log.now()
+        return self._commit_began < deadline
+
+    def on_committed(self, condition: Condition) -> None:
+        """Release the lock. The client keeps its lease if it is about to write the rows again."""
+        locks, previous = self._locks, self._previous
+        locks.last_commit, locks.committed_at = condition, locks.log.now()
+        if self.tail is not None and (took_s := locks.committed_at - self._commit_began) >= 0:
+            locks.append_s += (took_s - locks.append_s) / (4 if locks.append_s else 1)
+        has_successor = self._unlock()
+        if locks.leases:
+            expected = RowHashes.decode(condition.reads, condition.hashes).writes
+            for lease in locks.leases:
+                if lease.granted.done() and expected & lease.rows.reads:
+                    lease.commits += 1
+                    if self._is_batch or lease.commits >= _TURN_COMMITS:
+                        lease.shared_until = -math.inf
+            if not has_successor:
+                before = previous and RowHashes.decode(previous.reads, previous.hashes)
+                expected &= before.writes if before else frozenset()
+            locks.release_unused(expected)
+
+    def close(self) -> None:
+        """Release the lock soon, if it is held or requested. Any thread may call this."""
+        if (local := self._local) is not None:
+            call_soon_if_open(local.get_loop(), self.release)
+
+    def release(self) -> None:
+        """Release the lock and its lease."""
+        self._unlock()
+        self._locks.release_unused()
+
+    async def _acquire(self, rows: RowHashes, deadline: float) -> None:
+        locks = self._locks
+        if self.is_held:
+            self.release()
+        # Attempts may use different rows, and one that a read has ended has not shown them all.
+        merged = RowHashes(rows.reads | self._rows.reads, rows.writes | self._rows.writes)
+        self._rows = merged if merged.size <= CONDITION_HASHES_MAX else rows
+        local = self._local = asyncio.get_running_loop().create_future()
+        if not locks.queue.add(local, self._rows):
+            try:
+                await wait_until_done(local, deadline - locks.log.now())
+            except asyncio.CancelledError:
+                # An interrupted thread may have called `close` before the lock was requested.
+                self.release()
+                raise
+
+    def _expire(self) -> None:
+        self._unlock(has_expired=True)
+        self._locks.release_unused()
+
+    def _unlock(self, *, has_expired: bool = False) -> bool:
+        if (local := self._local) is None:
+            return False
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._lease is not None:
+            self._lease.users -= 1
+        self._local = self._lease = self.tail = None
+        self._is_unused = False
+        return self._locks.unlock(local, has_expired=has_expired)
+
+
+RUNNING: ContextVar[TransactionLock | None] = ContextVar("corfu_transaction", default=None)
+"""The lock of the transaction whose function has called the present code."""
+
+
+def is_nested() -> bool:
+    """Return True inside a function that holds a lock. A call there must not wait for locks."""
+    return (outer := RUNNING.get()) is not None and outer.is_held

@@ -1,0 +1,156 @@
+"""Serves stale reads of tables from memory, and refreshes the rows in the background."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import OrderedDict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from corfu.errors import UnavailableError
+from corfu.log_context import LogContext
+from corfu.messages import GuardedInfo, is_droppable
+from corfu.places import OnLost
+from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
+from corfu.table_follower import TableFollower
+from corfu.table_reader import Rows, TableSource
+from corfu.types import Offset
+
+_STALE_S = 1.0
+_REFRESH_S = 0.25
+"""Reads wait for a refresh only until it is this old, so an outage delays only the first ones."""
+
+_OWN_WRITES_MAX = 10_000
+"""With more unread writes to a table than this, its rows are refreshed to free the memory."""
+
+_ID_VALID_S = 60.0
+"""The leader remembers only the latest dropped tables, so writers check an id this often."""
+
+OwnWrites = Mapping[bytes, tuple[Offset, bytes | None]]
+"""The offset and value of this client's last write of each key."""
+
+
+@dataclass(slots=True)
+class _TableState:
+    """What is known about a table besides its rows.
+
+    Attributes:
+        own_writes: The writes that the follower may not have applied yet.
+        written_until: This client's writes that `own_writes` lacks are below this offset.
+        is_missing: Whether the table did not exist when it was last read.
+        confirmed_at: When the last successful read began.
+        wait_until: Reads wait for `refresh` until this time.
+        failed_at: When a refresh last timed out.
+        looked_up_at: When the table's id was last known to be current.
+    """
+
+    own_writes: OrderedDict[bytes, tuple[Offset, bytes | None]] = field(default_factory=OrderedDict)
+    written_until: int = 0
+    is_missing: bool = False
+    confirmed_at: float = -math.inf
+    refresh: asyncio.Task[None] | None = None
+    wait_until: float = -math.inf
+    failed_at: float = -math.inf
+    looked_up_at: float = -math.inf
+
+
+class TableCache:
+    """Reads the tables of programs, and remembers what stale reads need during an outage."""
+
+    def __init__(self, log: LogContext, follower: TableFollower) -> None:
+        self._log = log
+        self._follower = follower
+        self._tables: dict[str, _TableState] = {}
+
+    async def read(self, name: str, on_lost: OnLost, deadline: float) -> Rows:
+        """Return a table's present rows. See `TableFollower.read`."""
+        began = self._log.now()
+        rows, state = await self._follower.read(name, on_lost, deadline), self._state(name)
+        state.is_missing = name not in self._log.backend.guarded
+        state.confirmed_at = max(state.confirmed_at, began)
+        return rows
+
+    async def read_stale(
+        self, name: str, on_lost: OnLost, deadline: float
+    ) -> tuple[Rows, OwnWrites]:
+        """Return a table's last known rows, and the writes of this client that they lack."""
+        log, state = self._log, self._state(name)
+        until = min(deadline, log.now() + _REFRESH_S)
+        while self._known_rows(name, on_lost) is not None and not self._is_fresh(name, state):
+            refresh = self._start_refresh(name, on_lost, state)
+            left_s = min(until, state.wait_until) - log.now()
+            if left_s <= 0 or not await wait_until_done(refresh, left_s):
+                break
+            refresh.result()
+            state = self._state(name)
+        if (rows := self._known_rows(name, on_lost)) is None:
+            return await self.read(name, on_lost, deadline), {}
+        self._forget_applied(name, state := self._state(name))
+        return rows, state.own_writes
+
+    def on_written(self, offset: Offset, writes: Mapping[tuple[str, bytes], bytes | None]) -> None:
+        """Record this client's commit of values by table and key."""
+        follower = self._follower
+        states: dict[str, _TableState] = {}
+        follower.written_until = max(follower.written_until, Offset(offset + 1))
+        for name in dict.fromkeys([name for name, _ in writes if ":" not in name]):
+            if (state := self._state(name)).is_missing or name in follower.rows:
+                self._forget_applied(name, states.setdefault(name, state))
+                if len(state.own_writes) > _OWN_WRITES_MAX:
+                    self._start_refresh(name, "skip", state)
+            else:
+                state.written_until = max(state.written_until, offset + 1)
+        for (name, key), value in writes.items() if states else ():
+            if name in states and (own := states[name].own_writes).get(key, (0,))[0] <= offset:
+                own[key] = offset, value
+                own.move_to_end(key)
+
+    def on_dropped(self, table: GuardedInfo) -> None:
+        """Forget a table that was dropped."""
+        self._tables.pop(table.name, None)
+
+    async def check_id(self, name: str, deadline: float) -> None:
+        """Look a table up again if its cached id is so old that the leader may not refuse it."""
+        state, now = self._state(name), self._log.now()
+        if now - state.looked_up_at > _ID_VALID_S:
+            if is_droppable(self._log.backend.guarded.get(name)):
+                await self._log.backend.refresh_guarded((name,), deadline)
+            state.looked_up_at = now
+
+    def _state(self, name: str) -> _TableState:
+        return self._tables.get(name) or self._tables.setdefault(name, _TableState())
+
+    def _known_rows(self, name: str, on_lost: OnLost) -> Rows | None:
+        follower, state = self._follower, self._state(name)
+        stream = self._log.backend.guarded.get(name)
+        if stream is not None and follower.has((TableSource(stream, on_lost),)):
+            state.is_missing = False
+            return follower.rows[name] if follower.offset >= state.written_until else None
+        return {} if state.is_missing and name not in follower.rows else None
+
+    def _is_fresh(self, name: str, state: _TableState) -> bool:
+        self._forget_applied(name, state)
+        confirmed_at = max(state.confirmed_at, self._follower.confirmed_at(name))
+        return not state.own_writes and self._log.now() - confirmed_at <= _STALE_S
+
+    def _forget_applied(self, name: str, state: _TableState) -> None:
+        own, follower = state.own_writes, self._follower
+        while own and name in follower.rows and next(iter(own.values()))[0] < follower.offset:
+            own.popitem(last=False)
+
+    def _start_refresh(self, name: str, on_lost: OnLost, state: _TableState) -> asyncio.Task[None]:
+        log = self._log
+
+        async def refresh() -> None:
+            try:
+                await self.read(name, on_lost, log.deadline(None))
+            except UnavailableError:
+                state.failed_at = log.now()
+
+        if state.refresh is None or state.refresh.done():
+            state.refresh = background_task(asyncio.get_running_loop(), refresh())
+            state.refresh.add_done_callback(retrieve_error)
+            is_outage = log.now() - state.failed_at < _STALE_S
+            state.wait_until = log.now() + (0 if is_outage else _REFRESH_S)
+        return state.refresh
