@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 SMALL = (
     "--chains 1 --replicas 1 --sync os --rounds 1 --seconds 2 --calls 10 --records 700 --keys 700 "
-    "--megabytes 3"
+    "--megabytes 3 --tasks 10 --processes 2"
 )
 
 

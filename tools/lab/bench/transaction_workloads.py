@@ -37,6 +37,10 @@ GOALS = (
     Goal("commits", "conditional_conflicts", 0),
     Goal("commits", "transact_per_s", 2000, is_minimum=True),
     Goal("commits", "transact_conflicts", 0),
+    Goal("contention", "tasks_per_single", 0.5, is_minimum=True),
+    Goal("contention", "tasks_worst_share", 0.5, is_minimum=True),
+    Goal("contention", "processes_per_single", 0.5, is_minimum=True),
+    Goal("contention", "processes_worst_share", 0.5, is_minimum=True),
     Goal("process", "records_per_s", 30_000, is_minimum=True),
     Goal("load", "s_per_million_keys", 5),
     Goal("mirror", "mb_per_s", MIRROR_MB_PER_S, is_minimum=True),
@@ -57,6 +61,8 @@ class Sizes:
     seconds: float
     calls: int
     failovers: int
+    tasks: int
+    processes: int
     records: int
     keys: int
     megabytes: int

@@ -83,6 +83,8 @@ class JobSpec:
     rate: float = 0.0
     limit: int = 0
     tag: str = ""
+    one_row: bool = False
+    """Whether all transactions increment the same row."""
     sessions: int = 1
     trimmed: bool = False
     once: bool = False

@@ -1,4 +1,4 @@
-"""Job in which clients commit conditionally, each to a record key of its own."""
+"""Job in which clients commit conditionally, to keys of their own or to one row."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from .base import Counters, JobKind, JobSpec
 
 
 class CommitJob:
-    """Runs `sessions` connections with `inflight` tasks each. No two tasks have the same key.
+    """Runs `sessions` connections with `inflight` tasks each.
 
     A task of `JobKind.CONDITIONAL` appends to a guarded stream if its key is unchanged since its
     last record. A task of `JobKind.TRANSACT` increments its row of a table. The counter `conflicts`
-    has every ChangedError and every repeated call of a transaction's function.
+    has every ChangedError and every repeated call of a transaction's function. Each task has its
+    own key, except with `one_row`, where it has a counter of its commits instead.
     """
 
     def __init__(self, spec: JobSpec) -> None:
@@ -29,6 +30,7 @@ class CommitJob:
         self._opened = AsyncExitStack()
         self._logs: list[corfu.Log] = []
         self._conflicts = 0
+        self._commits: dict[str, int] = {}
         self._next_at = 0.0
 
     async def open(self) -> None:
@@ -57,6 +59,9 @@ class CommitJob:
         spec, key, data = self._spec, secrets.token_bytes(8), os.urandom(self._spec.size)
         stream, table = log.stream(spec.stream, guarded=True), log.table(spec.stream)
         seen, calls = int(await log.tail()), 0
+        name = key.hex()
+        if spec.one_row:
+            key, self._commits[name] = b"row", 0
 
         async def increment(tx: Transaction) -> None:
             nonlocal calls
@@ -76,7 +81,11 @@ class CommitJob:
                 else:
                     seen = (await stream.append(data, key=key, unchanged_since=seen)).offset + 1
                 meter.samples.append(time.monotonic_ns() - started)
-            except ChangedError:
+                if spec.one_row:
+                    self._commits[name] += 1
+            except ChangedError as error:
+                if spec.one_row:
+                    meter.error(error)
                 self._conflicts += 1
                 with suppress(UnavailableError):
                     seen = await log.tail()
@@ -84,8 +93,8 @@ class CommitJob:
                 meter.error(error)
 
     def counters(self) -> Counters:
-        """Return the number of conflicts so far."""
-        return {"conflicts": self._conflicts}
+        """Return the number of conflicts so far, and the tasks' commits."""
+        return {"conflicts": self._conflicts, **self._commits}
 
     async def close(self) -> None:
         """Close all connections."""
