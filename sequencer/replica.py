@@ -23,6 +23,7 @@ from corfu.messages import (
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_TOKEN_STREAMS,
+    SLOW_CLIENTS_COUNTER,
     VACANCY_COUNTER,
     AnyRelayAppend,
     DeclareLoss,
@@ -35,6 +36,7 @@ from corfu.messages import (
     GetLayout,
     GetLogBounds,
     GetReasons,
+    GetSlowClients,
     GetState,
     GetStatus,
     GetStreamToken,
@@ -66,8 +68,10 @@ from corfu.messages import (
     RelayAppend,
     RelayAppendIf,
     ReportBackup,
+    ReportClient,
     ReportLatency,
     SetGoal,
+    SlowClientsAre,
     StateIs,
     TailIs,
     TailSample,
@@ -120,7 +124,9 @@ from .handlers.grants import GrantTimes, MedianWriteLatency, WriteReports
 from .handlers.groups import ConsumerGroupHandler
 from .handlers.guarded import GuardedHandler
 from .handlers.maintenance import MaintenanceHandler
+from .handlers.open_tokens import OpenGrant
 from .handlers.relay import RelayHandler
+from .handlers.slow_clients import SlowClients
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tenants import MARKED_REQUESTS, TenantHandler
 from .handlers.tokens import TokenHandler, TokenReply
@@ -164,7 +170,7 @@ _Query = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
 _INSPECTIONS = frozenset(
     {
         *(GetStatus, GetHistory, GetState, GetHoles, ListStreams, ListGroups, GetGroup),
-        *(ListKeys, ListAllKeys, ListRights),
+        *(ListKeys, ListAllKeys, ListRights, GetSlowClients),
     }
 )
 """Requests with long replies. They yield to tokens and Paxos: rule `bulk-work-yields`."""
@@ -217,6 +223,7 @@ class ReplicaCore:
         """Whether tokens may be granted, cached for the handler and state in `_checked_for`."""
         self._implementation = native or fallback
         self._reports: WriteReports = self._implementation.WriteReports()
+        self.slow_clients = SlowClients(self._open_tokens)
         self._median_latency = MedianWriteLatency()
         self._times: GrantTimes = self._implementation.GrantTimes()
         self._tails = WaitingTails(settings.waiting_max)
@@ -268,6 +275,8 @@ class ReplicaCore:
             GetTail: self._on_get_tail,
             **dict.fromkeys(get_args(_Query), self._on_query),
             GetHoles: self._on_get_holes,
+            GetSlowClients: self._on_get_slow_clients,
+            ReportClient: self.slow_clients.on_report,
             Transfer: self._on_transfer,
             Register: self._on_register,
             Moved: self._on_moved,
@@ -362,6 +371,7 @@ class ReplicaCore:
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
             "trim_held": int(bool(holds.descriptions(retention))),
+            SLOW_CLIENTS_COUNTER: self.slow_clients.count(now),
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),
             **self.backup_handler.counts(now),
@@ -815,6 +825,14 @@ class ReplicaCore:
         samples = tuple(TailSample(*each) for each in self._times.samples(now))
         reply = HolesAre(message.request, handler.epoch, closed, max(handler.next, closed), samples)
         self._out.send(sender, reply, ordered=False)
+
+    def _open_tokens(self, start: Offset, most: int) -> list[OpenGrant]:
+        handler = self._token_handler
+        return [] if handler is None else handler.grants.open_tokens(start, most)
+
+    def _on_get_slow_clients(self, message: GetSlowClients, sender: Address, now: float) -> None:
+        clients = self.slow_clients.slowest(self.directory, now)
+        self._out.send(sender, SlowClientsAre(message.request, clients), ordered=False)
 
     def _on_register(self, message: Register, sender: Address, now: float) -> None:
         unit, state = message.unit, self.state

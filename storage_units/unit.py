@@ -32,6 +32,7 @@ from corfu.messages import (
     Fill,
     Filled,
     FillList,
+    FindEmpty,
     Forward,
     GenerationProbe,
     GenerationTrimTo,
@@ -73,6 +74,7 @@ from .fast_path import UnitFastPath
 from .handlers.context import UnitContext
 from .handlers.control import ControlHandler, ControlRequest
 from .handlers.copies import EntryCopier
+from .handlers.empty_offsets import find_empty
 from .handlers.fills import FillHandler
 from .handlers.full_chain import FullChainReporter
 from .handlers.loads import RecordLoader
@@ -452,6 +454,7 @@ class StorageUnit:
             FillList: self._fills.fill_list,
             Copy: self._reads.copy,
             Inspect: self._inspect,
+            FindEmpty: partial(find_empty, self._context),
             Rebuild: self._rebuild,
             RecoverUnit: self._recovery.recover,
             ReadRun: self._read_run,

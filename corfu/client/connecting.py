@@ -7,10 +7,12 @@ import math
 import os
 import random
 import socket
+import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -28,6 +30,7 @@ from corfu.formats.compression import CodecName, Compression, EntryCodec, compre
 from corfu.groups.heartbeat import HeartbeatRunner, HeartbeatTask, ThreadSafeEvent
 from corfu.keys import TEXT_PREFIX, AccessKey, Role, parse_key
 from corfu.log import close_with_loop
+from corfu.messages import ProcessName
 from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
 from corfu.queues.work_queue import SessionTask
@@ -156,7 +159,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
             pid=process_id,
             here=EventLoopCheck(),
             wall_us=lambda: time.time_ns() // 1000,
-            process=ProcessInfo(lambda: (time.thread_time(), time.process_time())),
+            process=_this_process(self._key),
             on_cluster=learn,
             on_close=close,
             compiled=None if module is None else FastPathBinding(module, driver, self._link),
@@ -389,3 +392,19 @@ def _access_key(key: KeyFile | AccessKey | None) -> AccessKey | None:
         if any(line.strip().startswith(TEXT_PREFIX) for line in text.splitlines()):
             return find_key(parse_key(text, "the text of the access key"))
     return find_key(key)
+
+
+def _this_process(key: AccessKey | None) -> ProcessInfo:
+    """Describe this process, without the program's arguments, which may contain secrets."""
+    if key is not None and key.role is Role.READER:
+        return ProcessInfo()
+    path = Path(sys.argv[0] if sys.argv else "")
+    program = path.parent.name if path.name == "__main__.py" else path.name
+    if not program or program.startswith("-"):
+        program = "python"
+    # The system may return names that are not valid UTF-8.
+    host, program = (
+        each.encode(errors="replace").decode() for each in (socket.gethostname(), program)
+    )
+    name = ProcessName(host, program, os.getpid())
+    return ProcessInfo(lambda: (time.thread_time(), time.process_time()), name)

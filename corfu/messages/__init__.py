@@ -14,6 +14,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `archive`: the archive, its archivers and the policies of streams.
 - `transactions`: guarded streams and conditional appends.
 - `open_tokens`: the streams of tokens.
+- `slow_clients`: the clients that hold offsets longest.
 - `recovery`: disaster recovery.
 - `tenants`: rights, quotas and gateway marks.
 - `kinesis`: signing keys and heartbeats of Kinesis gateways.
@@ -38,6 +39,7 @@ from corfu.messages.paxos import *
 from corfu.messages.pulsar import *
 from corfu.messages.recovery import *
 from corfu.messages.sequencer import *
+from corfu.messages.slow_clients import *
 from corfu.messages.tenants import *
 from corfu.messages.transactions import *
 from corfu.messages.units import *

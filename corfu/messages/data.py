@@ -362,6 +362,24 @@ class ReadDelayed(DataMessage, frozen=True):
     wait_ms: Annotated[int, U32]
 
 
+@numbered(28, Role.SERVER)
+class FindEmpty(DataMessage, frozen=True):
+    """Leader to head: list the chain's offsets in `[offset, end)` that no write has reached.
+
+    This is used only for monitoring. An older unit does not reply.
+    """
+
+    end: Offset
+
+
+@numbered(29, reply=True)
+class EmptyFound(DataMessage, frozen=True):
+    """Reply to `FindEmpty`, for `[offset, end)`. `end` may be lower than requested."""
+
+    end: Offset
+    offsets: Annotated[tuple[Offset, ...], U16]
+
+
 @numbered(12, reply=True)
 class WrongEpoch(DataMessage, frozen=True):
     """Unit's reply: it is sealed at a different `epoch`, or still awaits that epoch's layout."""

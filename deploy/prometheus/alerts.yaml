@@ -121,6 +121,12 @@ groups:
         for: 2m
         annotations:
           summary: Readers are blocked by a hole that is not being filled (see corfu holes)
+      # A single crash or pause leaves the five-minute window before this fires.
+      - alert: CorfuSlowClient
+        expr: corfu_client_held_seconds > 10 and corfu_client_longest_hold_seconds > 0.075
+        for: 6m
+        annotations:
+          summary: Program {{ $labels.program }} on {{ $labels.host }} keeps delaying the readers of its streams (see corfu holes)
       # A queue's cursor also lags behind jobs that are not yet due, so queues have their own alert.
       - alert: CorfuGroupBehind
         expr: corfu_group_lag_seconds > 300 unless on (instance, group) label_replace(corfu_queue_workers, "group", "$1.queue", "queue", "(.*)")

@@ -46,6 +46,7 @@ from .credentials import KeyDistributor
 from .failure_detector import FailureDetector
 from .goals import GoalHandler
 from .group_scanner import GroupScanner
+from .held_offsets import sample_held_offsets
 from .maintenance import maintenance_step
 from .maintenance_requests import MaintenanceRequests
 from .placement import PlacementRepair
@@ -117,6 +118,9 @@ class EpochRunner:
             self._start(self.closer.run(), "close")
             self._start(self.closer.watch(), "look what to close")
             self._start(Rebuilder(context, self.layout, self._is_handing_over).run(), "rebuild")
+            for number, chain in enumerate(self.layout.open_segment.chains):
+                if chain:
+                    self._start(sample_held_offsets(context, self.layout, number), "held offsets")
             heads = heads_of(self.layout)
             for unit in self.layout.units:
                 if unit.id in heads:

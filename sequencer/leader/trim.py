@@ -132,7 +132,9 @@ class OffsetCloser:
                 and (reply.epoch, reply.offset) == (layout.epoch, offset)
                 and offset < reply.end <= part.end
             ):
-                offset = _first_of_chain(reply.end, index, len(segment.chains))
+                chains = len(segment.chains)
+                context.core.slow_clients.record_junk(reply.junk, index, chains, context.now())
+                offset = _first_of_chain(reply.end, index, chains)
                 backoff.reset()
             else:
                 # A refusal settles nothing. The layout is not installed yet, the unit is busy, or

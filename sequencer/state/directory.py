@@ -147,6 +147,16 @@ class Directory:
         """Return the id of a stream; None if it does not exist."""
         return StreamId(self.number(Kind.STREAM, name.encode())) or None
 
+    def stream_names(self, ids: Iterable[StreamId]) -> dict[StreamId, str]:
+        """Return the names of those plain and guarded streams that exist."""
+        wanted = {id_.to_bytes(8, "little"): id_ for id_ in ids}
+        return {
+            wanted[row[:8]]: name.decode()
+            for kind in ((Kind.STREAM, Kind.GUARDED) if wanted else ())
+            for name, row in self.entries(kind).items()
+            if row[:8] in wanted
+        }
+
     def has_streams(self, ids: Iterable[StreamId]) -> bool:
         """Return True if plain or guarded streams with all these ids exist."""
         missing = {id_.to_bytes(8, "little") for id_ in ids} - {*self.entries(Kind.STREAM).values()}

@@ -16,6 +16,7 @@ from corfu.messages import (
     FanOutWrite,
     Fill,
     FillList,
+    FindEmpty,
     Forward,
     Offer,
     Read,
@@ -33,7 +34,9 @@ from corfu.types import Address, EntryId, Offset, State
 
 from .loads import RecordLoader
 
-DataRequest = Write | FanOutWrite | Offer | Forward | Fill | FillList | Read | Copy | Durable
+DataRequest = (
+    FindEmpty | Write | FanOutWrite | Offer | Forward | Fill | FillList | Read | Copy | Durable
+)
 
 
 class UnitContext(Struct):

@@ -7,6 +7,8 @@ import contextlib
 import json
 import os
 import pty
+import socket
+import sys
 import tarfile
 import time
 from collections.abc import Callable
@@ -18,6 +20,8 @@ import pytest
 from corfu import connect
 from corfu.errors import AppendUnknownError
 from corfu.tools.cli.local.local_cluster import LocalCluster, free_base_port
+from corfu.tools.cli.reports.polling import ClusterPoller
+from corfu.tools.console.metrics import exposition
 from tests.integration.appending import ContinuousAppender
 from tests.integration.redundancy import WHOLE_S
 from tests.integration.running import (
@@ -266,3 +270,49 @@ def test_bundle_reports_an_unreachable_cluster(tmp_path: Path) -> None:
     with tarfile.open(other) as archive:
         assert [f"other/{part}" for part in told["parts"]] == archive.getnames()
     assert told["file"] == str(other)
+
+
+BLOCKING_PROGRAM = """
+import asyncio, logging, sys, time, corfu
+async def write(log):
+    while True:
+        await log.stream("reports").append(bytes(62_000))
+async def main():
+    async with corfu.connect(sys.argv[1]) as log:
+        writing = asyncio.create_task(write(log))
+        while not writing.done():
+            await asyncio.sleep(0)
+            time.sleep(0.1)
+logging.basicConfig()
+asyncio.run(main())
+"""
+
+
+@pytest.mark.more
+async def test_blocking_program_warns_and_is_named_by_holes_top_and_metrics(tmp_path):
+    """Its entries are too large to be relayed, so it keeps holding offsets."""
+    program = tmp_path / "[b]report.py"
+    program.write_text(BLOCKING_PROGRAM)
+    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
+        poller = ClusterPoller(cluster.cluster)
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, program, cluster.cluster, stderr=asyncio.subprocess.PIPE
+        )
+        try:
+            await asyncio.wait_for(process.stderr.readuntil(b"asyncio.to_thread"), DEADLINE_S)
+            await _until(
+                cluster,
+                ("holes",),
+                lambda told: any(
+                    each["streams"] == ["reports"] for each in told["slow_clients"] or ()
+                ),
+            )
+            name = f"slow client [b]report.py (pid {process.pid} on "
+            assert name in await run(cluster, "holes")
+            assert name in await run(cluster, "top", "-n", "1")
+            labels = f'host="{socket.gethostname()}",program="[b]report.py"'
+            assert f"corfu_client_held_seconds{{{labels}}}" in exposition(await poller.poll())
+        finally:
+            process.kill()
+            await process.communicate()
+            await poller.close()

@@ -189,7 +189,7 @@ class Appender:
                 otherwise=submit,
                 failed=failed,
             )
-            cluster.on_change = self._on_cluster_change
+        cluster.on_change = self._on_cluster_change
 
     @property
     def fast_path(self) -> FastPathAppender | None:
@@ -673,6 +673,7 @@ class Appender:
     # Cooperation with the fast path.
 
     def _on_cluster_change(self) -> None:
+        self._stalls.on_cluster_change()
         if self._fast_path is not None:
             self._fast_path.look()
             self._fast_path.client.open = not self._closing

@@ -20,7 +20,7 @@ from corfu.client.cluster import Cluster, Spawn
 from corfu.client.process_info import ProcessInfo
 from corfu.errors import CorfuError
 from corfu.layout import Layout
-from corfu.messages import FEATURE_FAN_OUT, FEATURE_RELAY_IF, FeaturesAre, GetFeatures
+from corfu.messages import FEATURE_FAN_OUT, FEATURE_RELAY_IF, FeaturesAre, GetFeatures, ReportClient
 from corfu.ports import UnansweredError
 from corfu.runtime.loggers import LOG
 from corfu.types import Address, Epoch
@@ -57,6 +57,7 @@ _SAMPLE_S = (0.002, 0.019, 0.037)
 
 _REFRESH_S = 1.0
 _WARN_S = 60.0
+"""The interval between warnings, and between the reports of a client that appends."""
 
 
 class StallDetector:
@@ -143,7 +144,8 @@ class StallMonitor:
         self._supported: Epoch | None = None
         """The epoch whose servers are known to support the relays of a stalling client."""
         self._relays_in: Epoch | None = None
-        self._warned_at = -math.inf
+        self._warned_at = self._reported_at = -math.inf
+        self._reported_to: tuple[Epoch, Address] | None = None
 
     @property
     def relays(self) -> bool:
@@ -163,6 +165,18 @@ class StallMonitor:
             if (now := self._endpoint.now()) > self._due:
                 self._measure(now)
             self._busy_since = math.inf
+
+    def on_cluster_change(self) -> None:
+        """Name this process to a new leader now, because a frozen client can no longer do so."""
+        if (self._cluster.layout.epoch, self._cluster.leader) != self._reported_to:
+            self._report()
+
+    def _report(self, stall_s: float = 0.0) -> None:
+        endpoint, leader, name = self._endpoint, self._cluster.leader, self._process.name
+        if leader is not None and name is not None:
+            self._reported_to = self._cluster.layout.epoch, leader
+            self._reported_at = endpoint.now()
+            endpoint.send(leader, ReportClient(endpoint.new_request(), name, round(1000 * stall_s)))
 
     def close(self) -> None:
         """Stop sampling."""
@@ -189,6 +203,8 @@ class StallMonitor:
         is_long = self._delay_s >= _LIMITS[-1].stall_s
         if self._detector.is_stalling or self._delay_s >= self._cluster.settings.hole_timeout_s:
             self._warn(now)
+        if now - self._reported_at >= _WARN_S:
+            self._report()
         # A stalling client takes long to probe, so it begins at the first long stall.
         if self._detector.is_stalling or is_long:
             self._probe(now)
@@ -205,6 +221,7 @@ class StallMonitor:
     def _warn(self, now: float) -> None:
         if now - self._warned_at >= _WARN_S:
             self._warned_at = now
+            self._report(self._detector.longest_s)
             LOG.warning(
                 "the event loop stalled for up to %.0f ms while appends were in flight, which can "
                 "delay the readers of their streams: move blocking calls to asyncio.to_thread and "

@@ -145,6 +145,10 @@ def archive_series(archivers, copies, wanted=3):
     }
 
 
+def client_series(held, longest):
+    return {"corfu_client_held_seconds": held, "corfu_client_longest_hold_seconds": longest}
+
+
 def kafka_series(lag, offsets):
     return {
         'corfu_kafka_group_lag_offsets{group="g",topic="t"}': lag,
@@ -177,6 +181,9 @@ def kafka_series(lag, offsets):
         (kafka_series("50x20", "50x20"), 'alertname="CorfuKafkaGroupBehind"'),
         (kafka_series("900000x20", "0+1000000x20"), None),
         (kafka_series("4x20", "50x20"), None),
+        (client_series("40x20", "0.1x20"), 'alertname="CorfuSlowClient"'),
+        (client_series("40x20", "0.03x20"), None),
+        (client_series("1x20", "1x20"), None),
         (archive_series(3, 3), None),
         (archive_series(3, 2), 'alertname="CorfuArchiveCopiesMissing"'),
         (archive_series(0, 0, 0), 'alertname="CorfuArchiveUnavailable",severity="critical"'),

@@ -8,10 +8,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import click
+from rich.text import Text
 
 from corfu.addresses import parse_addresses
 from corfu.layout import Layout
-from corfu.messages import GetHoles, HolesAre
+from corfu.messages import CountsAre, GetCounts, GetHoles, HolesAre, SlowClient
 from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
 from corfu.tools.cli.clients.hole_search import HoleRun, HoleSearch, HoleState
 from corfu.tools.cli.common.arguments import OFFSET, range_options
@@ -27,7 +28,14 @@ from corfu.tools.cli.common.tables import (
     table_console,
 )
 from corfu.tools.cli.reports.hole_text import age_text
-from corfu.types import Offset, Range, UnitId
+from corfu.tools.cli.reports.slow_clients import (
+    REMEDY,
+    client_name,
+    read_slow_clients,
+    slow_client_json,
+    slow_client_text,
+)
+from corfu.types import Address, Offset, Range, UnitId
 
 SEARCH_OFFSETS_MAX = 1 << 18
 """Most offsets that one command searches, which takes a few seconds."""
@@ -46,6 +54,13 @@ class HoleReport:
     rest: Range
     runs: tuple[HoleRun, ...]
     silent: tuple[UnitId, ...]
+    slow_clients: tuple[SlowClient, ...] | None = ()
+    """None if the leader did not report them."""
+
+    def holder(self, run: HoleRun) -> str | None:
+        """Return the name of the client that holds the first offset of a run, if it is known."""
+        holders = (each for each in self.slow_clients or () if run.start in each.offsets)
+        return next(map(client_name, holders), None)
 
 
 @click.command(
@@ -62,6 +77,8 @@ damaged (a unit's copy is damaged or in doubt), unknown (the head does not respo
 time since the offset was granted; "at least" means that an earlier leader granted it. Offsets below
 closed_until are final, so only those above it are searched, at most 262,144 per run. Writes in
 flight also appear briefly. Readers and the leader close holes automatically.
+
+The clients that held offsets longest in the last five minutes are listed too, the slowest first.
 """
 )
 @click.option(
@@ -94,21 +111,25 @@ async def _search(
     cluster: str, budget_s: float, older_than_ms: int, start: Offset | None, end: Offset | None
 ) -> HoleReport:
     async with connect_admin(parse_addresses(cluster)) as client:
-        layout, leader_view = await _ask_leader(client, cluster, budget_s)
+        leader, layout, leader_view = await _ask_leader(client, cluster, budget_s)
         wanted = wanted_span(leader_view, start, end)
         span = Range(wanted.start, min(wanted.end, Offset(wanted.start + SEARCH_OFFSETS_MAX)))
         search = HoleSearch(client, layout, leader_view.samples, older_than_ms)
         with progress_bar("querying the units", span.end - span.start) as advance:
             runs = await search.run(span, advance)
+        reply = await client.ask(leader, GetCounts(client.new_request()), budget_s)
+        listed = reply.counts if isinstance(reply, CountsAre) else ()
+        counts = {each.name: each.value for each in listed}
+        slow = await read_slow_clients(client, leader, counts, budget_s)
     rest = Range(span.end, wanted.end)
     silent = tuple(sorted(search.silent))
-    return HoleReport(leader_view.closed_until, leader_view.tail, span, rest, runs, silent)
+    return HoleReport(leader_view.closed_until, leader_view.tail, span, rest, runs, silent, slow)
 
 
 async def _ask_leader(
     client: AdminClient, cluster: str, budget_s: float
-) -> tuple[Layout, HolesAre]:
-    """Return the active layout, and the leader's `HolesAre` reply for the same epoch."""
+) -> tuple[Address, Layout, HolesAre]:
+    """Return the leader, the active layout, and the leader's `HolesAre` for the same epoch."""
     for _ in range(_TRIES):
         health = await client.health(cluster, budget_s)
         for replica in health.replicas:
@@ -117,7 +138,7 @@ async def _ask_leader(
             reply = await client.ask(replica.address, GetHoles(client.new_request()), budget_s)
             # In another epoch, offsets may map to different units than in this layout.
             if isinstance(reply, HolesAre) and reply.epoch == health.best.layout.epoch:
-                return health.best.layout, reply
+                return replica.address, health.best.layout, reply
         await asyncio.sleep(_RETRY_S)
     raise CommandError("no replica leads, so the tail is unknown", Status.UNAVAILABLE)
 
@@ -131,7 +152,7 @@ def wanted_span(leader_view: HolesAre, start: Offset | None, end: Offset | None)
 
 def as_json(found: HoleReport, count: int | None) -> dict[str, object]:
     """Return what `-o json` prints."""
-    shown = found.runs[:count]
+    shown, slow = found.runs[:count], found.slow_clients
     return {
         "closed_until": found.closed_until,
         "tail": found.tail,
@@ -147,12 +168,14 @@ def as_json(found: HoleReport, count: int | None) -> dict[str, object]:
                 "units": list(each.units),
                 "state": each.diagnosis.state.value,
                 "waits_for": each.diagnosis.waits_for,
+                "client": found.holder(each),
                 "age_ms": each.age.ms,
                 "age_is_at_least": each.age.at_least,
             }
             for each in shown
         ],
         "more": len(found.runs) - len(shown),
+        "slow_clients": None if slow is None else list(map(slow_client_json, slow)),
     }
 
 
@@ -161,14 +184,14 @@ def _print(found: HoleReport, count: int | None) -> None:
     if found.runs:
         table = plain_table("offsets", "count", "state", "age", "chain", "waits for")
         for each in found.runs[:count]:
-            waits = each.diagnosis.waits_for
+            waits, writer = each.diagnosis.waits_for, found.holder(each) or "its writer"
             table.add_row(
                 f"{each.start:,}" if each.count == 1 else offsets_text(each.start, each.end),
                 f"{each.count:,}",
                 each.diagnosis.state.value,
                 age_text(each.age),
                 f"{each.chain} ({chain_text(each.units)})",
-                "its writer, or a fill" if waits is None else f"unit {waits}",
+                Text(f"{writer}, or a fill") if waits is None else f"unit {waits}",
             )
         console.print(table)
         if (more := len(found.runs[count:]) if count is not None else 0) > 0:
@@ -177,6 +200,11 @@ def _print(found: HoleReport, count: int | None) -> None:
         console.print(f"no holes: closed below {found.closed_until:,}, the tail is {found.tail:,}")
     for line in advice(found.runs):
         console.print(line, soft_wrap=True)
+    if found.slow_clients is None:
+        console.print("slow clients are unknown: the leader is older, or did not answer")
+    elif found.slow_clients:
+        for line in (*map(slow_client_text, found.slow_clients), REMEDY):
+            console.print(Text(line), soft_wrap=True)
     for id_ in found.silent:
         console.print(f"unit {id_} does not answer: see corfu status", style="red")
     if found.rest.start < found.rest.end:

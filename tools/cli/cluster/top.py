@@ -51,6 +51,9 @@ from corfu.tools.cli.reports.polling import (
     rate,
     response_latency,
 )
+from corfu.tools.cli.reports.slow_clients import (
+    slow_client_text,
+)
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.status_archive import archive_summary, backup_text
 from corfu.tools.cli.reports.unit_status import rebuilds_of, state_of
@@ -193,6 +196,8 @@ def _problems(snapshot: ClusterSnapshot, *, in_full: bool) -> Iterator[Text]:
         each.name for each in snapshot.servers if each.address in snapshot.health.overloaded
     ]:
         messages.append((f"overloaded: {', '.join(late)} (press s for details)", "yellow"))
+    slowest = snapshot.slow_clients[: None if in_full else 3]
+    messages += [(slow_client_text(each), "yellow") for each in slowest]
     for text, style in messages:
         yield Text(text, style, no_wrap=not in_full, overflow="fold" if in_full else "ellipsis")
 

@@ -32,6 +32,7 @@ from corfu.messages import (
     HolesAre,
     KinesisGatewayStatus,
     PulsarGatewayStatus,
+    SlowClient,
     TailIs,
 )
 from corfu.tools.cli.clients.admin_client import (
@@ -44,6 +45,9 @@ from corfu.tools.cli.clients.hole_search import HoleRun, HoleSearch, age_of
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 from corfu.tools.cli.reports.placement_status import with_placement
+from corfu.tools.cli.reports.slow_clients import (
+    read_slow_clients,
+)
 from corfu.tools.cli.reports.status_archive import (
     ArchiveReport,
     LastBackup,
@@ -125,6 +129,7 @@ class ClusterSnapshot:
         archive: The state of the archive; None if it is off or unknown.
         kinesis: The live Kinesis gateways.
         pulsar: The live Pulsar gateways.
+        slow_clients: The clients that have recently held offsets longest, the slowest first.
     """
 
     at: float
@@ -136,6 +141,7 @@ class ClusterSnapshot:
     archive: ArchiveReport | None = None
     kinesis: tuple[KinesisGatewayStatus, ...] = ()
     pulsar: tuple[PulsarGatewayStatus, ...] = ()
+    slow_clients: tuple[SlowClient, ...] = ()
 
     @property
     def backup(self) -> LastBackup | None:
@@ -323,9 +329,13 @@ async def _take_snapshot(
     health = with_certificates(with_archive(health, archive), counts, time.time())
     kinesis = await read_kinesis_gateways(client, health, counts)
     pulsar = await read_pulsar_gateways(client, health, counts)
+    slow = None
+    if (leader := health.leader_address) is not None:
+        slow = await read_slow_clients(client, leader, counts.get(leader, {}), SERVER_TIMEOUT_S)
     return ClusterSnapshot(
-        time.monotonic(), health, tail_reply, tuple(found), holes, left, archive, kinesis, pulsar
-    )
+        time.monotonic(), health, tail_reply, tuple(found), holes, left, archive, kinesis, pulsar,
+        slow or (),
+    )  # fmt: skip
 
 
 async def _holes(

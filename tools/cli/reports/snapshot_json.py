@@ -13,6 +13,9 @@ from corfu.messages import UnitStatus
 from corfu.tools.cli.clients.goal_text import progress
 from corfu.tools.cli.clients.sequencer_client import replica_rows
 from corfu.tools.cli.reports.hole_text import hole_text
+from corfu.tools.cli.reports.slow_clients import (
+    slow_client_json,
+)
 from corfu.tools.cli.reports.status_archive import archive_json
 from corfu.tools.cli.reports.unit_status import (
     Rebuilds,
@@ -66,6 +69,7 @@ def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
             {"unit": each.unit.id, "text": departure_text(each, at)} for each, at in after.left
         ],
         "holes": list(map(hole_text, after.holes)),
+        "slow_clients": list(map(slow_client_json, after.slow_clients)),
         "goals": [
             {"text": str(each.goal), "progress": progress(best)}
             for each in best.goals

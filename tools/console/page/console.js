@@ -40,7 +40,8 @@ function show(state) {
   const leader = state.leader === null ? "no leader" : `replica ${state.leader} leads`;
   $("who").textContent = `epoch ${state.epoch}, ${leader}, cluster ${state.cluster.slice(0, 8)}`;
   put($("problems"), ...state.problems.map((text) => el("li", { textContent: text })),
-    ...[...state.holes, ...state.left.map((each) => each.text), ...state.remarks,
+    ...[...state.holes, ...state.slow_clients.slice(0, 3).map((each) => each.text),
+      ...state.left.map((each) => each.text), ...state.remarks,
       ...state.goals.map((each) => `in progress: ${each.text}: ${each.progress}`),
     ].map((text) => el("li", { className: "note", textContent: text })));
   showRates(state);

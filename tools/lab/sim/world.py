@@ -19,6 +19,7 @@ from corfu.archiver.process import ArchiverProcess
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
 from corfu.client.log_client import LogClient
+from corfu.client.process_info import ProcessInfo
 from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
 from corfu.fastpath import native
@@ -26,6 +27,7 @@ from corfu.groups.heartbeat import HeartbeatRunner
 from corfu.journal.format import JournalSettings
 from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.layout import Replica, Unit
+from corfu.messages import ProcessName
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.sequencer.paxos.storage import ExpelledError, ReplicaIdentity
@@ -270,6 +272,7 @@ class World:
         async def stop() -> None:
             driver.stop()
 
+        name = ProcessName(driver.address.host, "simulated", len(self.log_drivers))
         log = LogClient(
             driver,
             settings,
@@ -278,6 +281,7 @@ class World:
             sequencers=self.sequencers,
             on_cluster=learn,
             on_close=stop,
+            process=ProcessInfo(name=None if role is Role.READER else name),
             compiled=None
             if module is None or driver._fast_path is None
             else FastPathBinding(
