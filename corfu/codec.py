@@ -245,6 +245,9 @@ class _Source:
         self._end_row(row)
         for name, kind, count in trailing:
             if kind is bytes:
+                if len(trailing) > 1:
+                    # The list before the remainder may claim more elements than the body has.
+                    self._reads.append("if len(body) < at: wrong(len(body))")
                 self._trailing.append(f"message.{name}")
                 self._values[name] = f"bytes(body[{self._at}:])"
                 return
