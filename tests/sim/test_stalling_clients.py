@@ -172,3 +172,25 @@ def test_bulk_producer_keeps_writing_directly(relays):
         assert 0 < len(relays) < 15
 
     Stalls(native_share=0.0).play(steps)
+
+
+@stalls_test()
+async def test_queue_worker_has_its_claims_and_acks_relayed(world):
+    done = []
+
+    async def work(log, _data):
+        async with log.queue("work", streams=["jobs"], prefetch=False) as queue:
+            async for job in queue:
+                job.ack()
+                await queue.flush()
+                done.append(job.data)
+
+    await (await world.log()).stream("jobs").append_many([b"%d" % each for each in range(200)])
+    await world.start_writer(work)
+    for _ in range(500):
+        await asyncio.sleep(0 if done else 0.01)
+    world.stall()
+    await asyncio.sleep(1)
+    before = len(done)
+    assert await world.longest_wait_s() < STALL_S / 3
+    assert len(set(done)) == len(done) > before
