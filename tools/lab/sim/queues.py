@@ -102,6 +102,8 @@ class QueueWorkload:
         self._backlog: set[bytes | None] = set()
         """The unfinished jobs for which the `BLOCK` job waits."""
         self._reset_fence = 0.0
+        self._reset_end = 0
+        """The offset after the reset's entry. Writes that it voids may lie above its fence."""
         self._is_ending = False
 
     def acknowledged(self) -> set[Position]:
@@ -164,7 +166,7 @@ class QueueWorkload:
         letters = Counter(
             Position.parse(dict(each.headers)["corfu.position"] or b"")
             for each in records
-            if each.stream == DEAD and each.position.offset + 1 >= self._reset_fence
+            if each.stream == DEAD and each.position.offset >= self._reset_end
         )
         for position, count in letters.items():
             fence, _, is_ack = self._stored.get(position, (0, 0.0, False))
@@ -207,6 +209,7 @@ class QueueWorkload:
         await asyncio.sleep(self._rng.uniform(0, self._world.options.seconds))
         self._reset_fence, table = math.inf, QueueTable(log.internals, QUEUE, "skip")
         self._reset_fence = await until_available(log.internals, QUEUE, lambda: table.reset(ORIGIN))
+        self._reset_end = log.internals.tables.written_until
         self._world.count("queue resets")
 
     async def _work(self) -> None:
