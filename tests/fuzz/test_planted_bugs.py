@@ -121,8 +121,8 @@ def paxos_values_are_not_screened(monkeypatch: pytest.MonkeyPatch) -> None:
 def handler_grants_an_offset_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     grant = Grants.grant
 
-    def planted(self: Grants, request: Any, count: int, now: float) -> Any:
-        answer = grant(self, request, count, now)
+    def planted(self: Grants, *arguments: Any) -> Any:
+        answer = grant(self, *arguments)
         self.next = Offset(self.next - 1)
         return answer
 

@@ -241,7 +241,7 @@ impl OffsetIndex {
 
     fn is_known_stored(&self, offset: u64) -> bool {
         let (start, end, step) = self.stored.get();
-        (start..end).contains(&offset) && (offset - start) % step == 0
+        (start..end).contains(&offset) && (offset - start).is_multiple_of(step)
     }
 
     /// Returns how many cells point into a journal file.
