@@ -12,6 +12,7 @@ from corfu.fastpath import native
 from corfu.formats.entry import encode_entry, headers_of
 from corfu.link.sender import Sender
 from corfu.storage_units.settings import UnitSettings
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 from tests.filtering import entry_of
 from tests.sim.filtered_reads import run
@@ -49,7 +50,8 @@ def test_long_entries_are_sent_in_bursts_only_while_those_get_through(network, b
         heads = reader.heads(0, offsets[-1] + 1)
         assert [each.offset async for some in heads for each in some if each.headers] == offsets
 
-    run(steps, native_share=1.0, chains=1)
+    # After a disk stall, a burst would count as lost.
+    run(steps, native_share=1.0, chains=1, latency=DiskLatency(stall_probability=0.0))
 
 
 @pytest.mark.rule("long-burst-first")

@@ -93,6 +93,8 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
     # The simulator does not depend on pyarrow, and a listing is no operation on the log's contents.
     # tests/sim/test_arrow.py and tests/unit/corfu/test_api_arguments.py cover these.
     untested = {"scan_arrow", "follow_arrow", "to_arrow", "streams"}
+    # In tests/sim, test_backlog.py, test_queue_changes.py and test_tables.py cover these.
+    untested |= {"queue_stats", "group_lag", "cancel_job", "replay_dead_letters", "drop_queue"}
     assert used - {"open", "_wall_time"} == public - untested
 
 

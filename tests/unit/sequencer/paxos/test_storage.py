@@ -110,9 +110,9 @@ def test_identity_damaged_missing_or_newer_is_refused() -> None:
             read_identity(disk)
         disk.flip(IDENTITY_NAME, position, 0)
     newer = bytearray(encode_identity(read_identity(disk)))
-    newer[8] = 10
+    newer[8] = 200
     disk.write(IDENTITY_NAME, 0, bytes(newer))
-    with pytest.raises(CorruptionError, match="version 10"):
+    with pytest.raises(CorruptionError, match="version 200"):
         read_identity(disk)
     disk.remove(IDENTITY_NAME)
     with pytest.raises(CorruptionError, match="no sequencer replica"):
