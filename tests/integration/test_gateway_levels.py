@@ -12,8 +12,8 @@ import pytest
 from msgspec import inspect, msgpack
 
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.broker import replay
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.state import deferred
 from corfu.gateway.kafka.state.commands import COMMAND_LEVELS, RaiseLevel, apply_entry
 from corfu.gateway.kafka.state.model import GatewayState
 from tests.integration.gateways import ANY_PORT, gateway
@@ -63,7 +63,9 @@ def check_steps(old, monkeypatch):
     """Record each applied entry. Return a function that compares the results with 038a95d's."""
     steps = {}
 
-    def recording(gateway_state, parsed):
+    def recording(gateway_state, parsed, defer=None):
+        if defer is not None:  # A partial step, which 038a95d does not have.
+            return apply_entry(gateway_state, parsed, defer)
         before, value = gateway_state.pack(), parsed.value
         applied = apply_entry(gateway_state, parsed)
         size = value.record_count, value.entry_bytes
@@ -82,7 +84,7 @@ def check_steps(old, monkeypatch):
         ):
             assert GatewayState.unpack(theirs) == GatewayState.unpack(ours), commands
 
-    for module in (replay, command_harness):
+    for module in (deferred, command_harness):
         monkeypatch.setattr(module, "apply_entry", recording)
     return check
 
