@@ -664,6 +664,8 @@ class Driver:
 
     def _on_datagram_fast_path(self, datagram: bytes, sender: Address) -> None:
         """Equivalent of the Rust `ReadCallback` for sockets that deliver one datagram at a time."""
+        if self._stopped:
+            return
         fast_path = self._fast_path
         assert fast_path is not None
         fast_path.receive(datagram, sender)
