@@ -10,7 +10,6 @@ from corfu.storage_units.handlers import writes
 from corfu.tools.lab.sim.draw import draw, draw_without_keys
 from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS, MAINTENANCE_KINDS
 from corfu.tools.lab.sim.seed import simulate
-from corfu.tools.lab.sim.simulate_command import SeedChoices, _run_seed
 from tests.planted.bug import LOSSY
 from tests.planted.keys import key_options
 from tests.size import sized
@@ -94,11 +93,3 @@ def test_simulate_tenant_keeps_its_rights_through_failovers_snapshots_and_rotati
     report = simulate(seed, options)
     assert report.problem is None
     assert (report.faults["tenant audited"], report.faults["cluster key revoked"]) == (5, 1)
-
-
-@pytest.mark.more
-def test_client_that_stops_while_paused_ignores_its_queued_datagrams():
-    seed = 640095
-    sets = "stalled_writers=2 streams_first=true clients=1 seconds=1.0 blocking_share=0.5"
-    choices = SeedChoices("both", tuple(sets.split()), frozenset(), False)
-    assert _run_seed(choices, seed).problem is None

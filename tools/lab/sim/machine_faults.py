@@ -184,8 +184,7 @@ class MachineFaults(Faults):
         remain.
         """
         world = self._world
-        is_safe = world.options.sync is SyncMode.ALWAYS or host in world.replicas
-        is_safe |= host in world.archiver_hosts
+        is_safe = world.options.sync is SyncMode.ALWAYS or host not in world.units
         if is_safe or is_redundant(world, host):
             host.cut_power()
         else:
