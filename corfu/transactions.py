@@ -209,6 +209,8 @@ class Transaction:
     def _end(self) -> None:
         """Stop tracking the reads. Any thread may call this."""
         self._has_ended = True
+        # The append of a cancelled call continues, and must no longer advance its snapshot.
+        self._reads.has_changed = True
         self._follower.read_sets.pop(self._reads, None)
 
     async def _commit(self, *, large: bool = False) -> None:

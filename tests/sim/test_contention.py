@@ -43,6 +43,25 @@ async def count_commits(scenario, logs, seconds, name):
     return len(values) / (scenario.loop.time() - began), counts
 
 
+@cluster_test
+async def test_transaction_that_is_cancelled_during_its_commit_keeps_its_condition(scenario):
+    logs = [await scenario.log() for _ in range(3)]
+
+    async def record_increment(tx, table):
+        tx.append("values", str(await increment(tx, table)))
+
+    for log in logs:
+        await log.transact(record_increment, log.table("t"))
+    for step in range(1, 60):
+        calls = (log.transact(record_increment, log.table("t")) for log in logs)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*calls), step / 10_000)
+        await asyncio.sleep(0.5)
+    values = [int(each.data) async for each in logs[0].stream("values").scan()]
+    assert len(values) > 20
+    assert values == list(range(1, len(values) + 1))
+
+
 @contextlib.asynccontextmanager
 async def repeating(call, pause_s=0):
     """Repeat a call in the background, and yield the list of its durations."""
