@@ -392,11 +392,11 @@ asyncio.run(main())
 
 def test_folder_of_a_queue_opens_with_its_cursor_and_parked_jobs(tmp_path):
     """A worker has acknowledged, retried, rejected and kept one job each. Another is delayed."""
-    script = '"$0" -c "$1" | sort && corfu queue show mailer | grep "parked job"'
+    script = '"$0" -c "$1" | sort && corfu queue show mailer | grep "^jobs:"'
     folder = unpacked("481d53a", tmp_path) / "cluster"
     lines = run_dev(folder, "--", "sh", "-c", script, sys.executable, WITH_QUEUE).splitlines()
     assert lines[:3] == ["held 1", "retried 2", "unread 1"]
-    assert lines[3].startswith("1 parked job: 1 delayed, 0 retried")
+    assert lines[3].startswith("jobs: 0 waiting, 0 running, 1 delayed")
 
 
 @pytest.fixture(scope="module")
