@@ -37,7 +37,7 @@ _SUMMED = (
 
 
 class _Cursor(Struct, rename="camel"):
-    """A position in a request's body. With `excluded`, it is that of the next batch."""
+    """A position in a request's body. With `excluded`, it is that of the next message."""
 
     ledger_id: _Int64
     entry_id: _Int64
@@ -46,9 +46,9 @@ class _Cursor(Struct, rename="camel"):
 
     @property
     def message_id(self) -> MessageId:
-        if self.excluded:
-            return MessageId(self.ledger_id, self.entry_id + 1)
-        return MessageId(self.ledger_id, self.entry_id, self.batch_index)
+        if self.batch_index < 0:
+            return MessageId(self.ledger_id, self.entry_id + self.excluded)
+        return MessageId(self.ledger_id, self.entry_id, self.batch_index + self.excluded)
 
 
 async def list_subscriptions(call: AdminCall) -> list[str]:

@@ -15,10 +15,10 @@ from typing import Any, Protocol
 from corfu.errors import CorfuError
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
-from corfu.gateway.pulsar.protocol.message_ids import first_at_or_above
+from corfu.gateway.pulsar.protocol.message_ids import MessageId, first_at_or_above
 from corfu.gateway.pulsar.protocol.wire import SubType
 from corfu.gateway.pulsar.topics.batch_cache import BatchChunk
-from corfu.gateway.pulsar.topics.batch_reader import BatchReader
+from corfu.gateway.pulsar.topics.batch_reader import BatchReader, Start
 from corfu.gateway.pulsar.topics.batches import StoredBatch
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.state import WHOLE_BATCH, QueueState
@@ -233,13 +233,17 @@ class PulsarSubscription:
 
     # Moving the cursor
 
-    async def reset(self, position: Position, acknowledged: int = 0) -> None:
-        """Continue from a position, without the `acknowledged` messages of the batch there.
+    async def reset(self, start: Start, acknowledged: int = 0) -> None:
+        """Continue from a time or an id, without the `acknowledged` messages of the id's batch.
 
         The consumers are detached at once, so that their late acks cannot undo the reset. Their
         clients are told once it is durable, directly before the caller's response: some clients
         discard what they receive between the two.
         """
+        position, first = await self.reader.resolve(start), None
+        if isinstance(start, MessageId) and (acknowledged or start.batch_index > 0):
+            first = await self.reader.find_batch(start)
+            acknowledged |= 0 if first is None else first.mask_before(start.batch_index)
         if self._is_closed:
             raise not_ready(f"subscription {self.name!r} was closed")
         if self.stored is None:
@@ -247,7 +251,10 @@ class PulsarSubscription:
             self._expiry = self._loop.call_later(SEEK_RECONNECT_S, self._expire)
         consumers = self._detach_all()
         self.queue.reset(position)
-        self._early_acks = {position: acknowledged} if acknowledged else {}
+        if first is not None and first.position == position:
+            self._add([first])
+            self.queue.ack(position, acknowledged)
+        self._early_acks = {}
         self._topic.batches.followers.wake(self._topic.stream.id)
         self._early_acks_applied.set()
         self.wake()
@@ -383,15 +390,17 @@ class PulsarSubscription:
         if (chunk := self._cached(queue.read_position.offset)) is None:
             self._start_load(queue.read_position.offset, is_new=True)
             return False
-        batches = chunk.batches_from(self.reader.partition, queue.read_position)
-        for batch in batches:
-            queue.add(batch.position, mask=batch.mask)
+        self._add(chunk.batches_from(self.reader.partition, queue.read_position))
         queue.advance(Position(chunk.end, 0))
+        self._apply_early_acks()
+        return True
+
+    def _add(self, batches: Sequence[StoredBatch]) -> None:
+        for batch in batches:
+            self.queue.add(batch.position, mask=batch.mask)
         if batches and self.stored is not None:
             widest = max([each.mask for each in batches]).bit_length()
             self.stored.mask_bits = max(self.stored.mask_bits, widest)
-        self._apply_early_acks()
-        return True
 
     def _read_soon(self) -> None:
         offset = self.queue.read_position.offset

@@ -117,8 +117,7 @@ class TopicSubscriptions:
 
     async def reset(self, partition: int, name: str, start: Start) -> None:
         """Move a subscription, and make its consumers reconnect."""
-        subscription = self.get(partition, name)
-        await subscription.reset(await subscription.reader.resolve(start))
+        await self.get(partition, name).reset(start)
 
     async def skip(self, partition: int, name: str, count: int | None) -> None:
         """Acknowledge a subscription's oldest `count` batches, or all for None."""
@@ -128,12 +127,18 @@ class TopicSubscriptions:
         """Return the id of a partition's last message, or `EARLIEST` if it has none."""
         return await self._reader(partition).last_message_id()
 
+    async def has_messages(self) -> bool:
+        """Return True if any partition has a message."""
+        reader, offset, tail = self._reader(0), self._topic.row.start, await self._topic.log.tail()
+        while offset < tail:
+            if (chunk := await reader.chunk_at(offset, tail)).batches:
+                return True
+            offset = chunk.end
+        return False
+
     async def read_batch(self, partition: int, ledger: int, entry: int) -> bytes | None:
         """Return the body of the Message frame of the batch with an id, or None."""
-        if not self._topic.row.start <= ledger < await self._topic.log.tail():
-            return None
-        chunk = await self._reader(partition).chunk_at(Offset(ledger), Offset(ledger + 1))
-        batch = chunk.batch_at(partition, Position(Offset(ledger), entry))
+        batch = await self._reader(partition).find_batch(MessageId(ledger, entry))
         return None if batch is None else batch.body()
 
     async def stats(self, partition: int) -> dict[str, dict[str, object]]:

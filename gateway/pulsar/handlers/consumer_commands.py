@@ -28,6 +28,7 @@ from corfu.gateway.pulsar.protocol.wire import (
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.session import Session
 from corfu.gateway.pulsar.topics.batch_reader import Start
+from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.rights import Operation
 from corfu.types import Position
 
@@ -53,7 +54,12 @@ async def _subscribe(service: PulsarService, consumer: Consumer, request: Proto)
     try:
         may_create = request.force_topic_creation
         topic = await open_topic(service, caller, consumer.topic, may_create=may_create)
-        may_register = caller.allows(Operation.WRITE, stream)
+        may_register = (
+            request.durable
+            and request.HasField("schema")
+            and caller.allows(Operation.WRITE, stream)
+            and await _is_unused(service, topic)
+        )
         await service.schemas.for_consumer(stream, request, may_register=may_register)
         subscriptions = service.subscriptions(topic)
         if request.read_compacted:
@@ -73,6 +79,15 @@ async def _subscribe(service: PulsarService, consumer: Consumer, request: Proto)
     session.send(Command.SUCCESS, request_id=request.request_id)
     consumer.subscription = subscription
     subscription.attach(consumer, dispatcher)
+
+
+async def _is_unused(service: PulsarService, topic: LoadedTopic) -> bool:
+    """Return True for a topic that Pulsar created, and that has no client, schema or message."""
+    return topic.row.is_managed and not (
+        topic.has_clients
+        or await service.schemas.versions(topic.stream.name)
+        or await service.subscriptions(topic).has_messages()
+    )
 
 
 def _start_of(request: Proto, now_ms: int) -> Start:
@@ -149,18 +164,15 @@ def handle_redeliver(service: PulsarService, session: Session, request: Proto) -
 async def handle_seek(service: PulsarService, session: Session, request: Proto) -> None:
     """Serve Seek. The subscription's consumers are closed before the response."""
     subscription = session.require_consumer(request.consumer_id, Consumer).attached()
-    acknowledged = 0
     if request.HasField("message_id"):
-        id_ = _first_id(request.message_id)
-        position = await subscription.reader.resolve(id_)
         # Java seeks into a batch by naming the messages that it still wants.
-        if any(ack_set := request.message_id.ack_set) and position == id_[:2]:
-            acknowledged = acknowledged_mask(ack_set)
+        ack_set = request.message_id.ack_set
+        acknowledged = acknowledged_mask(ack_set) if any(ack_set) else 0
+        await subscription.reset(_first_id(request.message_id), acknowledged)
     elif request.HasField("message_publish_time"):
-        position = await subscription.reader.resolve(request.message_publish_time)
+        await subscription.reset(request.message_publish_time)
     else:
         raise not_allowed("Seek needs a message id or a publish time")
-    await subscription.reset(position, acknowledged)
     session.send(Command.SUCCESS, request_id=request.request_id)
 
 

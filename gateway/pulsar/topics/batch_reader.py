@@ -89,9 +89,20 @@ class BatchReader:
         """Return a cached chunk that includes an offset, or None."""
         return self._cache.find(self._source, offset)
 
+    def uncached_until(self, offset: Offset, end: Offset) -> Offset:
+        """Return the start of the next cached chunk above an offset, but at most `end`."""
+        return self._cache.gap_end(self._source, offset, end)
+
     async def chunk_at(self, offset: Offset, end: Offset | None) -> BatchChunk:
         """See `BatchCache.chunk_at`."""
         return await self._cache.chunk_at(self._source, offset, end)
+
+    async def find_batch(self, id_: MessageId) -> StoredBatch | None:
+        """Return the batch that an id names, or None."""
+        if not self._start <= (offset := Offset(id_.ledger)) < await self._log.tail():
+            return None
+        chunk = await self.chunk_at(offset, Offset(offset + 1))
+        return chunk.batch_at(self.partition, Position(offset, id_.entry))
 
     async def scan(
         self, start: Position, end: Offset

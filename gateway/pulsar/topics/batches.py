@@ -97,6 +97,12 @@ class ProducerBatch(Struct, gc=False):
         """Return the permits that a delivery of the messages in `mask` takes."""
         return self.metadata.count if mask == self.whole_mask else mask.bit_count()
 
+    def mask_before(self, batch_index: int) -> int:
+        """Return the mask of the messages before an index. `WIDE_MASK` covers only all or none."""
+        if batch_index >= self.metadata.count:
+            return self.whole_mask
+        return 0 if self.whole_mask == WIDE_MASK else (1 << max(batch_index, 0)) - 1
+
     def publish_ms(self) -> int:
         """Return the publish time, by the producer's clock."""
         return int(self.metadata.parse_outer().publish_time)
@@ -162,6 +168,10 @@ class ForeignRecord(Struct, gc=False):
     def permits(self, mask: int) -> int:
         """Return 1."""
         return 1
+
+    def mask_before(self, batch_index: int) -> int:
+        """Return its mask if the index is beyond its only message, or else 0."""
+        return int(batch_index > 0)
 
     def publish_ms(self) -> int:
         """Return the append time."""
