@@ -17,11 +17,12 @@ from __future__ import annotations
 import heapq
 import math
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice, takewhile
 from types import MappingProxyType
 from typing import NamedTuple
 
+from corfu.queues.heaps import ascending
 from corfu.types import Position
 
 PARKED_MAX = 1_000_000
@@ -32,6 +33,9 @@ WRITE_INTERVAL_S = 0.1
 
 WHOLE_BATCH = -1
 """The mask that has a bit for every record of any batch."""
+
+_ROUND_RECORDS_MAX = 50_000
+"""The most overdue records that one call sorts into log order, which bounds its time."""
 
 
 class Unfinished(NamedTuple):
@@ -116,6 +120,10 @@ class QueueState:
         self._taken: set[Position] = set()
         self._waiting = sorted((each.due, at) for at, each in parked.items())
         """A heap of delayed and released records. Like `_ready`, it may hold finished ones."""
+        self._round: list[Position] = []
+        """A heap of the records that were due together. Those that become due later wait for it."""
+        self._round_due = 0.0
+        """The latest due time in the round. A released record with no later one joins it."""
         self.version = 1 if self._changed_rows else 0
         self.stored_version = self._written_version = 0
         self._is_writing = False
@@ -145,7 +153,9 @@ class QueueState:
     @property
     def next_due(self) -> float:
         """The time from which `take` may return something, or infinity."""
-        return 0.0 if self._ready else self._waiting[0][0] if self._waiting else math.inf
+        if self._ready or self._round:
+            return 0.0
+        return self._waiting[0][0] if self._waiting else math.inf
 
     @property
     def first_unfinished(self) -> Position:
@@ -195,13 +205,12 @@ class QueueState:
     def take(self, now: float, count: int) -> list[Position]:
         """Return up to `count` records to deliver: first those that are due, then new ones.
 
-        Records that are due at the same time are in log order.
+        Records that are overdue together are in log order, so each entry is read once for them.
         """
-        waiting, ready = self._waiting, self._ready
-        parked, unparked = self._parked, self._unparked
+        ready, parked, unparked = self._ready, self._parked, self._unparked
         found: list[Position] = []
-        while waiting and waiting[0][0] <= now and len(found) < count:
-            _, position = heapq.heappop(waiting)
+        while len(found) < count and (self._round or self._begin_round(now)):
+            position = heapq.heappop(self._round)
             if position in parked or position in unparked:
                 found.append(position)
         while ready and len(found) < count:
@@ -209,6 +218,23 @@ class QueueState:
             found += [each for each in some if each in unparked or each in parked]
         self._taken.update(found)
         return found
+
+    def _begin_round(self, now: float) -> bool:
+        waiting, round_ = self._waiting, self._round
+        while waiting and waiting[0][0] <= now and len(round_) < _ROUND_RECORDS_MAX:
+            self._round_due, position = heapq.heappop(waiting)
+            round_.append(position)
+        heapq.heapify(round_)
+        return bool(round_)
+
+    def upcoming(self, until: float) -> Iterator[Position]:
+        """Yield what `take` would return by a time, roughly in order. Some may be finished."""
+        yield from ascending(self._round)
+        yield from self._ready
+        for due, position in ascending(self._waiting):
+            if due > until:
+                return
+            yield position
 
     def count_delivery(self, position: Position) -> None:
         """Count a delivery of an unfinished record, and have the count stored."""
@@ -227,13 +253,17 @@ class QueueState:
         new = Unfinished(max(due, old.due), old.deliveries + counts, old.mask)
         if new != old:
             self._update(position, new)
-        heapq.heappush(self._waiting, (new.due, position))
+        if self._round and not due and new.due <= self._round_due:
+            heapq.heappush(self._round, position)
+        else:
+            heapq.heappush(self._waiting, (new.due, position))
         return True
 
     def rewind(self, *, ignores_delays: bool = False) -> None:
         """Release all taken records without counting, and deliver again in log order."""
         records = sorted(self.unfinished().items())
         self._taken.clear()
+        self._round.clear()
         self._ready = deque(
             position for position, each in records if ignores_delays or not each.due
         )
@@ -294,6 +324,7 @@ class QueueState:
         self._unparked, self._parked, self._parked_heap, self._waiting = {}, {}, [], []
         self._ready.clear()
         self._taken.clear()
+        self._round.clear()
         self.read_position = self._cursor = self._wanted_cursor = position
         self._generation += 1
         self.is_removed = False

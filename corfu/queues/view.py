@@ -25,6 +25,7 @@ from corfu.queues.claims import (
     fence_of,
     job_position,
 )
+from corfu.queues.heaps import ascending
 from corfu.queues.ranges import (
     NO_WORKER,
     UNSET,
@@ -128,14 +129,9 @@ class QueueView:
         heap, last = self._due, None
         while heap and not self._is_claimable(*heap[0]):
             heapq.heappop(heap)
-        # A second heap visits the nodes of the first in order, without removing them.
-        frontier = [(heap[0], 0)] if heap else []
-        while frontier:
-            job, index = heapq.heappop(frontier)
+        for job in ascending(heap):
             if job != last and self._is_claimable(*job):
                 yield (last := job)
-            for child in range(2 * index + 1, min(2 * index + 3, len(heap))):
-                heapq.heappush(frontier, (heap[child], child))
 
     def next_due(self, now: float) -> float:
         """Return the first due time after `now`, or infinity if it follows many that are due."""

@@ -9,7 +9,7 @@ import abc
 import enum
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Protocol
 
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
@@ -119,6 +119,10 @@ class Dispatcher(abc.ABC):
     def ack_below(self, end: Position) -> None:
         """Acknowledge all batches below a position."""
         self._queue.ack_below(end)
+
+    def upcoming(self, until: float) -> list[Position]:
+        """Return some of the next batches to deliver, of those that are due by a time."""
+        return [*self._next, *islice(self._queue.upcoming(until), _TAKE_COUNT)]
 
     def dispatch(self, now: float) -> Need:
         """Deliver what can be delivered. An exception of the source leaves the state intact."""
@@ -398,6 +402,13 @@ class KeySharedDispatcher(_HoldingDispatcher):
         self.router.remove(consumer)
         for position in self.held_by(consumer):
             self._take_back(position)
+
+    def upcoming(self, until: float) -> list[Position]:
+        """Prefer the batches that wait for a consumer which can receive them."""
+        for consumer in self.consumers:
+            if self.router.peek(consumer) is not None and consumer.can_receive():
+                return list(islice(self.router.waiting_for(consumer), _TAKE_COUNT))
+        return super().upcoming(until)
 
     def _forget(self, position: Position) -> None:
         super()._forget(position)

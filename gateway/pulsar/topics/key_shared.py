@@ -8,13 +8,14 @@ explores this code.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from heapq import heappop, heappush
 from itertools import chain, pairwise
 from typing import Generic, TypeVar
 
 import mmh3
 
+from corfu.queues.heaps import ascending
 from corfu.types import Position
 
 HASHES = 1 << 16
@@ -142,6 +143,10 @@ class KeyRouter(Generic[C]):
         """Return the position of the next batch that a consumer may take, or None."""
         ready = self._ready[consumer]
         return ready[0][0] if ready else None
+
+    def waiting_for(self, consumer: C) -> Iterator[Position]:
+        """Yield the positions of all batches that a consumer may take, in order."""
+        return (position for position, _ in ascending(self._ready[consumer]))
 
     def take(self, consumer: C) -> int:
         """Give a consumer the batch of `peek` until `release`, and return its hash."""
