@@ -131,7 +131,8 @@ SCHEMAS = StateKind(
 PROTOCOL_SETTINGS = StateKind(
     "protocol settings",
     """pulsar:topics kinesis:streams TopicRow.namespace TopicRow.deduplication StreamRow.mode
-    NamespaceRow.deduplication StreamRow.created_ms StreamRow.record_kib_max StreamRow.tags""",
+    NamespaceRow.deduplication StreamRow.created_ms StreamRow.record_kib_max StreamRow.tags
+    TopicRow.local""",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=_COPIED,

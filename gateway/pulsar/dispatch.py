@@ -13,6 +13,7 @@ from .protocol.errors import ProtocolError, PulsarError, ServerError, not_allowe
 from .protocol.messages import MESSAGE_BYTES_DEFAULT
 from .protocol.names import parse_topic
 from .protocol.wire import (
+    FEATURE_FLAGS,
     LOOKUP_FAILED,
     METADATA_FAILED,
     NO_REQUEST,
@@ -158,6 +159,7 @@ class CommandDispatcher:
             server_version=f"corfu-log {self.version}".strip(),
             protocol_version=min(request.protocol_version, PROTOCOL_VERSION),
             max_message_size=self.message_bytes_max,
+            feature_flags=FEATURE_FLAGS,
         )
 
     def _refuse(

@@ -10,10 +10,8 @@ from corfu.gateway.core.access import Principal
 
 from .authentication import PulsarCaller
 from .protocol.errors import PulsarError, ServerError, not_allowed
+from .protocol.names import NAME_BYTES_MAX
 from .protocol.wire import Buffer, Command, Proto, encode_command
-
-NAME_BYTES_MAX = 512
-"""The limit on the name of a producer, a consumer or a subscription."""
 
 _PROPERTIES_BYTES_MAX = 4096
 

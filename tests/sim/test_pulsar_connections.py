@@ -128,7 +128,7 @@ class Site:
 
     async def connect(self, token=""):
         client = self.dial()
-        assert (await client.login(token)).protocol_version == 19
+        assert (await client.login(token)).protocol_version == 21
         return client
 
     async def token(self, label, role=Role.TENANT):

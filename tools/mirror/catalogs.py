@@ -142,6 +142,7 @@ def translate_rows(
         topic |= {"start": offsets[topic["start"]], "partition_counts": counts}
         if own != name and (renamed := topic_of_stream(own)) is not None:
             topic["namespace"] = renamed.namespace
+            topic.pop("local", None)
         elif name in catalogs.namespaces:
             rows[PULSAR_CATALOG, _namespace_key(catalogs.topics[name])] = catalogs.namespaces[name]
         rows[PULSAR_CATALOG, _TOPIC + own.encode()] = json.dumps(topic).encode()

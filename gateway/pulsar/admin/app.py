@@ -22,12 +22,12 @@ from corfu.gateway.core.http_exchange import (
 )
 from corfu.gateway.pulsar.authentication import PulsarCaller
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
+from corfu.gateway.pulsar.protocol.names import stream_prefix
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.catalog import TopicExistsError
 from corfu.rights import Operation
 
 from .calls import AdminCall, AdminResponse
-from .namespaces import stream_prefix
 from .routes import Access, Route, find_route
 
 BODY_BYTES_MAX = 1 << 20

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.gateway.core.http_exchange import HttpError
-from corfu.gateway.pulsar.protocol.names import DEFAULT_NAMESPACE, TopicName, checked_namespace
+from corfu.gateway.pulsar.protocol.names import DEFAULT_NAMESPACE, checked_namespace, stream_prefix
 from corfu.gateway.pulsar.topics.catalog import NamespaceRow
 from corfu.gateway.pulsar.topics.schemas import Strategy
 from corfu.rights import Operation
@@ -25,11 +25,6 @@ NAMESPACES_MAX = 1000
 
 class _Policies(Struct, rename={"deduplication": "deduplicationEnabled"}):
     deduplication: bool | None = None
-
-
-def stream_prefix(namespace: str) -> str:
-    """Return the prefix that the names of a namespace's streams share."""
-    return TopicName(namespace, "").stream
 
 
 async def check_health(call: AdminCall) -> AdminResponse:
@@ -46,8 +41,8 @@ async def list_clusters(_call: AdminCall) -> list[str]:
 async def list_tenants(call: AdminCall) -> list[str]:
     """List the tenants that the caller may describe."""
     found = {each.partition("/")[0] for each in await _namespaces(call)}
-    stored = call.service.catalog.tenants()
-    return sorted(found | {e for e in stored if call.caller.allows(Operation.DESCRIBE, f"{e}.")})
+    stored, allows = call.service.catalog.tenants(), call.caller.allows
+    return sorted(found | {e for e in stored if allows(Operation.DESCRIBE, stream_prefix(e))})
 
 
 async def get_tenant(call: AdminCall) -> dict[str, list[str]]:

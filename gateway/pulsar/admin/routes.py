@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
-from urllib.parse import unquote
+from urllib.parse import unquote, unquote_plus
 
 from corfu.rights import Operation
 
@@ -114,5 +114,13 @@ def find_route(method: str, path: str) -> tuple[Route, dict[str, str]] | None:
     for pattern, route in _PATTERNS:
         pairs = list(zip(pattern, parts, strict=True)) if len(pattern) == len(parts) else []
         if pairs and all(wanted[0] == "{" or wanted == given for wanted, given in pairs):
-            return route, {name[1:-1]: unquote(given) for name, given in pairs if name[0] == "{"}
+            variables = {name[1:-1]: given for name, given in pairs if name[0] == "{"}
+            return route, {name: _decode(name, given) for name, given in variables.items()}
     return None
+
+
+def _decode(variable: str, text: str) -> str:
+    """Pulsar's clients encode names as form values, and a subscription's name a second time."""
+    if variable == "subscription":
+        text = unquote(text)
+    return unquote_plus(text)

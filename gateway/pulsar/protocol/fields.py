@@ -21,6 +21,10 @@ IntRange  1:start:int32! 2:end:int32!
 Schema  1:name:string! 3:schema_data:bytes! 4:type:int32! 5:properties:KeyValue*
 KeySharedMeta  1:key_shared_mode:int32! 3:hash_ranges:IntRange* 4:allow_out_of_order_delivery:bool
 AuthData  1:auth_method_name:string 2:auth_data:bytes
+FeatureFlags  1:supports_auth_refresh:bool 2:supports_broker_entry_metadata:bool
+    3:supports_partial_producer:bool 4:supports_topic_watchers:bool
+    5:supports_get_partitioned_metadata_without_auto_creation:bool
+    6:supports_repl_dedup_by_lid_and_eid:bool 7:supports_topic_watcher_reconcile:bool
 EncryptionKeys  1:key:string! 2:value:bytes! 3:metadata:KeyValue*
 MessageIdData  1:ledger_id:int64! 2:entry_id:int64! 3:partition:int32=-1 4:batch_index:int32=-1
     5:ack_set:int64* 6:batch_size:int32 7:first_chunk_message_id:MessageIdData
@@ -41,7 +45,9 @@ SingleMessageMetadata  1:properties:Property* 2:partition_key:bytes 3:payload_si
 _COMMANDS = """
 2 Connect  1:client_version:string! 3:auth_data:bytes 4:protocol_version:int32
     5:auth_method_name:string 6:proxy_to_broker_url:string 7:original_principal:string
+    10:feature_flags:FeatureFlags
 3 Connected  1:server_version:string! 2:protocol_version:int32 3:max_message_size:int32
+    4:feature_flags:FeatureFlags
 4 Subscribe  1:topic:string! 2:subscription:string! 3:sub_type:int32! 4:consumer_id:uint64!
     5:request_id:uint64! 6:consumer_name:string 7:priority_level:int32 8:durable:bool=true
     9:start_message_id:MessageIdData 10:metadata:KeyValue* 11:read_compacted:bool 12:schema:Schema

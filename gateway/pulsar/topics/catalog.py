@@ -44,6 +44,7 @@ class TopicRow(Struct, frozen=True, kw_only=True):
     Attributes:
         format: The version of this format.
         namespace: The namespace of the one name that refers to this stream.
+        local: The name within the namespace if the stream's name is escaped, and otherwise None.
         start: The topic has no record below this offset. Any there belong to a deleted topic.
         partition_counts: (first offset, partition count) pairs, ascending; empty if the topic is
             not partitioned.
@@ -54,6 +55,7 @@ class TopicRow(Struct, frozen=True, kw_only=True):
 
     format: Literal[1] = 1
     namespace: str
+    local: str | None = None
     start: Offset = Offset(0)
     partition_counts: tuple[tuple[Offset, int], ...] = ()
     is_deleted: bool = False
@@ -64,6 +66,12 @@ class TopicRow(Struct, frozen=True, kw_only=True):
     def partitions(self) -> int:
         """The number of partitions; 0 if the topic is not partitioned."""
         return self.partition_counts[-1][1] if self.partition_counts else 0
+
+    def topic_name(self, stream: str) -> TopicName | None:
+        """Return the name of the topic, given that of its stream. See `topic_of_stream`."""
+        if self.local is None:
+            return topic_of_stream(stream, self.namespace)
+        return TopicName(self.namespace, self.local)
 
     def partitions_at(self, offset: int) -> int:
         """Return the count by which the records of other protocols at an offset are partitioned."""
@@ -210,7 +218,9 @@ class PulsarCatalog:
         if row is None and await self._find_stream(name.stream) is not None:
             # A gateway writes the row before it creates the stream, so look again.
             await self.catch_up()
-            row = self.row(name.stream) or TopicRow(namespace=name.namespace)
+            row = self.row(name.stream) or TopicRow(
+                namespace=name.namespace, local=name.stored_local
+            )
         return _live(name, row)
 
     async def topics(self, namespace: str | None = None) -> dict[TopicName, TopicRow]:
@@ -220,7 +230,7 @@ class PulsarCatalog:
         rows, found = self.rows(), {}
         for stream in {*streams, *rows}:
             row = rows.get(stream)
-            name = topic_of_stream(stream, None if row is None else row.namespace)
+            name = topic_of_stream(stream) if row is None else row.topic_name(stream)
             if name and namespace in (None, name.namespace) and not (row and row.is_deleted):
                 found[name] = row or TopicRow(namespace=name.namespace)
         return dict(sorted(found.items()))
@@ -242,7 +252,8 @@ class PulsarCatalog:
             if _live(name, old) or (old is None and exists_elsewhere):
                 raise TopicExistsError(ServerError.NOT_ALLOWED_ERROR, f"{name.base} already exists")
             old = old or TopicRow(namespace=name.namespace, start=tail, is_managed=True)
-            return replace(old, namespace=name.namespace, partition_counts=counts, is_deleted=False)
+            named = replace(old, namespace=name.namespace, local=name.stored_local)
+            return replace(named, partition_counts=counts, is_deleted=False)
 
         # The row comes first. Without it, the stream would appear as a non-partitioned topic.
         row = await self._change_topic(name, created)
@@ -369,8 +380,9 @@ def deleted_row(row: TopicRow, end: Offset) -> TopicRow:
 def _live(name: TopicName, row: TopicRow | None) -> TopicRow | None:
     if row is None or row.is_deleted:
         return None
-    if row.namespace != name.namespace:
-        other = topic_of_stream(name.stream, row.namespace)
+    # A row has no `local` after an older gateway has rewritten it.
+    if row.namespace != name.namespace or row.local not in (None, name.local):
+        other = row.topic_name(name.stream)
         raise not_allowed(
             f"{name.base} would share the stream {name.stream} with {other}: use another name"
         )

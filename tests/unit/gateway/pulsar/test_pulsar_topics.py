@@ -9,10 +9,11 @@ from corfu.formats.entry import encode_entry
 from corfu.formats.labels import SLOTS
 from corfu.formats.origins import OriginBatch
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
-from corfu.gateway.pulsar.protocol.names import parse_topic, topic_of_stream
+from corfu.gateway.pulsar.protocol.names import parse_topic, stream_prefix, topic_of_stream
 from corfu.gateway.pulsar.topics.catalog import StateRange
 from corfu.gateway.pulsar.topics.entries import EntryBuilder, measured_send, partition_slot
 from corfu.gateway.pulsar.topics.topic_state import TopicState
+from corfu.messages import name_problem
 
 
 @pytest.mark.parametrize(
@@ -33,12 +34,26 @@ def test_topic_name_maps_to_a_stream_and_back(text, stream, partition):
 
 @pytest.mark.parametrize(
     "text",
-    ["", "a/b", "a//c", "persistent://x", "http://a/b/c", "a/b/c/d", "a b", "pulsar:topics", "é"],
+    ["", "a/b", "a//c", "persistent://x", "http://a/b/c", "a/b/c/d", " ", "a b/c/d", "é" * 1025],
 )
 def test_illegal_topic_name_is_refused(text):
     with pytest.raises(PulsarError) as raised:
         parse_topic(text)
     assert raised.value.code is ServerError.INVALID_TOPIC_NAME
+
+
+def test_names_that_no_stream_can_have_get_distinct_streams_with_their_namespace_prefix():
+    texts = ["a b", "ax20b", "a+b", "pulsar:topics", "..", "é" * 1024, "t:1/n=2/x", "t/n/a\nb"]
+    names = list(map(parse_topic, [*texts, "t.n.a\nb", "x" * 249, "x" * 250, "x" * 251]))
+    assert len({each.stream for each in names}) == len(names)
+    for name in names:
+        assert name_problem(name.stream) is None
+        assert name.stream.startswith(stream_prefix(name.namespace))
+        assert parse_topic(str(name.with_partition(3))).base == name
+
+
+def test_escaped_stream_name_is_stable():
+    assert parse_topic("shop/eu/a b").stream == "shop.eu.ax20b-faed124027eaf28e"
 
 
 @pytest.mark.parametrize("partitions", [1, 3, 1000, 1024])
