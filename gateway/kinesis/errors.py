@@ -20,6 +20,7 @@ class ErrorType(enum.StrEnum):
     LIMIT_EXCEEDED = "LimitExceededException"
     MISSING_AUTHENTICATION = "MissingAuthenticationTokenException"
     NOT_FOUND = "ResourceNotFoundException"
+    REQUEST_TIMEOUT = "RequestTimeoutException"
     SERIALIZATION = "SerializationException"
     THROUGHPUT_EXCEEDED = "ProvisionedThroughputExceededException"
     UNKNOWN_OPERATION = "UnknownOperationException"
@@ -28,8 +29,8 @@ class ErrorType(enum.StrEnum):
 
     @property
     def status(self) -> int:
-        """The HTTP status. SDKs retry a request after status 500."""
-        return 500 if self is ErrorType.INTERNAL_FAILURE else 400
+        """The HTTP status. All SDKs retry after 500 and 503, but boto3 does not after 408."""
+        return {ErrorType.INTERNAL_FAILURE: 500, ErrorType.REQUEST_TIMEOUT: 503}.get(self, 400)
 
 
 class KinesisError(PortableError):

@@ -123,6 +123,39 @@ class UpdateStreamModeInput(KinesisRequest, frozen=True):
     stream_mode_details: StreamModeDetails
 
 
+# Features that exist only on AWS.
+
+_Metric = Literal[
+    "IncomingBytes",
+    "IncomingRecords",
+    "OutgoingBytes",
+    "OutgoingRecords",
+    "WriteProvisionedThroughputExceeded",
+    "ReadProvisionedThroughputExceeded",
+    "IteratorAgeMilliseconds",
+    "ALL",
+]
+_Metrics = Annotated[list[_Metric], Meta(min_length=1, max_length=7)]
+
+
+class EnableEnhancedMonitoringInput(StreamRequest, frozen=True):
+    shard_level_metrics: _Metrics
+
+
+class DisableEnhancedMonitoringInput(StreamRequest, frozen=True):
+    shard_level_metrics: _Metrics
+
+
+class StopStreamEncryptionInput(StreamRequest, frozen=True):
+    encryption_type: Literal["NONE", "KMS"]
+    key_id: Annotated[str, Meta(max_length=2048)]
+    """Terraform sends the stream's present key id, which is empty."""
+
+
+class UpdateStreamWarmThroughputInput(StreamRequest, frozen=True):
+    warm_throughput_mi_bps: Annotated[int, Meta(ge=0)]
+
+
 # Tags.
 
 

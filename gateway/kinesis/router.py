@@ -7,7 +7,17 @@ from typing import Any, NamedTuple, get_type_hints
 
 from .calls import KinesisCall, KinesisReply
 from .errors import ErrorType, KinesisError
-from .handlers import consumers, puts, reads, retention, shards, streams, subscriptions, tags
+from .handlers import (
+    aws_features,
+    consumers,
+    puts,
+    reads,
+    retention,
+    shards,
+    streams,
+    subscriptions,
+    tags,
+)
 from .requests import KinesisRequest
 from .service import KinesisService
 
@@ -20,6 +30,12 @@ _Handler = Callable[
 _PUT_BODY_BYTES_MAX = 16 << 20
 """Room for the largest put in base64, and for its partition keys as JSON escapes."""
 _BODY_BYTES_MAX = 1 << 20
+
+_ALTERNATIVES = {
+    "StartStreamEncryption": "use the encryption type NONE, and encrypt the servers' disks",
+    "PutResourcePolicy": "give rights to a tenant's key instead (see `corfu key`)",
+}
+"""Advice for the unsupported operations that Terraform may send for a stream."""
 
 
 class KinesisRoute(NamedTuple):
@@ -39,6 +55,10 @@ def _route(handler: _Handler) -> KinesisRoute:
 
 
 _HANDLERS: tuple[_Handler, ...] = (
+    aws_features.disable_monitoring,
+    aws_features.enable_monitoring,
+    aws_features.stop_encryption,
+    aws_features.update_warm_throughput,
     consumers.deregister_consumer,
     consumers.describe_consumer,
     consumers.list_consumers,
@@ -82,4 +102,6 @@ def find_route(target: str) -> KinesisRoute:
         text = f"this is a Kinesis endpoint: x-amz-target must be {TARGET_PREFIX}OPERATION"
     else:
         text = f"this gateway does not support the operation {name[:100]}"
+        if name in _ALTERNATIVES:
+            text += f": {_ALTERNATIVES[name]}"
     raise KinesisError(ErrorType.UNKNOWN_OPERATION, text)

@@ -271,7 +271,8 @@ async def test_oversized_and_slow_bodies_are_refused_and_their_memory_is_returne
     slow[0].hang_up()
     await asyncio.sleep(1)
     assert await client.error("ListStreams") is None
-    assert await error_of(slow[1]) == await error_of(slow[2]) == "SerializationException"
+    assert await error_of(slow[1]) == await error_of(slow[2]) == "RequestTimeoutException"
+    assert slow[1].status == 503
     assert scenario.loop.now - began == pytest.approx(BODY_S, abs=0.1)
     assert [each.held_bytes for each in host.app.budgets] == [0, 0]
 

@@ -41,6 +41,9 @@ async def put_records(
 ) -> KinesisReply:
     """Serve PutRecords. The records that succeed are a prefix of the request, in order."""
     placed, error = await _put(service, call, request, request.records)
+    if error is not None and not placed:
+        # SDKs retry a failed request, but leave the failed records of a response to the program.
+        raise error
     failed = len(request.records) - len(placed)
     service.counts["failed"] += failed > 0
     results = [{"ShardId": shard, "SequenceNumber": number} for shard, number in placed]
