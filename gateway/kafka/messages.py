@@ -26,8 +26,12 @@ NO_ID = bytes(16)
 """The null topic id."""
 OPERATIONS_OMITTED = -(2**31)
 """The value of an `authorized_operations` field that the client did not request."""
-FEATURES = {"group.version": 1, "transaction.version": 2}
-"""Feature levels reported by ApiVersions. Clients choose their transaction version from them."""
+FEATURES = {"group.version": 1, "metadata.version": 25, "transaction.version": 2}
+"""Feature levels reported by ApiVersions.
+
+Clients choose their transaction version from them. Tools derive the Kafka version from
+`metadata.version`, where 25 means 4.0-IV3: the first release that has the other two levels.
+"""
 
 
 class ClientSession(Struct, eq=False, weakref=True):

@@ -147,7 +147,11 @@ def _feature_tags() -> bytes:
     tagged = dataclasses.replace(
         untagged,
         supported_features=tuple(
-            api_versions.SupportedFeatureKey(name=name, min_version=i16(1), max_version=level)
+            api_versions.SupportedFeatureKey(
+                name=name,
+                min_version=level if name == "metadata.version" else i16(1),
+                max_version=level,
+            )
             for name, level in levels
         ),
         finalized_features_epoch=i64(1),

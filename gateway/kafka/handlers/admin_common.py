@@ -40,9 +40,14 @@ def report_errors(result: _Result | None = None) -> Iterator[None]:
         result.error_code, result.error_message = code, str(error)
 
 
+def is_topic_name(name: str) -> bool:
+    """Return True if `name` is a valid Kafka topic name."""
+    return bool(_NAME.fullmatch(name)) and name not in (".", "..")
+
+
 def check_topic_name(name: str) -> None:
     """Raise RefusedError unless `name` is a valid Kafka topic name."""
-    if not _NAME.fullmatch(name) or name in (".", ".."):
+    if not is_topic_name(name):
         text = "a topic name must be 1 to 249 letters, digits, '.', '_' or '-', and not . or .."
         raise RefusedError(Code.INVALID_TOPIC_EXCEPTION, text)
 

@@ -1,6 +1,6 @@
 """The definitions, defaults and validation of topic, group and broker configs.
 
-A topic accepts every config that Kafka knows, because applications set them automatically. Most
+A topic accepts every config of Kafka 3 and 4, because applications set them automatically. Most
 concern a Kafka broker's files and have no effect here, which their documentation states.
 """
 
@@ -128,6 +128,7 @@ TOPIC_DEFS = {
         "producer",
         choices=("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"),
         broker_name="compression.type",
+        effect="The codec for batches that arrive uncompressed. Others keep their codec.",
     ),
     "compression.zstd.level": ConfigDef(ConfigType.INT, 3, -131072),
     "delete.retention.ms": ConfigDef(ConfigType.LONG, 86_400_000, effect=_COMPACTION),
@@ -187,6 +188,38 @@ TOPIC_DEFS = {
 }
 TOPIC_CONFIGS = {name: str(key.default) for name, key in TOPIC_DEFS.items()}
 """The default value of each topic config."""
+_OTHER_VERSION_DEFS = {
+    "errors.deadletterqueue.group.enable": _BOOLEAN_OFF,
+    "max.decompressed.message.bytes": ConfigDef(
+        ConfigType.INT,
+        2**31 - 9,
+        1,
+        effect="The maximum size in bytes of a record in a compressed batch.",
+    ),
+    "message.downconversion.enable": ConfigDef(
+        ConfigType.BOOLEAN, "true", choices=("true", "false")
+    ),
+    "message.format.version": ConfigDef(ConfigType.STRING, "3.0-IV1"),
+    "message.timestamp.difference.max.ms": ConfigDef(
+        ConfigType.LONG,
+        _LONG_MAX,
+        effect="The default of message.timestamp.before.max.ms and message.timestamp.after.max.ms.",
+    ),
+    "remote.copy.lag.bytes": ConfigDef(ConfigType.LONG, -1, -1),
+    "remote.copy.lag.ms": ConfigDef(ConfigType.LONG, 0, -1),
+}
+"""The topic configs of Kafka versions before and after 4.0.
+
+They are described only where they are set, so that Kafka 4.0 accepts a copy of other descriptions.
+"""
+_ACCEPTED_DEFS = TOPIC_DEFS | _OTHER_VERSION_DEFS
+
+
+def timestamp_defaults(configs: Mapping[str, str]) -> dict[str, str]:
+    """Return the defaults that a topic's `message.timestamp.difference.max.ms` replaces."""
+    limit = configs.get("message.timestamp.difference.max.ms")
+    names = "message.timestamp.before.max.ms", "message.timestamp.after.max.ms"
+    return {} if limit is None else dict.fromkeys(names, limit)
 
 
 def new_topic_configs(
@@ -194,7 +227,7 @@ def new_topic_configs(
 ) -> tuple[dict[str, str], KeyHash]:
     """Validate and return the configs and the key hash of a new topic, or raise RefusedError."""
     values = {
-        name: _validate(TOPIC_DEFS, name, value)
+        name: _validate(_ACCEPTED_DEFS, name, value)
         for name, value in given.items()
         if name != KEY_HASH
     }
@@ -212,7 +245,7 @@ def topic_config_changes(
     """Validate changes to a topic's configs and return the new values, or raise RefusedError."""
     same_hash = (KEY_HASH, ConfigOperation.SET, hash_.name)
     values = {
-        each.name: apply_change(TOPIC_DEFS, configs, each)
+        each.name: apply_change(_ACCEPTED_DEFS, configs, each)
         for each in changes
         if (each.name, each.config_operation, (each.value or "").strip().upper()) != same_hash
     }
@@ -225,15 +258,15 @@ def _inherited(
     """Return the configs that a request only repeats from a description, and that stay unset.
 
     A tool that writes back all configs must not turn the log's retention into the topic's own.
-    A request that names only a few configs sets them on purpose, even to their defaults.
+    A request that sets only a few configs does so on purpose, even to their defaults. MirrorMaker's
+    requests are of that kind, although they also delete all other configs.
     """
-    if 2 * len(values) <= len(TOPIC_DEFS):
+    given = {name: value for name, value in values.items() if value is not None}
+    if 2 * len(given) <= len(TOPIC_DEFS):
         return set()
-    defaults = _defaults(retention)
+    defaults = _defaults(retention) | timestamp_defaults({**configs, **given})
     return {
-        name
-        for name, value in values.items()
-        if name not in configs and value == defaults.get(name)
+        name for name, value in given.items() if name not in configs and value == defaults.get(name)
     }
 
 
@@ -248,7 +281,7 @@ def describe_topic_configs(
     configs: Mapping[str, str], hash_: KeyHash, retention: Retention
 ) -> list[Config]:
     """Return all configs of a topic: those that were set, and the defaults of the others."""
-    defaults = _defaults(retention)
+    defaults = _defaults(retention) | timestamp_defaults(configs)
     # Earlier versions stored any size. Describe the one that applies, which is accepted back.
     if int(configs.get("max.message.bytes", 0)) > LARGE_BYTES_MAX:
         configs = {**configs, "max.message.bytes": str(LARGE_BYTES_MAX)}
@@ -257,8 +290,11 @@ def describe_topic_configs(
         Config(KEY_HASH, hash_.name.lower(), True, ConfigSource.DEFAULT, (), ConfigType.STRING)
     ]
     synonym = DescribeConfigsResponse.Synonym
-    for name, key in TOPIC_DEFS.items():
-        synonyms = [synonym(key.broker_name or name, defaults[name], ConfigSource.DEFAULT)]
+    for name, key in _ACCEPTED_DEFS.items():
+        if name in _OTHER_VERSION_DEFS and name not in configs:
+            continue
+        default = defaults.get(name, str(key.default))
+        synonyms = [synonym(key.broker_name or name, default, ConfigSource.DEFAULT)]
         if name in configs:
             synonyms.insert(0, synonym(name, configs[name], ConfigSource.TOPIC))
         value, source = synonyms[0].value, synonyms[0].source

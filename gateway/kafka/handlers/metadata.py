@@ -8,12 +8,17 @@ import contextlib
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from itertools import starmap
+from itertools import filterfalse, starmap
 
 from corfu.errors import UnavailableError
 from corfu.formats.labels import SLOTS
 from corfu.gateway.core.access import Principal
 from corfu.gateway.kafka.authorization import require
+from corfu.gateway.kafka.broker.auto_create_blocks import (
+    block_auto_create,
+    is_auto_create_blocked,
+    unblock_auto_create,
+)
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.partition_quota import PartitionAllowance, partition_allowance
 from corfu.gateway.kafka.broker.partition_sizes import PartitionSizes
@@ -59,6 +64,7 @@ from .admin_common import (
     REPLICAS_MAX,
     check_topic_name,
     get_retention,
+    is_topic_name,
     report_errors,
     require_topic,
 )
@@ -189,7 +195,10 @@ class MetadataHandler:
         new = [
             key
             async for key in budget.paced(keys, _PARTITION_US)
-            if isinstance(key, str) and not self._find(key) and key not in RESERVED_TOPICS
+            if isinstance(key, str)
+            and not self._find(key)
+            and key not in RESERVED_TOPICS
+            and not is_auto_create_blocked(self._broker, key)
         ]
         # The remaining topics are created when the client retries.
         del new[NEW_PARTITIONS_MAX // self._defaults.partitions :]
@@ -306,13 +315,38 @@ class MetadataHandler:
     async def create_topics(
         self, request: CreateTopicsRequest, context: RequestContext
     ) -> CreateTopicsResponse:
-        """Handle CreateTopics: create the topics, or only validate the request."""
+        """Handle CreateTopics. A topic that it fails to create is not auto-created afterwards."""
+        broker = self._broker
+        with report_errors():
+            await discover_topics(broker)
+        if request.validate_only:
+            return await self._create_requested(request, context)
+        names = [
+            each.name
+            async for each in context.budget.paced(request.topics, _PARTITION_US)
+            if is_topic_name(each.name)
+        ]
+        if len(names) > 1:
+            # Creating many topics takes seconds, and the request may be refused as a whole.
+            with report_errors():
+                await block_auto_create(broker, filterfalse(self._find, names))
+        response = await self._create_requested(request, context)
+        with report_errors():
+            await block_auto_create(broker, filterfalse(self._find, names))
+        # A block has no effect while its topic exists, and DeleteTopics removes it too.
+        with contextlib.suppress(UnavailableError):
+            await unblock_auto_create(broker, filter(self._find, names))
+        return response
+
+    async def _create_requested(
+        self, request: CreateTopicsRequest, context: RequestContext
+    ) -> CreateTopicsResponse:
+        """Create the topics of a request, or only validate it."""
         sizes = (min(max(self._partitions(each), 1), SLOTS) for each in request.topics)
         if len(request.topics) > NEW_PARTITIONS_MAX or sum(sizes) > NEW_PARTITIONS_MAX:
             text = f"one request can create at most {NEW_PARTITIONS_MAX} partitions"
             raise RefusedError(Code.POLICY_VIOLATION, text)
         with report_errors():
-            await discover_topics(self._broker)
             retention = await get_retention(self._broker)
         named = Counter(each.name for each in request.topics)
 
@@ -391,6 +425,7 @@ class MetadataHandler:
             result.name, result.topic_id = topic.name, topic.id
             with report_errors(result):
                 async with self._topic_changes:
+                    await unblock_auto_create(self._broker, [topic.name])
                     await delete_topic(self._broker, topic)
 
         deletions = []

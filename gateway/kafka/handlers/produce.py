@@ -25,10 +25,12 @@ from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.formats.batches import (
     BATCH_BYTES_MAX,
+    EXPANDED_BYTES_MAX,
     BadBatchError,
     BatchInfo,
     Codec,
     check_batch_steps,
+    compress_batch,
     stamped,
     visit_records,
 )
@@ -53,7 +55,7 @@ from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.steps import Steps
 
-from .config_defs import TOPIC_CONFIGS
+from .config_defs import TOPIC_CONFIGS, timestamp_defaults
 from .produce_rights import authorize_batch
 from .refused_batches import RefusedBatches
 
@@ -72,6 +74,8 @@ _LOOKUP_US, _BATCH_US = 2, 15
 _ZSTD_SINCE, _JOINS_SINCE = 7, 12
 """The Produce versions that introduced zstd, and implicit joining of transactions."""
 
+_CODEC_NAMES = {codec.name.lower(): codec for codec in Codec}
+
 
 class _BatchLimits(NamedTuple):
     """The constraints that a topic's configs place on its batches."""
@@ -81,6 +85,9 @@ class _BatchLimits(NamedTuple):
     uses_append_time: bool
     before_ms_max: int
     after_ms_max: int
+    record_bytes_max: int
+    codec: Codec
+    """The codec for batches that arrive uncompressed."""
 
 
 class _BadRecordsError(RefusedError):
@@ -310,6 +317,10 @@ class ProduceHandler:
         except RefusedError as error:
             pending.refuse(response, error, self._refused.record(led, batch, error.code))
             return
+        if limits.codec is not Codec.NONE and checked.codec is Codec.NONE:
+            compressed = yield from compress_batch(batch, limits.codec)
+            # A batch must not grow, because its size was checked and its memory is reserved.
+            batch = compressed if len(compressed) < len(batch) else batch
         if limits.uses_append_time:
             batch, checked = stamped(bytes(batch), now_ms), replace(checked, newest_ms=now_ms)
             response.log_append_time_ms = now_ms
@@ -500,13 +511,15 @@ def _follows(label: BatchLabel, before: BatchLabel) -> bool:
 
 
 def _limits_from(own: dict[str, str]) -> _BatchLimits:
-    configs = TOPIC_CONFIGS | own
+    configs = TOPIC_CONFIGS | timestamp_defaults(own) | own
     return _BatchLimits(
         int(configs["max.message.bytes"]),
         "compact" in configs["cleanup.policy"],
         configs["message.timestamp.type"] == "LogAppendTime",
         int(configs["message.timestamp.before.max.ms"]),
         int(configs["message.timestamp.after.max.ms"]),
+        int(configs.get("max.decompressed.message.bytes", EXPANDED_BYTES_MAX)),
+        _CODEC_NAMES.get(configs["compression.type"], Codec.NONE),
     )
 
 
@@ -531,7 +544,7 @@ def _validate_batch(
     if principal is not None and principal.produce.rate is not None:
         meter = principal.expansion_meter(len(batch))
     try:
-        checked = yield from check_batch_steps(batch, meter)
+        checked = yield from check_batch_steps(batch, meter, limits.record_bytes_max)
     except BadBatchError as error:
         raise RefusedError(Code(error.error_code), str(error)) from error
     if checked.codec is Codec.ZSTD and context.version < _ZSTD_SINCE:

@@ -142,6 +142,7 @@ class GatewayState(Struct, kw_only=True, dict=True):
         deleted: The streams of deleted topics that can be removed from the directory.
         topics_revision: Incremented when a topic is created, deleted or given more partitions.
         broker_configs: Configs set by admins, by node id, or "" for all nodes. They have no effect.
+            One other id holds the topic names of `broker/auto_create_blocks.py`.
         usage: The counters of tenants and of keys with quotas, by key label.
         grown: Collects `AppliedEntry.grown` while an entry is being applied.
     """
