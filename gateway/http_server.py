@@ -22,9 +22,9 @@ from corfu.types import Address
 from .hosting import BACKLOG, STOP_S_MAX, ListenError, bind
 from .tls import TlsContext
 
-_CONNECTIONS_MAX = 8192
-_HEAD_BYTES_MAX = 64 << 10
-_IDLE_MS = 75_000
+HTTP_CONNECTIONS_MAX = 8192
+HEAD_BYTES_MAX = 64 << 10
+IDLE_S = 75
 """Longer than SDKs keep an idle connection, so that they do not send on one that is closing."""
 _PING_MS = 60_000
 
@@ -45,10 +45,10 @@ class HttpServer(Server):
             interface=Interfaces.ASGINL,
             websockets=False,
             backlog=BACKLOG,
-            backpressure=_CONNECTIONS_MAX,
-            http1_settings=HTTP1Settings(header_read_timeout=_IDLE_MS),
+            backpressure=HTTP_CONNECTIONS_MAX,
+            http1_settings=HTTP1Settings(header_read_timeout=IDLE_S * 1000),
             http2_settings=HTTP2Settings(
-                keep_alive_interval=_PING_MS, max_headers_size=_HEAD_BYTES_MAX
+                keep_alive_interval=_PING_MS, max_headers_size=HEAD_BYTES_MAX
             ),
             log_level=LogLevels.error,
             log_dictconfig={"loggers": {"_granian": {"propagate": True}}},

@@ -22,8 +22,20 @@ class TlsContext:
         on_reload: Receives the new `pem` before it is used, and may refuse it with UsageError.
     """
 
-    def __init__(self, certificate: str, key: str | None, client_ca: str | None = None) -> None:
-        """Load the files. Raise UsageError if they are unusable."""
+    def __init__(
+        self,
+        certificate: str,
+        key: str | None,
+        client_ca: str | None = None,
+        *,
+        requires_certificate: bool = True,
+    ) -> None:
+        """Load the files. Raise UsageError if they are unusable.
+
+        With `client_ca`, a client's certificate must be signed by one of those CAs. A client
+        without a certificate is accepted only if `requires_certificate` is False.
+        """
+        self._verify_mode = ssl.CERT_REQUIRED if requires_certificate else ssl.CERT_OPTIONAL
         self._files = certificate, key or certificate, client_ca
         self.on_reload: Callable[[tuple[bytes, bytes]], None] | None = None
         self._load()
@@ -85,7 +97,10 @@ class TlsContext:
             if client_ca is not None:
                 wanted = f"certificates in {client_ca}"
                 context.load_verify_locations(client_ca)
-                context.verify_mode = ssl.CERT_REQUIRED
+                context.verify_mode = self._verify_mode
+                # A resumed session is not verified again, so it would outlast the removal of a CA.
+                context.options |= ssl.OP_NO_TICKET
+                context.num_tickets = 0
         except OSError as error:
             reason = (
                 (error.reason or "not PEM") if isinstance(error, ssl.SSLError) else error.strerror

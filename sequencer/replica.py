@@ -366,6 +366,7 @@ class ReplicaCore:
             "kinesis_gateways": len(self._gateway_reports.kinesis.live(now)),
             "pulsar_gateways": len(self._gateway_reports.pulsar.live(now)),
             **self._gateway_reports.certificates.counts(now),
+            **self._gateway_reports.logins.counts(now),
             "has_archive": int(self.directory.has_archive),
             "has_mirrors": int(has_mirrors(self.directory)),
             "retention_s": retention.time_s,

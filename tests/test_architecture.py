@@ -55,6 +55,8 @@ SHELLS = (
     "archiver/server.py",
     "gateway/hosting.py",
     "gateway/http_server.py",
+    "gateway/jwks_source.py",
+    "gateway/mutual_tls_server.py",
     "gateway/tls.py",
     "gateway/kafka/server.py",
     "gateway/pulsar/server.py",
@@ -78,7 +80,12 @@ LAYERS = {
         "leader",
         "address_updater process server __main__",
     ),
-    "corfu.gateway": ("core", "tls", "hosting http_server", "kafka kinesis pulsar"),
+    "corfu.gateway": (
+        "core",
+        "tls jwks_source",
+        "hosting http_server mutual_tls_server",
+        "kafka kinesis pulsar",
+    ),
     "corfu.gateway.kafka": (
         "state",
         "broker",

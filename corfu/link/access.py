@@ -145,6 +145,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.GetSigningKeys: "running a gateway",
     messages.ReportKinesisGateway: "running a gateway",
     messages.ReportCertificate: "running a gateway",
+    messages.ReportLogins: "running a gateway",
     messages.ReportPulsarGateway: "running a gateway",
     messages.ListRights: "listing rights and quotas",
     messages.ChangeRights: "changing rights and quotas",

@@ -45,3 +45,26 @@ class ReportCertificate(SequencerMessage, frozen=True):
 
     listener: str
     expires_s: int
+
+
+class LoginCounters(Struct, frozen=True):
+    """A gateway's totals of logins by token and certificate. `jwks_failing` is 0 or 1."""
+
+    token_accepted: int = 0
+    token_refused: int = 0
+    certificate_accepted: int = 0
+    certificate_refused: int = 0
+    jwks_failing: int = 0
+
+
+@numbered(119, Role.WRITER)
+class ReportLogins(SequencerMessage, frozen=True):
+    """Gateway to leader: its login counters. Like `ReportCertificate`, it has no reply."""
+
+    gateway: str
+    counters: LoginCounters
+
+
+def login_counter_prefix(field: str) -> str:
+    """Return what precedes a gateway's address in the leader's counter for `LoginCounters`."""
+    return f"logins_{field}_"

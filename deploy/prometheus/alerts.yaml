@@ -181,6 +181,11 @@ groups:
         for: 5m
         annotations:
           summary: The TLS certificate of {{ $labels.listener }} expires within 14 days (renew its files)
+      - alert: CorfuJwksFailing
+        expr: corfu_gateway_jwks_failing == 1
+        for: 10m
+        annotations:
+          summary: The gateway {{ $labels.gateway }} cannot load the OAuth issuer's keys (see its log)
       - alert: CorfuAppendsSlow
         expr: corfu_write_p99_seconds > 1
         for: 5m

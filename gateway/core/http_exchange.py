@@ -13,6 +13,9 @@ AsgiMessage = Mapping[str, Any]
 Receive = Callable[[], Awaitable[AsgiMessage]]
 Send = Callable[[AsgiMessage], Awaitable[None]]
 
+PEER_CERTIFICATE = "corfu.peer_certificate"
+"""The entry of an ASGI scope that holds the client's verified certificate, if it has one."""
+
 BODY_S = 30.0
 """The time in which a client must send a request's body."""
 STALL_S = 60.0

@@ -138,6 +138,7 @@ class PulsarConnection(asyncio.BufferedProtocol):
         """Register the connection, enforce the connection limit, and start the keep-alive timer."""
         self._transport = cast("asyncio.Transport", transport)
         self.session.address = ":".join(map(str, (transport.get_extra_info("peername") or ())[:2]))
+        self.session.certificate = transport.get_extra_info("peercert")
         self._shared.open[self] = None
         self._start_timer("alive", CLIENT_TIMEOUT_S, self._check_alive)
         self.update_pause()

@@ -21,6 +21,7 @@ from .protocol.wire import (
     Command,
     Proto,
 )
+from .reauthentication import enforce_expiry
 from .router import ROUTES, CommandRoute, Resource
 from .service import PulsarService
 from .session import Session
@@ -135,6 +136,10 @@ class CommandDispatcher:
         elif type_ is Command.CONNECT and not session.has_sent_connect:
             session.has_sent_connect = True
             return self._connect(session, request)
+        elif type_ is Command.AUTH_RESPONSE and session.auth_response is not None:
+            response, session.auth_response = session.auth_response, None
+            if not response.cancelled():
+                response.set_result(request.response.auth_data.decode("latin-1").strip())
         elif type_ is not Command.PONG:
             if not session.is_connected:
                 raise ProtocolError(f"it sent {type_} before its Connect was answered")
@@ -146,12 +151,16 @@ class CommandDispatcher:
     async def _connect(self, session: Session, request: Proto) -> None:
         try:
             if self.authenticator.access.has_key:
-                _check_method(request)
-            caller = await self.authenticator.authenticate(request.auth_data.decode("latin-1"))
+                _check_method(request, session)
+            token = (
+                None if request.auth_method_name == "tls" else request.auth_data.decode("latin-1")
+            )
+            caller = await self.authenticator.authenticate(token, session.certificate)
         except PulsarError:
             await self.service.log.endpoint.sleep(_LOGIN_FAILURE_DELAY_S)
             raise
         session.caller, session.is_connected = caller, True
+        self._watch_expiry(session, request)
         session.message_bytes_max = self.message_bytes_max
         session.client_version = request.client_version[:200]
         session.send(
@@ -161,6 +170,17 @@ class CommandDispatcher:
             max_message_size=self.message_bytes_max,
             feature_flags=FEATURE_FLAGS,
         )
+
+    def _watch_expiry(self, session: Session, request: Proto) -> None:
+        external, login = self.authenticator.external, session.caller.external_login
+        if external is not None and login is not None and not session.is_closed:
+            now, refreshes = (
+                self.service.log.endpoint.now,
+                request.feature_flags.supports_auth_refresh,
+            )
+            session.login_expiry = asyncio.ensure_future(
+                enforce_expiry(session, external, login, now, supports_refresh=refreshes)
+            )
 
     def _refuse(
         self, session: Session, type_: Command, request: Proto, cause: PulsarError | CorfuError
@@ -235,9 +255,13 @@ def _check_attachments(session: Session, type_: Command) -> None:
         raise not_allowed(f"a connection has at most {ATTACHMENTS_MAX:,} producers and consumers")
 
 
-def _check_method(request: Proto) -> None:
+def _check_method(request: Proto, session: Session) -> None:
     text = ""
-    if request.auth_method_name not in ("", "none", "token"):
+    if request.auth_method_name == "tls" and not session.certificate:
+        text = (
+            "authentication by 'tls' needs a certificate from a CA in the gateway's --tls-login-ca"
+        )
+    elif request.auth_method_name not in ("", "none", "token", "tls"):
         text = f"authentication by {request.auth_method_name[:50]!r} is not supported: use a token"
     elif request.HasField("original_principal"):
         text = "a Pulsar proxy is not supported, because its clients would get the proxy's rights"

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import socket
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from corfu.addresses import parse_addresses
 from corfu.client.connecting import default_link
+from corfu.gateway.core.external_logins import ExternalLoginSettings
 from corfu.gateway.core.reports import report_stop, run_reports
 from corfu.gateway.core.tables import load_at_start
 from corfu.gateway.core.tasks import LOG, run_until_first
@@ -35,6 +37,9 @@ from .dispatch import CommandDispatcher
 from .service import PulsarService, PulsarTopicSettings
 from .topics.ownership import GatewayUrls
 
+if TYPE_CHECKING:
+    from corfu.gateway.mutual_tls_server import MutualTlsServer
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PulsarOptions(ClusterOptions):
@@ -49,6 +54,9 @@ class PulsarOptions(ClusterOptions):
     message_bytes_max: int
     defaults: PulsarTopicSettings
     on_lost: OnLost
+    external_logins: ExternalLoginSettings | None = None
+    has_certificate_logins: bool = False
+    accepts_passwords: bool = True
 
 
 def serve(options: PulsarOptions) -> None:
@@ -59,19 +67,41 @@ def serve(options: PulsarOptions) -> None:
         CorfuError: The cluster does not answer at the start, or refuses the gateway.
     """
     with bind(options.listen) as bound:
-        http = HttpServer(options.http_listen, options.tls)
+        http = _http_server(options)
         if bound.getsockname()[:2] == (http.bind_addr, http.bind_port):
             text = f"cannot listen at {options.listen} twice: give --http-listen another port"
             raise ListenError(text)
         _Server(options, bound, http).run()
 
 
+def _http_server(options: PulsarOptions) -> HttpServer | MutualTlsServer:
+    if options.tls is None or not options.has_certificate_logins:
+        return HttpServer(options.http_listen, options.tls)
+    # Imported late, so that only these gateways load Uvicorn.
+    from corfu.gateway.mutual_tls_server import MutualTlsServer
+
+    return MutualTlsServer(options.http_listen, options.tls)
+
+
 def _url(scheme: str, advertised: Address, bound_port: int) -> str:
     return f"{scheme}://{Address(advertised.host, advertised.port or bound_port)}"
 
 
+def _log_login_methods(options: PulsarOptions) -> None:
+    if not options.has_key:
+        LOG.info("the gateway has no key, so it accepts every client")
+    elif options.accepts_passwords:
+        LOG.info("clients log in with a token, which is a key's text")
+    if options.external_logins is not None and options.external_logins.verifier is not None:
+        LOG.info("clients log in with an OAuth token")
+    if options.has_certificate_logins:
+        LOG.info("clients log in with a certificate")
+
+
 class _Server:
-    def __init__(self, options: PulsarOptions, bound: socket.socket, http: HttpServer) -> None:
+    def __init__(
+        self, options: PulsarOptions, bound: socket.socket, http: HttpServer | MutualTlsServer
+    ) -> None:
         self._options, self._bound, self._http = options, bound, http
         self._tls = options.tls
         schemes = ("pulsar", "http") if self._tls is None else ("pulsar+ssl", "https")
@@ -89,7 +119,12 @@ class _Server:
         link = replace(default_link(parse_addresses(options.cluster)), long_bursts=True)
         async with options.connect(large=True, link=link) as log:
             await log.tenants.require_support()
-            authenticator = TokenAuthenticator(log, has_key=options.has_key)
+            authenticator = TokenAuthenticator(
+                log,
+                has_key=options.has_key,
+                external=options.external_logins,
+                accepts_passwords=options.accepts_passwords,
+            )
             await authenticator.access.refresh()
             service = await load_at_start(
                 log,
@@ -113,7 +148,10 @@ class _Server:
         async with self._http.serving(AdminApp(service, authenticator.authenticate)) as failed:
             try:
                 await run_until_first(
-                    service.run(), authenticator.access.run(), self._announce(connections), failed()
+                    service.run(),
+                    authenticator.run(self._urls.service),
+                    self._announce(connections),
+                    failed(),
                 )
             finally:
                 server.close()
@@ -123,10 +161,7 @@ class _Server:
     async def _announce(self, connections: PulsarConnections) -> None:
         service, urls = connections.dispatcher.service, self._urls
         await self._http.listening.wait()
-        if self._options.has_key:
-            LOG.info("clients log in with a token, which is a key's text")
-        else:
-            LOG.info("the gateway has no key, so it accepts every client")
+        _log_login_methods(self._options)
         LOG.info("the admin API is at %s", urls.http)
         self._process.announce_ready("Pulsar gateway", service.log, urls.service, service.stop)
         await run_until_first(

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Protocol, TypeVar
 
 from corfu.gateway.core.access import Principal
+from corfu.gateway.core.identities import PeerCertificate
 
 from .authentication import PulsarCaller
 from .protocol.errors import PulsarError, ServerError, not_allowed
@@ -59,6 +60,9 @@ class Session:
     Attributes:
         address: The client's host and port.
         caller: The client's rights. Handlers run only after Connect has set them.
+        certificate: The client's verified certificate, if it has sent one.
+        login_expiry: The task that closes the connection when its login expires.
+        auth_response: Receives the token with which the client answers the latest AuthChallenge.
         client_version: The name and version of the client's library.
         message_bytes_max: The message size that the reply to Connect has advertised.
         producers: By producer id. A handler adds and removes them, and checks `is_closed` first
@@ -71,6 +75,9 @@ class Session:
     def __init__(self, link: SessionLink, address: str = "") -> None:
         self.address = address
         self.caller = PulsarCaller()
+        self.certificate: PeerCertificate | None = None
+        self.login_expiry: asyncio.Task[None] | None = None
+        self.auth_response: asyncio.Future[str] | None = None
         self.client_version = ""
         self.message_bytes_max = 0
         self.producers: dict[int, Attachment] = {}
@@ -154,6 +161,8 @@ class Session:
         """Detach all producers and consumers, because the connection has closed."""
         self.is_closed = True
         self._waiting.clear()
+        if self.login_expiry is not None:
+            self.login_expiry.cancel()
         if self.caller.principal is not None:
             self.caller.principal.fetch.leave(self._resume_deliveries)
         for attached in (self.producers, self.consumers):

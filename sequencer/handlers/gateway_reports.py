@@ -1,11 +1,11 @@
-"""The leader's lists of live gateways and of their certificates. They are not replicated."""
+"""The leader's lists of live gateways, certificates and login counters. They are not replicated."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from corfu.messages import (
     CERTIFICATE_COUNTER_PREFIX,
@@ -16,18 +16,22 @@ from corfu.messages import (
     GetPulsarGateways,
     KinesisGatewaysAre,
     KinesisGatewayStatus,
+    LoginCounters,
     Message,
     PulsarGatewaysAre,
     PulsarGatewayStatus,
     ReportCertificate,
     ReportKinesisGateway,
+    ReportLogins,
     ReportPulsarGateway,
+    login_counter_prefix,
 )
 from corfu.types import Address, RequestId
 
 from .context import Handler
 from .directory import DirectoryHandler
 
+T = TypeVar("T")
 S = TypeVar("S", KinesisGatewayStatus, PulsarGatewayStatus)
 
 
@@ -56,8 +60,7 @@ class _GatewayList(Generic[S]):
     ) -> None:
         if not self._directory.admits(message, sender, changes=False):
             return
-        text = status.url + status.version
-        if not text.isprintable() or len(text.encode()) > REPORT_TEXT_BYTES_MAX:
+        if not _is_valid_text(status.url + status.version):
             why = f"a gateway's URL and version are at most {REPORT_TEXT_BYTES_MAX} bytes of text"
             self._directory.refuse(message, sender, why)
             return
@@ -90,19 +93,45 @@ class CertificateList:
     def on_report(self, message: ReportCertificate, _sender: Address, now: float) -> None:
         """Store a report, unless its listener's name is invalid."""
         name = message.listener
-        if name.isprintable() and len(name.encode()) <= REPORT_TEXT_BYTES_MAX:
-            self._reports = self._recent(now) | {name: (message.expires_s, now)}
+        if _is_valid_text(name):
+            self._reports = _recent(self._reports, now) | {name: (message.expires_s, now)}
             if len(self._reports) > REPORTS_MAX:
                 del self._reports[max(self._reports, key=self._reports.__getitem__)]
 
     def counts(self, now: float) -> dict[str, int]:
         """Return a counter for each listener that has reported recently."""
-        recent = self._recent(now).items()
+        recent = _recent(self._reports, now).items()
         return {CERTIFICATE_COUNTER_PREFIX + name: expires_s for name, (expires_s, _) in recent}
 
-    def _recent(self, now: float) -> dict[str, tuple[int, float]]:
-        oldest = now - REPORT_VALID_S
-        return {name: each for name, each in self._reports.items() if each[1] > oldest}
+
+class LoginCounterList:
+    """The login counters that each gateway has reported."""
+
+    def __init__(self) -> None:
+        self._reports: dict[str, tuple[LoginCounters, float]] = {}
+
+    def on_report(self, message: ReportLogins, _sender: Address, now: float) -> None:
+        """Store a report, unless its gateway's name is invalid or the list is full."""
+        name = message.gateway
+        reports = _recent(self._reports, now) | {name: (message.counters, now)}
+        if _is_valid_text(name) and len(reports) <= REPORTS_MAX:
+            self._reports = reports
+
+    def counts(self, now: float) -> dict[str, int]:
+        """Return the counters of each gateway that has reported recently."""
+        return {
+            login_counter_prefix(field) + name: value
+            for name, (counters, _) in _recent(self._reports, now).items()
+            for field, value in asdict(counters).items()
+        }
+
+
+def _is_valid_text(text: str) -> bool:
+    return text.isprintable() and len(text.encode()) <= REPORT_TEXT_BYTES_MAX
+
+
+def _recent(reports: dict[str, tuple[T, float]], now: float) -> dict[str, tuple[T, float]]:
+    return {name: each for name, each in reports.items() if each[1] > now - REPORT_VALID_S}
 
 
 class GatewayReportHandler:
@@ -112,8 +141,10 @@ class GatewayReportHandler:
         kinesis = self.kinesis = _GatewayList[KinesisGatewayStatus](directory, KinesisGatewaysAre)
         pulsar = self.pulsar = _GatewayList[PulsarGatewayStatus](directory, PulsarGatewaysAre)
         self.certificates = CertificateList()
+        self.logins = LoginCounterList()
         self.handlers: dict[type[Message], Handler] = {
             ReportCertificate: self.certificates.on_report,
+            ReportLogins: self.logins.on_report,
             ReportKinesisGateway: lambda m, sender, now: kinesis.on_report(
                 m, m.status, sender, now
             ),

@@ -28,6 +28,7 @@ from .backlogs import backlog_gauges
 from .client_metrics import slow_client_gauges
 from .gateway_metrics import kinesis_counters, kinesis_gauges, pulsar_counters, pulsar_gauges
 from .kafka_metrics import kafka_counters, kafka_gauges
+from .login_metrics import jwks_gauge, login_counter
 from .metric_types import Metric, Sample, single
 from .mirror_metrics import mirror_gauges
 
@@ -95,6 +96,7 @@ def exposition(
         *kinesis_gauges(snapshot.kinesis),
         *pulsar_gauges(snapshot.pulsar),
         _certificate_expiry(snapshot, own_expiry_s),
+        jwks_gauge(_leader_counts(snapshot)),
     ]
     lines = _reachable(is_reachable=True) + [
         line for each in gauges for line in _family(*each, kind="gauge")
@@ -115,6 +117,7 @@ def exposition(
     help_text = "Received datagrams that were dropped, by reason."
     lines += _family("corfu_datagrams_dropped_total", help_text, drops, kind="counter")
     totals = [] if kafka is None else kafka_counters(kafka)
+    totals.append(login_counter(_leader_counts(snapshot)))
     for each in totals + kinesis_counters(snapshot.kinesis) + pulsar_counters(snapshot.pulsar):
         lines += _family(*each, kind="counter")
     lines += _commit_times(snapshot)
@@ -129,6 +132,11 @@ def outage_exposition() -> str:
 def _reachable(*, is_reachable: bool) -> list[str]:
     help_text = "Whether any replica responds. If not, all other metrics are absent."
     return _family("corfu_reachable", help_text, [({}, is_reachable)], kind="gauge")
+
+
+def _leader_counts(snapshot: ClusterSnapshot) -> Mapping[str, int]:
+    leader = snapshot.health.leader_address
+    return next((each.counts or {} for each in snapshot.servers if each.address == leader), {})
 
 
 def _certificate_expiry(snapshot: ClusterSnapshot, own_expiry_s: int | None) -> Metric:

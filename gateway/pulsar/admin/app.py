@@ -11,6 +11,7 @@ import msgspec
 
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.gateway.core.http_exchange import (
+    PEER_CERTIFICATE,
     AsgiMessage,
     BufferBudget,
     ClientGoneError,
@@ -20,6 +21,7 @@ from corfu.gateway.core.http_exchange import (
     Receive,
     Send,
 )
+from corfu.gateway.core.identities import PeerCertificate
 from corfu.gateway.pulsar.authentication import PulsarCaller
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.names import stream_prefix
@@ -53,9 +55,11 @@ class AdminApp:
     """Serves admin requests and HTTP lookups."""
 
     def __init__(
-        self, service: PulsarService, authenticate: Callable[[str | None], Awaitable[PulsarCaller]]
+        self,
+        service: PulsarService,
+        authenticate: Callable[[str | None, PeerCertificate | None], Awaitable[PulsarCaller]],
     ) -> None:
-        """`authenticate` takes a request's bearer token, and raises PulsarError if it is wrong."""
+        """`authenticate` takes a bearer token and a certificate, and may raise PulsarError."""
         self._service = service
         self._authenticate = authenticate
         self._budgets = BufferBudget(BUFFER_BYTES_MAX), BufferBudget(BUFFER_BYTES_MAX)
@@ -67,7 +71,7 @@ class AdminApp:
         exchange = HttpExchange(scope, receive, send, self._budgets)
         with suppress(ClientGoneError):
             try:
-                await _respond(exchange, await self._serve(exchange))
+                await _respond(exchange, await self._serve(exchange, scope.get(PEER_CERTIFICATE)))
             except (HttpError, PulsarError, CorfuError) as error:
                 with suppress(HttpError):
                     await exchange.discard_body()
@@ -76,7 +80,9 @@ class AdminApp:
             finally:
                 exchange.release()
 
-    async def _serve(self, exchange: HttpExchange) -> AdminResponse:
+    async def _serve(
+        self, exchange: HttpExchange, certificate: PeerCertificate | None
+    ) -> AdminResponse:
         head, service = exchange.head, self._service
         if (found := find_route(head.method, head.path)) is None:
             text = f"this gateway does not implement {head.method} {head.path[:500]}"
@@ -85,7 +91,7 @@ class AdminApp:
         if route.right is Access.ANYONE:
             call = AdminCall(service, PulsarCaller(), {}, {}, b"")
         else:
-            caller = await self._authenticate(_bearer_token(head))
+            caller = await self._authenticate(_bearer_token(head), certificate)
             body = await exchange.read_body(BODY_BYTES_MAX)
             call = AdminCall(service, caller, variables, dict(parse_qsl(head.query)), body)
             _authorize(route, call)

@@ -108,6 +108,7 @@ _COMMANDS = """
 34 GetSchema  1:request_id:uint64! 2:topic:string! 3:schema_version:bytes
 35 GetSchemaResponse  1:request_id:uint64! 2:error_code:int32 3:error_message:string
     4:schema:Schema 5:schema_version:bytes
+36 AuthChallenge  2:challenge:AuthData 3:protocol_version:int32
 37 AuthResponse  2:response:AuthData
 38 AckResponse  1:consumer_id:uint64! 4:error:int32 5:message:string 6:request_id:uint64
 39 GetOrCreateSchema  1:request_id:uint64! 2:topic:string! 3:schema:Schema!

@@ -25,12 +25,14 @@ tls_key_option = click.option(
 )
 
 
-def load_tls(certificate: str | None, key: str | None) -> TlsContext | None:
-    """Load the files of `--tls-cert` and `--tls-key`, if any. A key alone is an error."""
+def load_tls(
+    certificate: str | None, key: str | None, login_ca: str | None = None
+) -> TlsContext | None:
+    """Load the files of `--tls-cert`, `--tls-key` and `--tls-login-ca`, if any."""
     if certificate is None:
-        if key is not None:
+        if key is not None or login_ca is not None:
             raise CommandError("TLS needs a certificate: add --tls-cert", Status.USAGE)
         return None
     from corfu.gateway.tls import TlsContext
 
-    return TlsContext(certificate, key)
+    return TlsContext(certificate, key, login_ca, requires_certificate=False)

@@ -20,6 +20,7 @@ from .gateway_options import (
     on_lost_option,
     require_packages,
 )
+from .login_options import LOGINS_HELP, LoginFlags, login_options
 
 PULSAR_PORT = 6650
 PULSAR_HTTP_PORT = 8080
@@ -34,13 +35,16 @@ def require_pulsar_extra() -> None:
 
 
 @click.command(
-    epilog="""\
+    epilog=f"""\
 \b
 Examples:
   corfu gateway pulsar                   clients connect to pulsar://127.0.0.1:6650
   corfu gateway pulsar --listen 0.0.0.0:6650 --advertise pulsar1:6650
   corfu gateway pulsar --listen 0.0.0.0:6651 --advertise pulsar1:6651 \\
     --key gateway.key --tls-cert pulsar1.pem
+  corfu gateway pulsar --key gateway.key --tls-cert pulsar1.pem --no-passwords \\
+    --oauth-jwks https://id.example.com/jwks --oauth-audience corfu \\
+    --oauth-issuer https://id.example.com --tls-login-ca clients.crt
   curl http://127.0.0.1:8080/admin/v2/persistent/public/default
 
 The topic persistent://public/default/x is the stream x, and persistent://t/n/x is the stream t.n.x.
@@ -50,6 +54,8 @@ and take over when one of them fails. Clients are sent to a topic's owner at its
 In a cluster with keys, the gateway needs an admin's key, or a writer's with the gateway mark
 (corfu key gateway add). Clients then use token authentication, and the token is a key's text. A
 gateway without a key accepts every client that can reach it.
+
+{LOGINS_HELP}
 
 The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
 or SIGTERM it hands its topics over to the other gateways and exits with status 0.
@@ -95,6 +101,7 @@ or SIGTERM it hands its topics over to the other gateways and exits with status 
     "--tls-cert", type=PEM_FILE, help="Enable TLS on both ports with this PEM certificate chain."
 )
 @tls_key_option
+@login_options
 @click.option(
     "--plaintext-tokens",
     is_flag=True,
@@ -113,6 +120,8 @@ def pulsar(
     max_message_bytes: int,
     tls_cert: str | None,
     tls_key: str | None,
+    tls_login_ca: str | None,
+    logins: LoginFlags,
     plaintext_tokens: bool,
     on_lost: OnLost,
     dictionaries: tuple[bytes, ...],
@@ -125,12 +134,14 @@ def pulsar(
     http = Address(address.host, PULSAR_HTTP_PORT)
     http = http if http_listen is None else parse_address(http_listen, port_min=0)
     http_host = advertised.host if http.host == address.host or is_unspecified(http) else http.host
-    tls = load_tls(tls_cert, tls_key)
+    tls = load_tls(tls_cert, tls_key, tls_login_ca)
     require_role(Role.WRITER, "a gateway")
     has_key = own_key() is not None
     if has_key and tls is None and not plaintext_tokens:
         _require_loopback(address, http)
     require_pulsar_extra()
+    if tls_login_ca is not None:
+        require_packages("pulsar", ["uvicorn"])
     # Imported late because they are slow to load, and `corfu --help` loads this module.
     from corfu.gateway.pulsar.server import PulsarOptions, serve
     from corfu.gateway.pulsar.service import PulsarTopicSettings
@@ -144,6 +155,9 @@ def pulsar(
         http_listen=http,
         http_advertise=advertised_address(Address(http_host, http.port), http_advertise),
         tls=tls,
+        external_logins=logins.load("pulsar", has_login_ca=tls_login_ca is not None),
+        has_certificate_logins=tls_login_ca is not None,
+        accepts_passwords=logins.passwords,
         message_bytes_max=max_message_bytes,
         defaults=PulsarTopicSettings(auto_create, deduplication),
         on_lost=on_lost,

@@ -1,0 +1,97 @@
+"""Verification of OAuth access tokens, which are signed JSON Web Tokens (JWT, RFC 7519)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import jwt
+
+from .identities import ExternalIdentity, LoginError
+from .jwks import ALGORITHMS, JwksCache
+
+TOKEN_CHARACTERS_MAX = 32 << 10
+CLOCK_SKEW_S = 30
+"""A token is accepted this long before its `nbf`, since the issuer's clock may be ahead."""
+
+_NOT_A_JWT = "the token is not a valid JWT"
+_TIME_S_MAX = 1 << 63
+
+
+class TokenVerifier:
+    """Checks the tokens of one issuer."""
+
+    def __init__(self, jwks: JwksCache, issuer: str, audiences: Sequence[str], claim: str) -> None:
+        """A token must have one of `audiences`. `claim` holds the name of its holder."""
+        self.jwks = jwks
+        self._issuer = issuer
+        self._audiences = audiences
+        self._claim = claim
+
+    async def verify(self, token: str, now_s: float) -> ExternalIdentity:
+        """Return the identity in a token. The caller must check whether it has expired.
+
+        Raises:
+            LoginError: The token is invalid.
+            UnavailableError: Its key is unknown, and the JWKS cannot be loaded.
+        """
+        key_id, algorithm = _read_header(token)
+        claims = self._decode(token, key_id, algorithm)
+        if claims is None and (key_id is None or all(e.id != key_id for e in self.jwks.keys)):
+            await self.jwks.reload()
+            claims = self._decode(token, key_id, algorithm)
+        if claims is None:
+            raise LoginError("the token is not signed by a key in the issuer's JWKS")
+        if "nbf" in claims and _time(claims, "nbf") > now_s + CLOCK_SKEW_S:
+            raise LoginError("the token is not valid yet: check the clocks")
+        if not isinstance(name := claims.get(self._claim), str) or not name:
+            raise LoginError(f"the token has no name in its claim {self._claim!r}")
+        return ExternalIdentity((name,), _time(claims, "exp"))
+
+    def _decode(self, token: str, key_id: object, algorithm: str) -> Mapping[str, object] | None:
+        """Return the claims, or None if no known key has signed them."""
+        for key in self.jwks.keys:
+            if key_id not in (None, key.id) or algorithm not in key.algorithms:
+                continue
+            try:
+                return jwt.decode(
+                    token,
+                    key.jwk.key,
+                    key.algorithms,
+                    # PyJWT would read the system's clock.
+                    options={"verify_exp": False, "verify_nbf": False, "verify_iat": False},
+                    audience=self._audiences,
+                    issuer=self._issuer,
+                )
+            except jwt.InvalidSignatureError:
+                continue
+            except jwt.MissingRequiredClaimError as error:
+                raise LoginError(f"the token lacks the claim {error.claim!r}") from None
+            except jwt.InvalidIssuerError:
+                raise LoginError(f"the token's issuer is not {self._issuer}") from None
+            except jwt.InvalidAudienceError:
+                expected = " or ".join(self._audiences)
+                raise LoginError(f"the token's audience is not {expected}") from None
+            except (jwt.PyJWTError, RecursionError):
+                raise LoginError(_NOT_A_JWT) from None
+        return None
+
+
+def _read_header(token: str) -> tuple[object, str]:
+    """Return the key id and the algorithm that a token names."""
+    if len(token) > TOKEN_CHARACTERS_MAX:
+        raise LoginError(f"the token has more than {TOKEN_CHARACTERS_MAX:,} characters")
+    try:
+        header = jwt.get_unverified_header(token)
+    except (jwt.PyJWTError, RecursionError):
+        raise LoginError(_NOT_A_JWT) from None
+    if header.get("alg") not in ALGORITHMS:
+        raise LoginError(f"the token must be signed with one of {', '.join(ALGORITHMS)}")
+    return header.get("kid"), header["alg"]
+
+
+def _time(claims: Mapping[str, object], name: str) -> float:
+    value = claims.get(name)
+    # The comparison also excludes NaN and infinity, which Python's JSON parser accepts.
+    if isinstance(value, int | float) and abs(value) < _TIME_S_MAX:
+        return value
+    raise LoginError(f"the token has no Unix time in its claim {name!r}")
