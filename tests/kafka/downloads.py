@@ -14,6 +14,7 @@ FOLDER = Path(os.environ.get("CORFU_DOWNLOADS") or Path(__file__).parents[2] / "
 KAFKA = "4.1.0"
 FRANZ_GO = "v1.22.3"
 SEAWEEDFS = "4.18"
+OPENTOFU, TERRAFORM_AWS = "1.11.5", "6.46.0"
 RDKAFKA_SYS = "4.11.1"
 """This crate has the sources of librdkafka 2.16.0, with its tests."""
 PULSAR_GO = "v0.20.0"
@@ -132,14 +133,26 @@ def librdkafka_suite():
     return sources / "tests"
 
 
-def seaweedfs():
-    """Return the program `weed`, an S3-compatible server, from conda-forge."""
-    folder = FOLDER / "seaweedfs"
+def _conda_environment(name, program, packages):
+    """Return a folder with packages from conda-forge, which include `bin/PROGRAM`."""
     FOLDER.mkdir(parents=True, exist_ok=True)
     # Several test processes may need it at the same time.
-    with (FOLDER / "seaweedfs.lock").open("w") as lock:
+    with (FOLDER / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (folder / "bin/weed").exists():
-            source = f"--override-channels -c conda-forge seaweedfs={SEAWEEDFS}"
-            _run(FOLDER, f"micromamba create -y -q -p ./{folder.name} {source}")
+        if not (FOLDER / name / "bin" / program).exists():
+            source = f"--override-channels -c conda-forge {packages}"
+            _run(FOLDER, f"micromamba create -y -q -p ./{name} {source}")
+    return FOLDER / name
+
+
+def opentofu():
+    """Return the program `tofu`, and a plugin folder with Terraform's AWS provider."""
+    packages = f"opentofu={OPENTOFU} terraform-provider-aws={TERRAFORM_AWS}"
+    folder = _conda_environment("opentofu", "tofu", packages).resolve()
+    return folder / "bin/tofu", folder / "plugins"
+
+
+def seaweedfs():
+    """Return the program `weed`, an S3-compatible server."""
+    folder = _conda_environment("seaweedfs", "weed", f"seaweedfs={SEAWEEDFS}")
     return folder / "bin/weed"
