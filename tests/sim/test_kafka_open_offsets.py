@@ -14,7 +14,8 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import open_offsets, replay
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.recovery import BrokerSettings, RecoveringReplayer
-from corfu.gateway.kafka.state.commands import ConfigureBroker, DeleteRecords, apply_entry
+from corfu.gateway.kafka.broker.topics import add_partitions, create_topic, delete_topic
+from corfu.gateway.kafka.state.commands import DeleteRecords, SkipCopies, apply_entry
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.kafka import canonical_bytes
@@ -237,8 +238,23 @@ async def test_end_offset_includes_a_completed_append_that_replay_has_passed(hel
 
 
 @held_test()
+async def test_changes_of_other_topics_pass_the_open_offset(held):
+    broker = held.broker
+    await held.log.table("rows").put("key", b"value")
+    topic = await create_topic(broker, "new", 1, {})
+    await add_partitions(broker, topic, 2)
+    await delete_topic(broker, topic)
+    await held.produce_other()
+    assert broker.state.topic("rows").is_read_only
+    assert held.replayer.deferred.open
+    held.release()
+    await broker.catch_up()
+    await check_is_prefix(held.log, held.first, broker.state)
+
+
+@held_test()
 async def test_barrier_waits_for_the_open_offset(held):
-    written = asyncio.ensure_future(held.broker.write(ConfigureBroker("", {"a": "b"}, False)))
+    written = asyncio.ensure_future(held.broker.write(SkipCopies(())))
     await asyncio.sleep(0.1)
     assert not written.done()
     held.release()

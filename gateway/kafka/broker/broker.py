@@ -68,6 +68,7 @@ from corfu.gateway.kafka.state.levels import UPGRADE_ADVICE, member_label
 from corfu.gateway.kafka.state.listeners import Listener, default_listener_name
 from corfu.gateway.kafka.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
+from corfu.gateway.kafka.state.topic_changes import is_topic_change
 from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, State
 
@@ -471,8 +472,11 @@ class Broker:
                 await self._has_commands.wait()
             commands = [queue.popleft()]
             bytes_left = self.settings.part_bytes - len(commands[0].record)
+            # Together with other commands, a change of topics would wait for all open offsets.
+            changes_topics = is_topic_change(commands[0].record)
             while (
                 queue
+                and is_topic_change(queue[0].record) == changes_topics
                 and len(commands) < _COMMANDS_PER_ENTRY_MAX
                 and (bytes_left := bytes_left - len(queue[0].record)) >= 0
             ):

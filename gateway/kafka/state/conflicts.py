@@ -2,7 +2,8 @@
 
 Two operations commute if they have no resource in common. The remaining fields of the state are
 either changed commutatively (`work`, `highest`), or changed only by operations that are never
-deferred (`writers`, `usage`), or changed only by *barriers*, which wait for all earlier entries.
+deferred (`writers`, `usage`, configs), or changed only by *barriers*. A barrier waits for all
+earlier entries, unless `topic_changes.py` shows that it commutes with them.
 
 Reordering can change the insertion order of the dicts in `KafkaGroups` and `Transactions`, so no
 command may depend on that order. This module does no I/O.
@@ -20,7 +21,9 @@ from .commands import (
     AddToTransaction,
     AddTransactionOffsets,
     AllocateProducerId,
+    ConfigureBroker,
     ConfigureGroup,
+    ConfigureTopic,
     CreateIndexPage,
     DeleteRecords,
     EndTransaction,
@@ -57,7 +60,7 @@ ENDS_TRANSACTION = EndTransaction, ExpireTransaction, InitTransactionalId
 
 _OF_PARTITION = CreateIndexPage, DeleteRecords, SkipRefusedBatch
 _OF_GROUP = UpdateGroup, ConfigureGroup
-_INDEPENDENT = AllocateProducerId, RecordUsage
+_INDEPENDENT = AllocateProducerId, RecordUsage, ConfigureTopic, ConfigureBroker
 _ADDS_TO_TRANSACTION = AddToTransaction, AddTransactionOffsets
 _REORDERABLE = {*_OF_PARTITION, *_OF_GROUP, *_INDEPENDENT, *_ADDS_TO_TRANSACTION, *ENDS_TRANSACTION}
 """Every other command is a barrier."""
@@ -69,7 +72,7 @@ def has_commands(state: GatewayState, parsed: ParsedEntry) -> bool:
 
 
 def is_barrier(state: GatewayState, parsed: ParsedEntry) -> bool:
-    """Return True if an entry can be applied only after all earlier ones."""
+    """Return True if an entry's operations have no resources, and so cannot be deferred."""
     if has_commands(state, parsed):
         return not _REORDERABLE.issuperset(map(command_type_of, parsed.value.records))
     # A deferred command may be about to assign an unknown producer id to any transactional id.

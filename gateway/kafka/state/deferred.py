@@ -19,6 +19,7 @@ from corfu.types import Offset, StreamId
 from .commands import (
     AppliedEntry,
     GatewayCommand,
+    NativeRecords,
     Operation,
     apply_entry,
     apply_operation,
@@ -35,6 +36,8 @@ from .conflicts import (
 )
 from .model import GatewayState, ParsedEntry
 from .partitions import ApplyContext
+from .topic_changes import TOPIC_CHANGES, affected_streams
+from .topics import stream_of
 
 OPEN_OFFSETS_MAX = 1024
 DEFERRED_BYTES_MAX = 64 << 20
@@ -51,6 +54,8 @@ class PassedOffset(Struct, eq=False):
 
     offset: Offset
     resources: set[Resource]
+    without_topic: set[StreamId]
+    """Its streams that had no topic yet. A later command may name them while it is open."""
     parsed: ParsedEntry | None = None
 
 
@@ -122,14 +127,40 @@ class DeferredEntries:
 
     def pass_open(self, offset: Offset, streams: Collection[StreamId]) -> None:
         """Pass the next offset, for which `can_pass` is true."""
-        self.open[offset] = PassedOffset(offset, stream_resources(self._state, streams))
+        state = self._state
+        without_topic = {each for each in streams if each not in state.generations}
+        self.open[offset] = PassedOffset(offset, stream_resources(state, streams), without_topic)
         self._enqueue(self.open[offset])
-        self._state.at = Offset(offset + 1)
+        state.at = Offset(offset + 1)
 
     def blocks(self, parsed: ParsedEntry) -> bool:
         """Return True if the next entry must wait for deferred ones before `apply` is called."""
-        is_full = self._bytes >= DEFERRED_BYTES_MAX
-        return bool(self.by_offset) and (is_full or is_barrier(self._state, parsed))
+        if not self.by_offset:
+            return False
+        if self._bytes >= DEFERRED_BYTES_MAX:
+            return True
+        return is_barrier(self._state, parsed) and not self._is_commuting_topic_change(parsed)
+
+    def _is_commuting_topic_change(self, parsed: ParsedEntry) -> bool:
+        state, queues = self._state, self._queues
+        # An operation on an unknown topic is ready without being in a queue.
+        if self.ready or not has_commands(state, parsed):
+            return False
+        # Transactions, and the commits behind them, may refer to any topic.
+        if any(kind in (ResourceKind.GROUP, ResourceKind.TRANSACTIONAL_ID) for kind, _ in queues):
+            return False
+        # Naming a stream frees a place among the unnamed topics.
+        if not state.has_room_for_unnamed(len(queues)):
+            return False
+        if (affected := affected_streams(state, parsed.value.records)) is None:
+            return False
+        if any((ResourceKind.STREAM, stream) in queues for stream in affected.changed):
+            return False
+        return all(
+            isinstance(each, PassedOffset) or isinstance(each.operation, NativeRecords)
+            for stream in affected.named
+            for each in queues.get((ResourceKind.STREAM, stream), ())
+        )
 
     def apply(self, parsed: ParsedEntry) -> AppliedEntry:
         """Apply the next entry, except for the operations that conflict with unapplied ones."""
@@ -143,13 +174,18 @@ class DeferredEntries:
     def resolve(self, parsed: ParsedEntry) -> AppliedEntry | None:
         """Replace an open offset with the operations of its entry, all of them deferred.
 
-        Returns None if the entry uses resources outside its token's streams. No correct client
-        writes such an entry, and the state may then differ from that of replay in log order.
+        Returns None if the entry uses resources outside its token's streams, or a topic that was
+        created later. No correct client writes such an entry, and the state may then differ from
+        that of replay in log order.
         """
         state, offset = self._state, parsed.value.offset
         if has_commands(state, parsed) or is_barrier(state, parsed):
             return None
         opened = self.open[offset]
+        for label in parsed.batches:
+            is_in_token = (ResourceKind.STREAM, stream_of(label.generation)) in opened.resources
+            if not is_in_token or label.generation in opened.without_topic:
+                return None
         operations = [
             DeferredOperation(offset, resources_of(state, operation), parsed, operation, at)
             for operation, at in operations_of(parsed)
@@ -188,6 +224,8 @@ class DeferredEntries:
     def _defer_if_conflicting(
         self, parsed: ParsedEntry, operation: Operation, at: ApplyContext
     ) -> DeferredOperation | None:
+        if isinstance(operation, TOPIC_CHANGES):
+            return None
         resources = resources_of(self._state, operation)
         if self._queues.keys().isdisjoint(resources):
             return None

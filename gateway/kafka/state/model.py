@@ -356,7 +356,11 @@ class GatewayState(Struct, kw_only=True, dict=True):
         """Return True if a native record of this stream would create an unnamed topic."""
         if stream in self.generations or stream in self.unnamed:
             return False
-        return self.is_new(stream) and len(self.unnamed) < STREAMS_MAX
+        return self.is_new(stream) and self.has_room_for_unnamed(1)
+
+    def has_room_for_unnamed(self, count: int) -> bool:
+        """Return True if this many more unnamed topics stay within their limit."""
+        return len(self.unnamed) + count <= STREAMS_MAX
 
     def native_topic(self, stream: StreamId) -> Topic | None:
         """Return the topic for a stream's native records, or None if it was deleted.

@@ -87,6 +87,8 @@ def random_command(state, rng):
         c.DeleteRecords(*key, rng.choice((-1, partition.end))),
         c.SkipRefusedBatch(*key, 7, 0, 0, 1),
         c.AllocateProducerId(),
+        c.ConfigureTopic(key[0], {"x": str(state.at)}, False),
+        c.DeleteRecords(rng.choice((20, 21, 22)), 0, -1),
         c.InitTransactionalId(name, 20),
         c.ExpireTransaction(name),
         *[c.AddToTransaction(name, by, ((topic, key[1]),), (group,) * rng.randrange(2))] * 2,
@@ -96,8 +98,25 @@ def random_command(state, rng):
     return rng.choice(rare if rng.random() < 0.06 else frequent)
 
 
+def random_topic_change(state, rng):
+    name, native = rng.choice([*TOPICS]), rng.choice((20, 21, 22))
+    generation = rng.choice([*state.topics, native])
+    create = c.CreateTopic(name, state.next_generation(TOPICS[name]), 2)
+    return rng.choice([
+        create,
+        c.CreateTopicIfCurrent(create, state.at),
+        c.CreateTopic(rng.choice("mnt"), native, rng.choice((2, 4))),
+        c.CreateReadOnlyTopic(rng.choice("mn"), native),
+        c.DeleteTopic(generation),
+        c.CreatePartitions(generation, rng.randrange(3, 9)),
+        c.BeginStreamRemoval((*state.deleted.waiting,)),
+        c.EndStreamRemoval((*state.deleted.removing,), ()),
+    ])  # fmt: skip
+
+
 def random_batch(state, rng):
-    key = state.names.get(rng.choice([*TOPICS]), TOPIC), rng.randrange(2)
+    name = rng.choice([*TOPICS])
+    key = state.names.get(name, state.next_generation(TOPICS[name])), rng.randrange(2)
     producer, epoch, flags, origin = rng.choice((-1, 7)), 0, 0, 0
     transactions = state.transactions
     if transactions.uncopied and rng.random() < 0.5:
@@ -114,7 +133,7 @@ def random_batch(state, rng):
     return BatchLabel(stream, 0, topic, *key, fence, 1, 1, 0, *producing)
 
 
-def random_entry(state, rng):
+def random_entry(state, rng, topic_share):
     kind, some = rng.random(), range(rng.choice((1, 1, 2, 3)))
     records = [b"x" for _ in some]
     if kind < 0.3:
@@ -123,7 +142,8 @@ def random_entry(state, rng):
         headers = encode_batch_headers([random_batch(state, rng) for _ in some])
     else:
         slot = rng.choice((None, None, None, 0))
-        records = [c.encode_command(random_command(state, rng), slot) for _ in some]
+        draw = random_topic_change if rng.random() < topic_share else random_command
+        records = [c.encode_command(draw(state, rng), slot) for _ in some]
         serial = c.SERIAL.pack(rng.randrange(2), state.at if rng.random() < 0.95 else 0)
         headers = encode_headers([Label(NOTES, key=serial) for _ in some])
     return encode_entry(records, 1000 * state.at, headers)
@@ -135,7 +155,7 @@ def ordered_replay(seed):
     rng, state = random.Random(seed), first_state()
     log, results, states = [], {}, {}
     for _ in range(50):
-        entry = random_entry(state, rng)
+        entry = random_entry(state, rng, topic_share=0.5 * (seed % 2))
         is_junk = rng.random() < 0.05
         value = Value(state.at, State.DATA) if is_junk else data_value(state.at, entry, CODEC)
         log.append((value, streams_in(entry).streams | {*rng.sample(STREAMS, rng.randrange(2))}))
@@ -146,6 +166,8 @@ def ordered_replay(seed):
 
 def check_seed(seed):
     """Replay a log with random open offsets. Return how many entries overtook an earlier one."""
+    # The fixture restores the limit.
+    model.STREAMS_MAX = 20 if seed % 4 == 1 else 2
     log, expected, states = ordered_replay(seed)
     rng, state = random.Random(-seed), first_state()
     entries, held, results, copies = DeferredEntries(state), [], {}, []
@@ -231,6 +253,8 @@ BUGS = {
     "late-batches-reversed": (DeferredEntries, "_replace", "reversed(operations)", "operations"),
     "first-in-one-queue": (DeferredEntries, "_replace", "= all(", "= not each.resources or any("),
     "late-entry-adds-no-work": (DeferredEntries, "resolve", "state.add_work(parsed)", "pass"),
+    "topic-change-overtakes-records": (
+        DeferredEntries, "_is_commuting_topic_change", "in affected.changed", "in ()"),
 }  # fmt: skip
 
 
@@ -239,7 +263,7 @@ BUGS = {
 def test_planted_bug_is_found(name):
     holder, function, *change = BUGS[name]
     with plant([edit(holder, function, change)]), pytest.raises((AssertionError, KeyError)):
-        list(map(check_seed, range(500)))
+        list(map(check_seed, range(2000)))
 
 
 def parsed_batch(state, offset):
@@ -261,3 +285,70 @@ def test_open_offsets_and_deferred_bytes_are_limited(monkeypatch):
     assert not entries.blocks(parsed_batch(state, state.at))
     entries.apply(parsed_batch(state, state.at))
     assert entries.blocks(parsed_batch(state, state.at))
+
+
+def parsed_records(state, stream, *records):
+    entry = encode_entry(records, 1, encode_headers([Label(stream)] * len(records)))
+    return state.parse_entry(data_value(state.at, entry, CODEC), CODEC)
+
+
+@pytest.fixture
+def held_native_stream(monkeypatch):
+    """A state in which the unnamed stream 20 has a record, and then an open offset."""
+    monkeypatch.setattr(model, "STREAMS_MAX", 20)
+    entries = DeferredEntries(state := first_state())
+    entries.apply(parsed_records(state, 20, b"x"))
+    entries.pass_open(state.at, [20])
+    return state, entries
+
+
+@pytest.mark.parametrize(
+    ("command", "waits"),
+    [
+        (c.CreateReadOnlyTopic("table", 21), False),
+        (c.CreateTopic("slow", 20, 4), False),
+        (c.DeleteTopic(TOPIC), False),
+        (c.CreatePartitions(TOPIC, 9), False),
+        (c.ConfigureTopic(20, {}, True), False),
+        (c.DeleteTopic(20), True),
+        (c.CreatePartitions(20, 9), True),
+    ],
+)
+def test_topic_change_waits_only_for_writers_of_its_topic(held_native_stream, command, waits):
+    state, entries = held_native_stream
+    assert entries.blocks(parsed_records(state, NOTES, c.encode_command(command))) == waits
+
+
+def test_batch_for_a_topic_that_was_named_after_its_offset_is_not_resolved(held_native_stream):
+    state, entries = held_native_stream
+    offset = state.at - 1
+    entries.apply(parsed_records(state, NOTES, c.encode_command(c.CreateTopic("slow", 20, 4))))
+    label = BatchLabel(20, 0, 20, 20, 0, state.fences[0], 1, 1, 0, -1, 0, 0, 0, 0)
+    entry = encode_entry([b"x"], 1, encode_batch_headers([label]))
+    assert entries.resolve(state.parse_entry(data_value(offset, entry, CODEC), CODEC)) is None
+
+
+def test_topic_is_not_created_before_a_deferred_transaction_that_names_it(held_native_stream):
+    state, entries = held_native_stream
+    entries.pass_open(state.at, [TOPICS["t"]])
+    by = state.transactions.transactors["a"].identity
+    create = c.encode_command(c.CreateTopic("new", TOPIC + 5, 2))
+    assert not entries.blocks(parsed_records(state, NOTES, create))
+    add = c.AddToTransaction("a", by, (("t", 0), ("new", 0)))
+    for command in (add, c.EndTransaction("a", by, True, False)):
+        entries.apply(parsed_records(state, NOTES, c.encode_command(command)))
+    assert entries.blocks(parsed_records(state, NOTES, create))
+
+
+def test_topic_with_an_open_offset_is_not_replaced_early(held_native_stream):
+    state, entries = held_native_stream
+    entries.pass_open(state.at, [TOPICS["t"]])
+    replace = c.encode_command(c.CreateTopic("t", TOPIC + 5, 2))
+    assert entries.blocks(parsed_records(state, NOTES, replace))
+
+
+def test_stream_is_not_named_early_if_an_open_offset_could_take_its_place(held_native_stream):
+    state, entries = held_native_stream
+    model.STREAMS_MAX = 1
+    entries.pass_open(state.at, [21])
+    assert entries.blocks(parsed_records(state, NOTES, c.encode_command(c.CreateTopic("n", 20, 4))))
