@@ -147,6 +147,8 @@ class LogClient(Log):
             here=here,
         )
         super().__init__(internals, client_id)
+        self.has_admin_key = role >= Role.ADMIN
+        """Whether the client has an admin's key or needs none, exposed for gateways."""
         self._session_runner = session_runner
         fast_path = appender.fast_path
         self._client = None if fast_path is None or role is Role.READER else fast_path.client

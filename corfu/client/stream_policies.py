@@ -14,6 +14,8 @@ async def set_policy(
     """Give a stream its own policy. The default policy returns it to the log's retention."""
     old = await archive.state_of(stream, deadline)
     owner = PolicyOwner.NOBODY if policy == StreamPolicy() else PolicyOwner.ADMIN
+    if owner is PolicyOwner.NOBODY and old.owner is PolicyOwner.GATEWAY:
+        owner = old.owner
     if owner is PolicyOwner.NOBODY and old.owner is not owner and archive.is_topic(stream):
         raise UsageError(
             "the stream is a Kafka topic, whose configs may ask to keep more than the log does: "
@@ -24,8 +26,8 @@ async def set_policy(
 
 async def set_gateway_policy(
     archive: ArchiveClient, old: StreamState, policy: StreamPolicy, deadline: float
-) -> None:
-    """Replace a stream's policy on behalf of a Kinesis or Pulsar client.
+) -> StreamState:
+    """Replace a stream's policy on behalf of a Kinesis or Pulsar client. Return its new state.
 
     The gateway mark suffices for a time limit on a stream with `PolicyOwner.GATEWAY`. Any other
     change needs an admin's key.
@@ -34,7 +36,7 @@ async def set_gateway_policy(
     is_time_limit = policy == StreamPolicy(policy.inherits, policy.time_s)
     as_admin = old.owner is not PolicyOwner.GATEWAY or not is_time_limit
     change = StreamChange(old.stream, old.version, owner, policy)
-    await archive.change_stream(change, deadline, as_admin=as_admin)
+    return await archive.change_stream(change, deadline, as_admin=as_admin)
 
 
 async def store_deletion(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import abc
-from contextlib import AbstractAsyncContextManager, nullcontext
 
 from corfu.keys import KeyName, Role, role_of
 from corfu.rights import Operation, ResourceType
@@ -44,12 +43,6 @@ class GatewayCaller(abc.ABC):
     def partitions_max(self) -> int | None:
         """The limit on the partitions or open shards of all streams that the client may create."""
         return None if self.principal is None else self.principal.quotas.partitions
-
-    def adding_partitions(self) -> AbstractAsyncContextManager[None]:
-        """Return a lock that keeps concurrent requests from together exceeding `partitions_max`."""
-        if self.principal is None or self.partitions_max is None:
-            return nullcontext()
-        return self.principal.creation_lock
 
     def allows(self, operation: Operation, stream: str) -> bool:
         """Return True if the client may perform an operation on a stream."""

@@ -20,7 +20,7 @@ from corfu.messages import GuardedInfo
 from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error
 from corfu.stream_records import StreamRecord
-from corfu.table_reader import TableReader
+from corfu.table_reader import Rows, TableReader
 from corfu.types import Offset
 
 from .errors import ErrorType, KinesisError
@@ -46,6 +46,7 @@ class StreamCatalog:
         self._log = log
         self._on_lost: OnLost = on_lost
         self._rows: dict[str, tuple[Offset, StreamRow | None]] = {}
+        self._stored: Rows = {}
         self._own_offsets: set[Offset] = set()
         self._reading: asyncio.Task[None] | None = None
 
@@ -69,6 +70,7 @@ class StreamCatalog:
         name, offset = (record.key or b"").decode(errors="replace"), record.position.offset
         if name not in self._rows or self._rows[name][0] < offset:
             self._rows[name] = offset, decode_row(record.data or b"", offset)
+            self._stored[record.key or b""] = record.data or b""
 
     def on_applied(self, start: Offset, end: Offset) -> None:
         """Record that another reader has applied all the table's records in `[start, end)`."""
@@ -89,6 +91,11 @@ class StreamCatalog:
         await self.reach(tail, deadline)
         self.confirmed_at = max(self.confirmed_at, began)
         return tail
+
+    async def read_stored(self, deadline: float) -> Rows:
+        """Catch up, and return the rows as they are stored."""
+        await self.catch_up(deadline)
+        return self._stored
 
     async def changed_streams(self) -> AsyncGenerator[str, None]:
         """Yield the stream's name for each row from `offset` on. Raises a scan's errors."""

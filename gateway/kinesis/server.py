@@ -56,9 +56,7 @@ async def _run(process: GatewayProcess, options: KinesisOptions, http: HttpServe
         authenticator = None if options.role is None else Authenticator(log)
         if authenticator is not None:
             await authenticator.check_mark()
-        service = await KinesisService.open(
-            log, wall_ms, sets_policies=options.role in (None, Role.ADMIN), on_lost=options.on_lost
-        )
+        service = await KinesisService.open(log, wall_ms, on_lost=options.on_lost)
         loss = "streams may lose their shards, tags and consumers"
         await load_at_start(
             log, lambda: service.catalog.catch_up(log.internals.deadline(None)), TABLE, loss

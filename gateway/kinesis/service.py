@@ -9,9 +9,11 @@ from typing import NamedTuple, Self
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnknownStreamError
+from corfu.gateway.core.catalog_entries import Interface
+from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.guarded import open_guarded
-from corfu.messages import GuardedKind, NamedStream, StreamState, name_problem
+from corfu.messages import GuardedKind, NamedStream, StreamPolicy, name_problem
 from corfu.places import OnLost
 from corfu.types import Offset
 
@@ -19,8 +21,10 @@ from .catalog import StreamCatalog
 from .chunks import ChunkCache
 from .errors import KinesisError, not_found
 from .followers import StreamFollowers
-from .rows import DEFAULT_ROW, TABLE, StreamRow
+from .rows import DEFAULT_ROW, RETENTION_HOURS_MIN, TABLE, StreamRow
 from .shards import ShardMap
+
+HOUR_S = 3600
 
 _MAINTENANCE_S = 5.0
 _READS_MAX = 16
@@ -45,21 +49,14 @@ class KinesisService:
     Attributes:
         log: A client that allows large appends.
         wall_ms: Returns the Unix time in milliseconds.
-        sets_policies: Whether the client's key may set the policy of any stream, as an admin's can.
+        registry: Decides the ownership, retention and deletion of streams.
         counts: Totals since the start, for metrics.
     """
 
-    def __init__(
-        self,
-        log: LogClient,
-        catalog: StreamCatalog,
-        wall_ms: Callable[[], int],
-        *,
-        sets_policies: bool,
-    ) -> None:
+    def __init__(self, log: LogClient, catalog: StreamCatalog, wall_ms: Callable[[], int]) -> None:
         self.log = log
         self.wall_ms = wall_ms
-        self.sets_policies = sets_policies
+        self.registry = StreamRegistry(log, Interface.KINESIS, catalog.read_stored)
         self.catalog = catalog
         self.cache = ChunkCache(log, catalog)
         self.followers = StreamFollowers(log, catalog, self.cache)
@@ -69,22 +66,17 @@ class KinesisService:
 
     @classmethod
     async def open(
-        cls,
-        log: LogClient,
-        wall_ms: Callable[[], int],
-        *,
-        sets_policies: bool,
-        on_lost: OnLost = "raise",
+        cls, log: LogClient, wall_ms: Callable[[], int], *, on_lost: OnLost = "raise"
     ) -> Self:
         """Create the table if necessary. The caller loads it, with `catalog.catch_up`."""
         table = await open_guarded(
             log.internals.backend, TABLE, GuardedKind.TABLE, log.internals.deadline(None)
         )
-        return cls(log, StreamCatalog(log, table, on_lost), wall_ms, sets_policies=sets_policies)
+        return cls(log, StreamCatalog(log, table, on_lost), wall_ms)
 
     async def run(self) -> None:
         """Maintain the cache, the catalog and the followers, until cancelled."""
-        await run_until_first(self._maintain(), self.cache.followers.run())
+        await run_until_first(self._maintain(), self.registry.run(), self.cache.followers.run())
 
     async def _maintain(self) -> None:
         """Free old chunks, and keep the catalog near the tail so that requests read little."""
@@ -140,20 +132,14 @@ class KinesisService:
             return None
         return NamedStream(name, id_)
 
-    async def create_managed(self, name: str, deadline: float) -> None:
-        """With the archive, create a missing stream so that a marked key can set its policy."""
-        if await self.log.archive.is_on(fresh=False):
-            await self.log.archive.create_gateway_stream(name, deadline)
-
-    async def policy_state(self, stream: NamedStream, deadline: float) -> StreamState | None:
-        """Return a stream's policy and start in the archive; None if the archive is off."""
-        if not await self.log.archive.is_on(fresh=False):
-            return None
-        return await self.log.archive.state_of(stream.id, deadline)
+    async def create_in_log(self, name: str, deadline: float) -> NamedStream:
+        """Create the stream of a new row. An owned one gets the default period, if possible."""
+        policy = StreamPolicy(inherits=False, time_s=RETENTION_HOURS_MIN * HOUR_S)
+        return NamedStream(name, await self.registry.create_stream(name, policy, deadline))
 
     async def trim_horizon(self, stream: KinesisStream, deadline: float) -> Offset:
         """Return the offset below which a stream has no records."""
-        state = await self.policy_state(stream.in_log, deadline)
+        state = await self.registry.policy_state(stream.in_log.id, deadline)
         trim_mark = self.log.internals.backend.known.trim_mark
         return max(stream.row.start, trim_mark, Offset(0) if state is None else state.start)
 
@@ -173,9 +159,7 @@ class KinesisService:
         found = await self.find_in_log(name, deadline)
         if found is None and row is not None and row.is_managed:
             # CreateStream writes the row first, and its gateway may have failed after that.
-            await self.create_managed(name, deadline)
-            (id_,) = await self.log.internals.backend.stream_ids((name,), deadline, create=True)
-            found = NamedStream(name, id_)
+            found = await self.create_in_log(name, deadline)
         if found is None:
             raise missing_stream(name)
         return KinesisStream(found, row or DEFAULT_ROW)

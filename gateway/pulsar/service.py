@@ -158,13 +158,14 @@ class PulsarService:
         """
         async with self._lock(name):
             topic = self._topics.get(name.stream)
-            if topic is not None and topic.is_open and topic.name == name.base:
+            if topic and topic.is_open and (topic.name == name.base or not topic.row.is_managed):
                 self._idle_rounds.pop(name.stream, None)
                 return topic
             await self._require_ownership(name)
             found = await self.find(name)
             await self._unload(name.stream, "it is being loaded again")
-            topic = await self._load(name.base, found)
+            listed = None if found.is_managed else found.topic_name(name.stream)
+            topic = await self._load(listed or name.base, found)
             if not self.ownership.holds(name.stream, needs_lease=False):
                 raise not_ready(f"{name} has moved to another gateway")
             self._topics[name.stream] = topic
@@ -204,7 +205,9 @@ class PulsarService:
                 topic.check_open()
                 await self.subscriptions(topic).add_partitions(partitions, store)
 
-    async def delete_topic(self, name: TopicName, *, force: bool = False) -> None:
+    async def delete_topic(
+        self, name: TopicName, *, force: bool = False, is_admin: bool = False
+    ) -> None:
         """Delete a topic with its subscriptions and schemas. This gateway must be its owner.
 
         Raises PulsarError with the code CONSUMER_BUSY if it has clients, unless `force` is set.
@@ -218,8 +221,9 @@ class PulsarService:
             await self._unload(name.stream, "it is being deleted")
             fence = await self._take_fence(name, found)
             # The row goes last: once it is written, the name may belong to a new topic.
-            if found.is_managed:
-                await self.catalog.delete_records(name.stream, fence.offset)
+            registry, deadline = self.catalog.registry, self.log.internals.deadline(None)
+            actor = registry.actor(is_admin=is_admin)
+            await registry.delete_records(name.stream, actor, fence.offset, deadline)
             await self.schemas.delete(name.stream, restart_numbers=True)
             await self.catalog.change_fenced(
                 name.stream, fence.number, lambda row: deleted_row(row, fence.offset)
@@ -268,7 +272,7 @@ class PulsarService:
 
     async def _load(self, name: TopicName, found: TopicRow) -> LoadedTopic:
         log, catalog = self.log, self.catalog
-        stream = await catalog.open_stream(name.stream)
+        stream = await catalog.open_stream(name, found)
         table_name, deadline = f"{PULSAR_PREFIX}state.{stream.id}", log.internals.deadline(None)
         table = await open_guarded(log.internals.backend, table_name, GuardedKind.TABLE, deadline)
         # The fence comes first: rows that are read before it may miss the last owner's last append.
@@ -303,6 +307,7 @@ class PulsarService:
         units = ReachabilityMonitor(self.log, membership, self._catch_up, lambda: catalog.offset)
         await run_until_first(
             units.run(),
+            catalog.registry.run(),
             self._watch_lease(),
             self._maintain_topics(),
             self.batches.run(),

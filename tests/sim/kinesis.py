@@ -255,9 +255,8 @@ class KinesisHost:
         authenticator = None if key is None else Authenticator(log)
         if authenticator is not None:
             await authenticator.check_mark()
-        options = {"sets_policies": key is None or key.role is Role.ADMIN, "on_lost": on_lost}
         service = await retry_until_available(
-            log, lambda: KinesisService.open(log, self.wall_ms, **options)
+            log, lambda: KinesisService.open(log, self.wall_ms, on_lost=on_lost)
         )
         await retry_until_available(
             log, lambda: service.catalog.catch_up(log.internals.deadline(None))

@@ -106,7 +106,8 @@ async def test_every_operation_checks_the_role_and_a_tenants_rules(scenario):
             assert error == (success if role >= needed else DENIED), (name, operation)
     assert await shop.error("ListShards", StreamName="missing") == DENIED
     assert (await shop("ListStreams"))["StreamNames"] == ["shop.orders.new"]
-    assert (await shop("DescribeLimits"))["OpenShardCount"] == 4
+    # The quota counts one for the deleted stream.
+    assert (await shop("DescribeLimits"))["OpenShardCount"] == 5
 
 
 @kinesis_test(keys="on")
@@ -206,7 +207,7 @@ async def test_marked_gateway_expires_and_deletes_records_of_its_own_streams(sce
     await site.log.stream("admins").retain(time=3600)
     longer = "IncreaseStreamRetentionPeriod"
     errors = [await client.error(longer, StreamName=n, RetentionPeriodHours=48) for n in names]
-    assert errors == [None, None, None, "InvalidArgumentException"]
+    assert errors == [None, "InvalidArgumentException"] * 2
     assert [(await site.state(n)).policy.time_s for n in names] == [0, 0, 48 * 3600, 3600]
 
     # Simulating a day would take too long, so this sends the gateway's message with 20 seconds.

@@ -188,7 +188,7 @@ async def test_retention_and_deletion_remove_only_records_of_streams_from_create
         await client.put(b"record", name=name)
     assert await policy("s") == StreamPolicy(inherits=False, time_s=24 * 3600)
     assert await set_retention(client, "Increase", 48) is None
-    assert await set_retention(client, "Increase", 48, "native") is None
+    assert await set_retention(client, "Increase", 48, "native") == INVALID
     assert ((await policy("s")).time_s, await policy("native")) == (48 * 3600, StreamPolicy())
     await log.stream("special").retain(forever=True)
     assert await set_retention(client, "Decrease", 24, "special") == INVALID

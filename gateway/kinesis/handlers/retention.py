@@ -1,29 +1,22 @@
-"""Retention periods, which are the policies of streams in the archive.
-
-Kinesis requests delete records only in a stream that CreateStream has created. For a marked key,
-the leader checks that the stream has `PolicyOwner.GATEWAY`. For any other stream, the period is
-stored in the row, and has no effect.
-"""
+"""Retention periods, which are the policies of streams. `core/ownership.py` has the rules."""
 
 from __future__ import annotations
 
+import math
+
 from msgspec.structs import replace
 
-from corfu.client.stream_policies import set_gateway_policy, store_deletion
-from corfu.errors import AccessError, UsageError
+from corfu.gateway.core.ownership import RetentionRight
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply
-from corfu.gateway.kinesis.errors import ErrorType, KinesisError, invalid_argument
+from corfu.gateway.kinesis.errors import invalid_argument
 from corfu.gateway.kinesis.requests import (
     DecreaseStreamRetentionPeriodInput,
     IncreaseStreamRetentionPeriodInput,
 )
 from corfu.gateway.kinesis.rows import RETENTION_HOURS_MAX, RETENTION_HOURS_MIN, StreamRow
-from corfu.gateway.kinesis.service import KinesisService, KinesisStream
-from corfu.messages import PolicyOwner, StreamPolicy, StreamState
+from corfu.gateway.kinesis.service import HOUR_S, KinesisService, KinesisStream
+from corfu.messages import StreamPolicy, StreamState
 from corfu.rights import Operation
-from corfu.types import Offset
-
-_HOUR_S = 3600
 
 
 async def increase_retention(
@@ -41,38 +34,9 @@ async def decrease_retention(
 
 
 async def retention_hours(service: KinesisService, stream: KinesisStream, deadline: float) -> int:
-    """Return the time limit of a stream's policy, rounded up; without one, the row's period."""
-    return _hours(stream, await service.policy_state(stream.in_log, deadline))
-
-
-async def start_retention(
-    service: KinesisService, name: str, row: StreamRow, deadline: float
-) -> None:
-    """With the archive, create a stream and give it the default period, unless it has a policy."""
-    await service.create_managed(name, deadline)
-    if (found := await service.find_in_log(name, deadline)) is None:
-        return
-    state = await service.policy_state(found, deadline)
-    if state and state.policy.inherits and _may_change(service, row, state):
-        await _store_policy(service, state, RETENTION_HOURS_MIN, deadline)
-
-
-async def delete_records(
-    service: KinesisService, stream: KinesisStream, end: Offset, deadline: float
-) -> None:
-    """Delete the records below `end` of a stream that is being deleted, if that is allowed."""
-    state = await service.policy_state(stream.in_log, deadline)
-    if state and _may_change(service, stream.row, state):
-        archive, as_admin = service.log.archive, state.owner is not PolicyOwner.GATEWAY
-        try:
-            await store_deletion(
-                archive, state.stream, end, deadline, hides=True, as_admin=as_admin
-            )
-        except AccessError:
-            raise
-        except UsageError as error:
-            # A native group reads the stream, or its policy has just changed.
-            raise KinesisError(ErrorType.IN_USE, str(error)) from error
+    """Return a stream's period, rounded up. Kinesis's maximum also stands for any longer one."""
+    state = await service.registry.policy_state(stream.in_log.id, deadline)
+    return _reported(await _exact_hours(service, stream.row, state, deadline))
 
 
 async def _change(
@@ -90,47 +54,39 @@ async def _change(
             f"{RETENTION_HOURS_MAX}"
         )
     stream, _ = await service.find(name, call.deadline)
-    state = await service.policy_state(stream.in_log, call.deadline)
-    old = _hours(stream, state)
-    if hours != old and (hours > old) != increases:
+    registry, actor = service.registry, service.registry.actor(is_admin=call.caller.is_admin)
+    ownership = await registry.ownership(name, call.deadline)
+    old = await _exact_hours(service, stream.row, ownership.state, call.deadline)
+    right = ownership.retention_right(actor)
+    is_satisfied = old >= hours if increases else old <= hours
+    if right is RetentionRight.NONE or (right is RetentionRight.MINIMUM and ownership.state):
+        # Terraform sends an increase after each CreateStream, whatever the stream reports.
+        asks_for_minimum = increases and stream.row.created_ms > 0
+        if not (is_satisfied and (hours == _reported(old) or asks_for_minimum)):
+            raise invalid_argument(str(ownership.retention_refusal(actor)))
+    elif is_satisfied and hours != _reported(old):
         other = "Decrease" if increases else "Increase"
         raise invalid_argument(
-            f"stream {name} retains {old} hours: use {other}StreamRetentionPeriod for {hours}"
+            f"stream {name} retains {_reported(old)} hours: use {other}StreamRetentionPeriod for "
+            f"{hours}"
         )
-    if state and _may_change(service, stream.row, state):
-        await _store_policy(service, state, hours, call.deadline)
-    elif state and not state.policy.inherits and (hours != old or not _is_period(state)):
-        # Success would promise a period that the policy does not keep.
-        raise invalid_argument(
-            f"stream {name} has a policy that this gateway may not change: use "
-            "`corfu retention set --stream`"
-        )
-    await service.update(stream, lambda row: replace(row, retention_hours=hours), call.deadline)
+    # An increase to the reported maximum must not shorten a longer retention.
+    elif not is_satisfied or hours == old:
+        if right is RetentionRight.ENFORCED:
+            policy = StreamPolicy(inherits=False, time_s=hours * HOUR_S)
+            await registry.set_policy(ownership, actor, policy, call.deadline)
+        await service.update(stream, lambda row: replace(row, retention_hours=hours), call.deadline)
     return {}
 
 
-def _hours(stream: KinesisStream, state: StreamState | None) -> int:
-    if state is None or state.policy.inherits:
-        return stream.row.retention_hours
-    return min(-(-state.policy.time_s // _HOUR_S) or RETENTION_HOURS_MAX, RETENTION_HOURS_MAX)
+async def _exact_hours(
+    service: KinesisService, row: StreamRow, state: StreamState | None, deadline: float
+) -> float:
+    """Return the time limit in force. Without the archive, an owned stream reports its minimum."""
+    if state is None and row.is_managed:
+        return row.retention_hours
+    return (await service.registry.limits(state, deadline)).time_s / HOUR_S or math.inf
 
 
-def _may_change(service: KinesisService, row: StreamRow, state: StreamState) -> bool:
-    """An admin's key also changes streams that are older than the archive, or have a time limit."""
-    is_allowed = state.owner is PolicyOwner.GATEWAY or (service.sets_policies and row.is_managed)
-    return is_allowed and _is_period(state)
-
-
-def _is_period(state: StreamState) -> bool:
-    """Return False for a policy that Kinesis cannot express, or that a Kafka topic decides."""
-    is_time_limit = state.policy == StreamPolicy(inherits=False, time_s=state.policy.time_s or -1)
-    if state.owner is PolicyOwner.ADMIN:
-        return is_time_limit
-    return state.owner in (PolicyOwner.NOBODY, PolicyOwner.GATEWAY)
-
-
-async def _store_policy(
-    service: KinesisService, old: StreamState, hours: int, deadline: float
-) -> None:
-    policy = StreamPolicy(inherits=False, time_s=hours * _HOUR_S)
-    await set_gateway_policy(service.log.archive, old, policy, deadline)
+def _reported(hours: float) -> int:
+    return math.ceil(min(hours, RETENTION_HOURS_MAX))

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from typing import assert_never
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.gateway.core.partition_quota import (
+    PartitionAllowance,
+    PartitionQuotaError,
+    partition_allowance,
+)
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply
 from corfu.gateway.kinesis.errors import ErrorType, KinesisError, invalid_argument
 from corfu.gateway.kinesis.positions import decode_token, encode_token, gap_number
@@ -158,21 +164,16 @@ async def update_shard_count(
     }
 
 
-def check_shard_quota(service: KinesisService, call: KinesisCall, name: str, count: int) -> None:
-    """Raise KinesisError if `count` open shards in a stream would exceed the caller's quota.
-
-    The quota covers all streams that the caller may create. A deleted one counts as one shard.
-    """
-    if (limit := call.caller.partitions_max) is None:
-        return
-    total = count + sum(
-        1 if row.is_deleted else row.open_shards
-        for other, row in service.catalog.rows().items()
-        if other != name and call.caller.allows(Operation.CREATE, other)
-    )
-    if total > limit:
-        text = f"this key's streams would have {total:,} shards, and its quota is {limit:,}"
-        raise KinesisError(ErrorType.LIMIT_EXCEEDED, text)
+@asynccontextmanager
+async def shard_allowance(
+    service: KinesisService, call: KinesisCall
+) -> AsyncIterator[PartitionAllowance]:
+    """Like `partition_allowance`, but with Kinesis's error for an exceeded quota."""
+    try:
+        async with partition_allowance(service.registry, call.caller.principal) as allowance:
+            yield allowance
+    except PartitionQuotaError as error:
+        raise KinesisError(ErrorType.LIMIT_EXCEEDED, str(error)) from error
 
 
 async def _reshard(
@@ -191,10 +192,10 @@ async def _reshard(
         before, resharding = row.open_shards, Resharding(row.shards, service.wall_ms())
         apply(resharding, row)
         new = replace(row, shards=resharding.result(horizon))
-        if new.open_shards > before:
-            check_shard_quota(service, call, stream.name, new.open_shards)
+        if new != row:
+            allowance.take(stream.name, new.open_shards)
         return new
 
-    async with call.caller.adding_partitions():
+    async with shard_allowance(service, call) as allowance:
         await service.update(stream, change, call.deadline)
     return stream.name, before

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.errors import LimitError
+from corfu.errors import AccessError, LimitError, UsageError
+from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply
 from corfu.gateway.kinesis.errors import ErrorType, KinesisError, invalid_argument
@@ -12,11 +13,11 @@ from corfu.gateway.kinesis.positions import decode_token, encode_token
 from corfu.gateway.kinesis.rows import DEFAULT_ROW, DEFAULT_SHARDS, StreamRow, with_tags
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.gateway.kinesis.shards import OPEN_SHARDS_MAX, THIS_ENTRY, uniform_shards
-from corfu.messages import STREAMS_MAX, NamedStream, name_problem
+from corfu.messages import STREAMS_MAX, name_problem
 from corfu.rights import Operation
 
-from .retention import delete_records, retention_hours, start_retention
-from .shards import check_shard_quota, describe_shard
+from .retention import retention_hours
+from .shards import describe_shard, shard_allowance
 
 _NAME_CHARACTERS_MAX = 128
 _PAGE_MAX = 100
@@ -32,34 +33,23 @@ async def create_stream(
     new = _first_row(request, service.wall_ms())
 
     async def create(old: StreamRow | None) -> StreamRow:
-        found = await service.find_in_log(name, deadline)
-        if old is None:
-            is_free = found is None or await _is_hidden(service, found, deadline)
-        else:
-            is_free = old.is_deleted or (found is None and not old.is_managed)
-        if not is_free:
+        found = await service.registry.ownership(name, deadline)
+        if not (found.is_free or (old is not None and old.is_deleted)):
             raise KinesisError(ErrorType.IN_USE, f"stream {name} already exists")
-        check_shard_quota(service, call, name, len(new.shards))
-        return replace(new, is_managed=found is None or (old is not None and old.is_managed))
+        allowance.take(name, len(new.shards))
+        return replace(new, is_managed=found.is_owned_after_creation(Interface.KINESIS))
 
-    # The row comes first. Without it, the stream would appear with the default shards.
-    async with call.caller.adding_partitions():
-        row = await service.catalog.update(name, create, deadline)
-    if row.is_managed:
-        await start_retention(service, name, row, deadline)
-    directory = service.log.directory
-    try:
-        if name not in directory.guarded:
-            # Creating the stream again lists it again, if the archive has hidden it.
-            directory.deleted.add(name)
-            await service.log.internals.backend.stream_ids((name,), deadline, create=True)
-    except LimitError as error:
+    async def undo(_old: StreamRow | None) -> StreamRow:
+        return _deleted(DEFAULT_ROW)
 
-        async def delete(old: StreamRow | None) -> StreamRow:
-            return _deleted(old or row)
-
-        await service.catalog.update(name, delete, deadline)
-        raise KinesisError(ErrorType.LIMIT_EXCEEDED, str(error)) from error
+    async with shard_allowance(service, call) as allowance:
+        # The row comes first. Without it, the stream would appear with the default shards.
+        await service.catalog.update(name, create, deadline)
+        try:
+            await service.create_in_log(name, deadline)
+        except LimitError as error:
+            await service.catalog.update(name, undo, deadline)
+            raise KinesisError(ErrorType.LIMIT_EXCEEDED, str(error)) from error
     return {}
 
 
@@ -81,11 +71,6 @@ def _first_row(request: r.CreateStreamInput, time_ms: int) -> StreamRow:
     )
 
 
-async def _is_hidden(service: KinesisService, stream: NamedStream, deadline: float) -> bool:
-    state = await service.policy_state(stream, deadline)
-    return state is not None and state.is_hidden
-
-
 def _deleted(row: StreamRow) -> StreamRow:
     return replace(DEFAULT_ROW, is_deleted=True, is_managed=row.is_managed)
 
@@ -104,8 +89,14 @@ async def delete_stream(
         return _deleted(row)
 
     delete(stream.row)
-    # The records go first: once the row is written, the name may belong to a new stream.
-    await delete_records(service, stream, tail, call.deadline)
+    actor = service.registry.actor(is_admin=call.caller.is_admin)
+    try:
+        # The records go first: once the row is written, the name may belong to a new stream.
+        await service.registry.delete_records(name, actor, tail, call.deadline)
+    except AccessError:
+        raise
+    except UsageError as error:
+        raise KinesisError(ErrorType.IN_USE, str(error)) from error
     await service.update(stream, delete, call.deadline)
     return {}
 
@@ -197,12 +188,14 @@ async def list_streams(
 async def describe_limits(
     service: KinesisService, call: KinesisCall, _request: r.DescribeLimitsInput
 ) -> KinesisReply:
-    """Serve DescribeLimits, for the streams that the caller may describe."""
+    """Serve DescribeLimits. For a key with a quota, the open shards are what that counts."""
     rows, quota = (await _visible_streams(service, call)).values(), call.caller.partitions_max
     limit = OPEN_SHARDS_MAX * STREAMS_MAX if quota is None else quota
+    async with shard_allowance(service, call) as allowance:
+        used = sum(row.open_shards for row in rows) if quota is None else allowance.used
     return {
         "ShardLimit": min(limit, _REPORTED_SHARDS_MAX),
-        "OpenShardCount": min(sum(row.open_shards for row in rows), _REPORTED_SHARDS_MAX),
+        "OpenShardCount": min(used, _REPORTED_SHARDS_MAX),
         "OnDemandStreamCount": sum(row.mode == "ON_DEMAND" for row in rows),
         "OnDemandStreamCountLimit": STREAMS_MAX,
     }

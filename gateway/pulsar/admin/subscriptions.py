@@ -168,7 +168,7 @@ async def get_partitioned_stats(call: AdminCall) -> _Stats:
     if not topic.row.partitions or call.topic.partition != NO_PARTITION:
         raise not_found(f"partitioned topic {call.topic}")
     parts = {
-        str(topic.name.with_partition(each)): await _partition_stats(call, topic, each)
+        str(call.topic.with_partition(each)): await _partition_stats(call, topic, each)
         for each in partitions
     }
     counters: Counter[str] = Counter()

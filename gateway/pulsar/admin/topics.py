@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from corfu.gateway.core.partition_quota import partition_allowance
 from corfu.gateway.pulsar.handlers import creation
 from corfu.gateway.pulsar.handlers.lookup import check_listener
 from corfu.gateway.pulsar.protocol.names import NO_PARTITION, TopicName
@@ -11,6 +12,7 @@ from corfu.gateway.pulsar.topics.catalog import TopicRow, checked_partitions
 from corfu.rights import Operation
 
 from .calls import AdminCall, conflict, not_found, precondition_failed
+from .retention import scale_size_limit
 
 
 class _PartitionedTopic(Struct):
@@ -72,26 +74,32 @@ async def create_partitioned_topic(call: AdminCall) -> None:
 
 async def add_partitions(call: AdminCall) -> None:
     """Raise the partition count of a partitioned topic."""
-    if not (await call.find_topic()).partitions:
+    if not (before := (await call.find_topic()).partitions):
         raise conflict(f"{call.topic} is not a partitioned topic")
     name, partitions = _whole_topic(call), _partition_count(call)
-    async with call.caller.adding_partitions():
-        await creation.check_partition_quota(call.service, call.caller, name, partitions)
+    registry = call.service.catalog.registry
+    async with partition_allowance(registry, call.caller.principal) as allowance:
+        allowance.take(name.stream, partitions)
         await call.service.add_partitions(name, partitions)
+    await scale_size_limit(call, before, partitions)
 
 
 async def delete_topic(call: AdminCall) -> None:
     """Delete a non-partitioned topic."""
     if (await call.find_topic()).partitions:
         raise conflict(f"{call.topic.base} is partitioned: delete it as a partitioned topic")
-    await call.service.delete_topic(call.topic, force=call.flag("force"))
+    await call.service.delete_topic(
+        call.topic, force=call.flag("force"), is_admin=call.caller.is_admin
+    )
 
 
 async def delete_partitioned_topic(call: AdminCall) -> None:
     """Delete a partitioned topic."""
     if not (await call.find_topic()).partitions:
         raise not_found(f"partitioned topic {call.topic}")
-    await call.service.delete_topic(_whole_topic(call), force=call.flag("force"))
+    await call.service.delete_topic(
+        _whole_topic(call), force=call.flag("force"), is_admin=call.caller.is_admin
+    )
 
 
 async def unload(call: AdminCall) -> None:

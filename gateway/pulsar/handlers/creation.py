@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from corfu.gateway.core.partition_quota import partition_allowance
 from corfu.gateway.pulsar.authentication import PulsarCaller
-from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.names import NO_PARTITION, TopicName
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.catalog import TopicExistsError, TopicRow
@@ -13,34 +14,13 @@ from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.rights import Operation
 
 
-async def check_partition_quota(
-    service: PulsarService, caller: PulsarCaller, name: TopicName, partitions: int
-) -> None:
-    """Raise PulsarError if the client's topics exceed its quota once `name` has `partitions`.
-
-    Hold `caller.adding_partitions()` from this call until the change is stored.
-    """
-    if (most := caller.partitions_max) is None:
-        return
-    total = max(partitions, 1) + sum(
-        max(row.partitions, 1)
-        for other, row in (await service.catalog.topics()).items()
-        if other.stream != name.stream and caller.allows(Operation.CREATE, other.stream)
-    )
-    if total > most:
-        raise not_allowed(
-            f"with {name}, this key's topics would have {total:,} partitions, but its quota is "
-            f"{most:,}: delete a topic, or ask for a higher quota"
-        )
-
-
 async def create_topic(
     service: PulsarService, caller: PulsarCaller, name: TopicName, partitions: int = 0
 ) -> TopicRow:
     """Like `PulsarCatalog.create`, if the client has the right and the quota."""
     caller.require(Operation.CREATE, name.stream)
-    async with caller.adding_partitions():
-        await check_partition_quota(service, caller, name, partitions)
+    async with partition_allowance(service.catalog.registry, caller.principal) as allowance:
+        allowance.take(name.stream, partitions)
         return await service.catalog.create(name, partitions)
 
 

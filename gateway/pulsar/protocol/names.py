@@ -1,7 +1,7 @@
 """Pulsar's topic names, and the streams that they map to. No I/O.
 
 `public/default/x` is the stream `x`, and any other `tenant/namespace/x` is `tenant.namespace.x`.
-Two names can map to one stream. The catalog records the first that is used, and refuses the other.
+Two names can map to one stream. If Pulsar has created it, the catalog refuses the other name.
 
 Pulsar allows more names than streams have. The stream of such a name has `xHH` for each other byte,
 is cut to fit, and ends in a digest of the whole name. The catalog stores the original.

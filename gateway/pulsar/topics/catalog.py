@@ -16,8 +16,9 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
-from corfu.client.stream_policies import store_deletion
 from corfu.errors import LimitError
+from corfu.gateway.core.catalog_entries import PULSAR_TOPIC_PREFIX, Interface
+from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.names import (
     DEFAULT_NAMESPACE,
@@ -25,7 +26,7 @@ from corfu.gateway.pulsar.protocol.names import (
     TopicName,
     topic_of_stream,
 )
-from corfu.messages import PARTITIONS_MAX, PULSAR_CATALOG, NamedStream, PolicyOwner
+from corfu.messages import PARTITIONS_MAX, PULSAR_CATALOG, NamedStream, StreamPolicy
 from corfu.table_reader import Rows, TableSource
 from corfu.tables import Table
 from corfu.transactions import Transaction
@@ -35,7 +36,7 @@ from .schemas import Strategy
 
 _Row = TypeVar("_Row")
 
-_TOPIC, _NAMESPACE, _TENANT = b"topic/", b"namespace/", b"tenant/"
+_TOPIC, _NAMESPACE, _TENANT = PULSAR_TOPIC_PREFIX, b"namespace/", b"tenant/"
 
 
 class TopicRow(Struct, frozen=True, kw_only=True):
@@ -43,13 +44,13 @@ class TopicRow(Struct, frozen=True, kw_only=True):
 
     Attributes:
         format: The version of this format.
-        namespace: The namespace of the one name that refers to this stream.
+        namespace: The namespace in which the topic is listed.
         local: The name within the namespace if the stream's name is escaped, and otherwise None.
         start: The topic has no record below this offset. Any there belong to a deleted topic.
         partition_counts: (first offset, partition count) pairs, ascending; empty if the topic is
             not partitioned.
         is_deleted: Whether the topic was deleted.
-        is_managed: Whether a Pulsar gateway created the stream. Only then may it delete records.
+        is_managed: Whether a Pulsar gateway created the stream. Such a topic has only one name.
         deduplication: The topic's own policy, or None if that of the namespace applies.
     """
 
@@ -139,6 +140,7 @@ class PulsarCatalog:
 
     def __init__(self, log: LogClient, source: TableSource) -> None:
         self.source = source
+        self.registry = StreamRegistry(log, Interface.PULSAR, self._read_rows)
         self._log = log
         self._table = Table(log.internals, PULSAR_CATALOG, source.on_lost)
 
@@ -215,12 +217,13 @@ class PulsarCatalog:
         """
         await self.catch_up()
         row = self.row(name.stream)
-        if row is None and await self._find_stream(name.stream) is not None:
+        if row is None or not (row.is_managed or row.is_deleted):
+            if not await self._exists_elsewhere(name.stream):
+                return None
             # A gateway writes the row before it creates the stream, so look again.
             await self.catch_up()
-            row = self.row(name.stream) or TopicRow(
-                namespace=name.namespace, local=name.stored_local
-            )
+            listed = topic_of_stream(name.stream) or name
+            row = self.row(name.stream) or TopicRow(namespace=listed.namespace)
         return _live(name, row)
 
     async def topics(self, namespace: str | None = None) -> dict[TopicName, TopicRow]:
@@ -228,7 +231,9 @@ class PulsarCatalog:
         streams = await self._log.streams()
         await self.catch_up()
         rows, found = self.rows(), {}
-        for stream in {*streams, *rows}:
+        known = self._log.directory.known
+        stored = (s for s, e in rows.items() if e.is_managed or (s in known and self._is_used(s)))
+        for stream in {*streams, *stored}:
             row = rows.get(stream)
             name = topic_of_stream(stream) if row is None else row.topic_name(stream)
             if name and namespace in (None, name.namespace) and not (row and row.is_deleted):
@@ -244,23 +249,38 @@ class PulsarCatalog:
     async def create(self, name: TopicName, partitions: int = 0) -> TopicRow:
         """Create a topic, without partitions if `partitions` is 0. Raises TopicExistsError."""
         counts = ((Offset(0), checked_partitions(partitions)),) if partitions else ()
+        log, table, stream = self._log, self._table, name.stream
         # If the stream is missing after this, it has no record below the tail.
-        tail = Offset(await self._log.tail())
-        exists_elsewhere = await self._find_stream(name.stream) is not None
+        tail, key = Offset(await log.tail()), _TOPIC + stream.encode()
 
-        def created(old: TopicRow | None) -> TopicRow:
-            if _live(name, old) or (old is None and exists_elsewhere):
+        async def write(tx: Transaction) -> TopicRow:
+            old = _decode(TopicRow, await tx.get(table, key))
+            found = await self.registry.ownership(stream, log.internals.deadline(None))
+            is_free = found.is_free and (found.id is None or not self._is_used(stream))
+            is_live = _live(name, old) is not None
+            if not is_free and (is_live or old is None):
                 raise TopicExistsError(ServerError.NOT_ALLOWED_ERROR, f"{name.base} already exists")
-            old = old or TopicRow(namespace=name.namespace, start=tail, is_managed=True)
-            named = replace(old, namespace=name.namespace, local=name.stored_local)
-            return replace(named, partition_counts=counts, is_deleted=False)
+            if is_live:
+                # A gateway may still serve the topic of the stream that had this name.
+                await self._increment_fence(tx, stream)
+                tx.delete(table, state_key(stream))
+            row = TopicRow(
+                namespace=name.namespace,
+                local=name.stored_local,
+                start=tail if found.id is None else Offset(0) if old is None else old.start,
+                partition_counts=counts,
+                is_managed=found.is_owned_after_creation(Interface.PULSAR),
+            )
+            tx.put(table, key, encode(row))
+            return row
 
         # The row comes first. Without it, the stream would appear as a non-partitioned topic.
-        row = await self._change_topic(name, created)
+        row = await log.transact(write)
         try:
-            await self.open_stream(name.stream, is_new=True)
+            await self._create_stream(stream)
         except LimitError as error:
-            await self._change_topic(name, lambda old: deleted_row(old or row, row.start))
+            undone = deleted_row(replace(row, is_managed=False), row.start)
+            await self._change_topic(name, lambda _: undone)
             raise not_allowed(str(error)) from error
         return row
 
@@ -299,9 +319,7 @@ class PulsarCatalog:
                 tx.put(table, key, encode(found))
             elif _live(name, _decode(TopicRow, stored)) is None:
                 raise topic_not_found(name)
-            number = int(await tx.get(table, fence_key(name.stream), b"0")) + 1
-            tx.put(table, fence_key(name.stream), str(number))
-            return number
+            return await self._increment_fence(tx, name.stream)
 
         return await self._log.transact(take)
 
@@ -321,29 +339,41 @@ class PulsarCatalog:
 
         await self._log.transact(write)
 
-    async def open_stream(self, stream: str, *, is_new: bool = False) -> NamedStream:
-        """Return a topic's stream, and create it if necessary. Raises LimitError."""
-        log = self._log
-        found = await self._find_stream(stream)
-        if found is not None and (not is_new or stream in log.directory.guarded):
+    async def open_stream(self, name: TopicName, row: TopicRow) -> NamedStream:
+        """Return a topic's stream, and complete an interrupted `create`. Raises LimitError."""
+        if (found := await self._find_stream(name.stream)) is not None:
             return found
-        if await log.archive.is_on(fresh=False):
-            # The gateways' keys may set the policy only of a stream that is created in this way.
-            await log.archive.create_gateway_stream(stream, log.internals.deadline(None))
-            # Creating the stream again lists it again, if its deletion has hidden it.
-            log.directory.deleted.add(stream)
-        (id_,) = await log.internals.backend.stream_ids(
-            (stream,), log.internals.deadline(None), create=True
-        )
-        return NamedStream(stream, id_)
+        if not row.is_managed:
+            raise topic_not_found(name)
+        return await self._create_stream(name.stream)
 
-    async def delete_records(self, stream: str, end: Offset) -> None:
-        """Delete a managed topic's records below `end`, if the archive is on and allows that."""
-        archive, deadline = self._log.archive, self._log.internals.deadline(None)
-        if not await archive.is_on(fresh=False) or not (found := await self._find_stream(stream)):
-            return
-        if (await archive.state_of(found.id, deadline)).owner is PolicyOwner.GATEWAY:
-            await store_deletion(archive, found.id, end, deadline, hides=True, as_admin=False)
+    async def _create_stream(self, name: str) -> NamedStream:
+        deadline = self._log.internals.deadline(None)
+        return NamedStream(name, await self.registry.create_stream(name, StreamPolicy(), deadline))
+
+    async def _exists_elsewhere(self, stream: str) -> bool:
+        """Return True if another interface's stream is a topic. A deleted one is, while in use."""
+        registry, deadline = self.registry, self._log.internals.deadline(None)
+        if (found := await self._find_stream(stream)) is None:
+            return False
+        state = None if self._is_used(stream) else await registry.policy_state(found.id, deadline)
+        is_hidden = state is not None and state.is_hidden
+        return not (is_hidden and (await registry.ownership(stream, deadline)).is_free)
+
+    def _is_used(self, stream: str) -> bool:
+        """Return True if a topic has settings or state, and not just the row that a read stores."""
+        row = self.row(stream)
+        has_settings = row is not None and row != TopicRow(namespace=row.namespace)
+        return has_settings or self.state_range(stream) is not None
+
+    async def _increment_fence(self, tx: Transaction, stream: str) -> int:
+        number = int(await tx.get(self._table, fence_key(stream), b"0")) + 1
+        tx.put(self._table, fence_key(stream), str(number))
+        return number
+
+    async def _read_rows(self, deadline: float) -> Rows:
+        await self._log.internals.tables.catch_up((self.source,), deadline)
+        return self._rows
 
     async def _find_stream(self, name: str) -> NamedStream | None:
         id_ = await self._log.directory.find_stream(name, self._log.internals.deadline(None))
@@ -380,6 +410,9 @@ def deleted_row(row: TopicRow, end: Offset) -> TopicRow:
 def _live(name: TopicName, row: TopicRow | None) -> TopicRow | None:
     if row is None or row.is_deleted:
         return None
+    if not row.is_managed:
+        # No Pulsar client has chosen a name for this stream, so the first to use it must not.
+        return row
     # A row has no `local` after an older gateway has rewritten it.
     if row.namespace != name.namespace or row.local not in (None, name.local):
         other = row.topic_name(name.stream)

@@ -12,6 +12,8 @@ from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
 from corfu.client.trim_holds import read_trim_holds
 from corfu.display import retention_text, size_text
+from corfu.gateway.core.catalog_entries import Interface
+from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.messages import (
     ArchiveStatus,
     PolicyOwner,
@@ -125,7 +127,10 @@ async def apply_stream_plan(log: LogClient, plan: StreamPlan) -> None:
 async def _without_own_policy(
     log: LogClient, name: str, old: StreamState
 ) -> tuple[PolicyOwner, StreamPolicy]:
-    """Return what applies without an admin's policy. A topic's configs still protect it."""
+    """Return what applies without an admin's policy. A topic's configs still protect it.
+
+    The clients of Kinesis or Pulsar may again set the retention of a stream that they own.
+    """
     if old.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED):
         raise CommandError(
             f"the configs of the Kafka topic {name} set its policy: change them, or override them "
@@ -133,7 +138,11 @@ async def _without_own_policy(
             Status.USAGE,
         )
     policy = (await topic_policies(log)).get(name, StreamPolicy())
-    return PolicyOwner.NOBODY if policy == StreamPolicy() else PolicyOwner.UNADOPTED, policy
+    if policy != StreamPolicy():
+        return PolicyOwner.UNADOPTED, policy
+    stream = await StreamRegistry(log, Interface.NATIVE).ownership(name, request_deadline(log))
+    is_of_gateway = stream.owner in (Interface.KINESIS, Interface.PULSAR)
+    return PolicyOwner.GATEWAY if is_of_gateway else PolicyOwner.NOBODY, policy
 
 
 def change_stream(name: str, policy: StreamPolicy | None, opts: CommonOptions) -> None:
