@@ -171,7 +171,8 @@ async def test_unreachable_cluster_never_makes_a_topic_unknown(scenario):
     scenario.replicas[0].kill()
     assert codes((await scenario.ask(about("t", "u"))).topics) == [0, Code.LEADER_NOT_AVAILABLE]
     assert await names(scenario) == ["t"]
-    assert await configs(scenario, "u") is Code.REQUEST_TIMED_OUT
+    with pytest.raises(ConnectionResetError):
+        await configs(scenario, "u")
 
 
 @scenario_test()

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from corfu.errors import AccessError, CorfuError, UnavailableError
 from corfu.gateway.core.access import AccessControl
+from corfu.gateway.core.failures import is_temporary
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.messages import (
@@ -77,10 +78,12 @@ def require_admin(context: RequestContext) -> str:
 
 @contextlib.contextmanager
 def leader_refusals() -> Iterator[None]:
-    """Turn the errors of a request to the sequencer's leader into RefusedError, with the reason."""
+    """Turn the leader's refusals into RefusedError. See `report_errors` for temporary failures."""
     try:
         yield
     except UnavailableError as error:
+        if is_temporary(error):
+            raise
         raise RefusedError(Code.REQUEST_TIMED_OUT, str(error)) from error
     except AccessError as error:
         raise RefusedError(Code.CLUSTER_AUTHORIZATION_FAILED, f"the gateway: {error}") from error

@@ -7,7 +7,8 @@ import re
 from collections.abc import Iterator
 from typing import Protocol
 
-from corfu.errors import UnavailableError
+from corfu.errors import CorfuError, UnavailableError
+from corfu.gateway.core.failures import is_temporary
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.topics import Topic
@@ -27,13 +28,16 @@ class _Result(Protocol):
 
 @contextlib.contextmanager
 def report_errors(result: _Result | None = None) -> Iterator[None]:
-    """Record a rejection or an unavailable log as the error of one result of an admin response.
+    """Record a rejection or a lasting failure as the error of one result of an admin response.
 
-    Without a `result`, the whole request is rejected.
+    Without a `result`, the whole request is rejected. A temporary failure is raised, which closes
+    the connection: admin clients then repeat the request, which they do not after a timeout code.
     """
     try:
         yield
     except (RefusedError, UnavailableError) as error:
+        if is_temporary(error):
+            raise
         code = error.code if isinstance(error, RefusedError) else Code.REQUEST_TIMED_OUT
         if result is None:
             raise RefusedError(code, str(error)) from error
@@ -43,6 +47,18 @@ def report_errors(result: _Result | None = None) -> Iterator[None]:
 def is_topic_name(name: str) -> bool:
     """Return True if `name` is a valid Kafka topic name."""
     return bool(_NAME.fullmatch(name)) and name not in (".", "..")
+
+
+@contextlib.contextmanager
+def report_controller_errors(result: _Result | None = None) -> Iterator[None]:
+    """Like `report_errors`, for the requests that admin clients repeat after NOT_CONTROLLER."""
+    with report_errors(result):
+        try:
+            yield
+        except CorfuError as error:
+            if not is_temporary(error):
+                raise
+            raise RefusedError(Code.NOT_CONTROLLER, str(error)) from error
 
 
 def check_topic_name(name: str) -> None:

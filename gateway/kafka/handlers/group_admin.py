@@ -100,6 +100,9 @@ class GroupAdminHandler:
         self, request: ListGroupsRequest, context: RequestContext
     ) -> ListGroupsResponse:
         """Handle ListGroups."""
+        if self._broker.is_disconnected:
+            # Clients would take an incomplete list as final.
+            raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS)
         paced = context.budget.paced
         states = {each.strip().lower() async for each in paced(request.states_filter, 1)}
         kinds = {each.lower() async for each in paced(request.types_filter, 1)}

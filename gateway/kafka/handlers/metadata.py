@@ -65,6 +65,7 @@ from .admin_common import (
     check_topic_name,
     get_retention,
     is_topic_name,
+    report_controller_errors,
     report_errors,
     require_topic,
 )
@@ -317,7 +318,7 @@ class MetadataHandler:
     ) -> CreateTopicsResponse:
         """Handle CreateTopics. A topic that it fails to create is not auto-created afterwards."""
         broker = self._broker
-        with report_errors():
+        with report_controller_errors():
             await discover_topics(broker)
         if request.validate_only:
             return await self._create_requested(request, context)
@@ -328,10 +329,10 @@ class MetadataHandler:
         ]
         if len(names) > 1:
             # Creating many topics takes seconds, and the request may be refused as a whole.
-            with report_errors():
+            with report_controller_errors():
                 await block_auto_create(broker, filterfalse(self._find, names))
         response = await self._create_requested(request, context)
-        with report_errors():
+        with report_controller_errors():
             await block_auto_create(broker, filterfalse(self._find, names))
         # A block has no effect while its topic exists, and DeleteTopics removes it too.
         with contextlib.suppress(UnavailableError):
@@ -346,13 +347,13 @@ class MetadataHandler:
         if len(request.topics) > NEW_PARTITIONS_MAX or sum(sizes) > NEW_PARTITIONS_MAX:
             text = f"one request can create at most {NEW_PARTITIONS_MAX} partitions"
             raise RefusedError(Code.POLICY_VIOLATION, text)
-        with report_errors():
+        with report_controller_errors():
             retention = await get_retention(self._broker)
         named = Counter(each.name for each in request.topics)
 
         async def create(requested: CreateTopicsRequest.Topic) -> CreateTopicsResponse.Topic:
             reply = CreateTopicsResponse.Topic(requested.name)
-            with report_errors(reply):
+            with report_controller_errors(reply):
                 _check_not_duplicate(named[requested.name])
                 self._check_new(requested)
                 partitions = self._partitions(requested)
@@ -415,7 +416,7 @@ class MetadataHandler:
         self, request: DeleteTopicsRequest, context: RequestContext
     ) -> DeleteTopicsResponse:
         """Handle DeleteTopics, by name or by id."""
-        with report_errors():
+        with report_controller_errors():
             await discover_topics(self._broker)
         named = await context.budget.count((each.name, each.topic_id) for each in request.topics)
         reply = await context.budget.collect(starmap(DeleteTopicsResponse.Topic, named), 1)
@@ -423,14 +424,14 @@ class MetadataHandler:
         async def delete(deletion: tuple[Topic, DeleteTopicsResponse.Topic]) -> None:
             topic, result = deletion
             result.name, result.topic_id = topic.name, topic.id
-            with report_errors(result):
+            with report_controller_errors(result):
                 async with self._topic_changes:
                     await unblock_auto_create(self._broker, [topic.name])
                     await delete_topic(self._broker, topic)
 
         deletions = []
         async for each in context.budget.paced(reply, _TOPIC_US):
-            with report_errors(each):
+            with report_controller_errors(each):
                 _check_not_duplicate(named[each.name, each.topic_id])
                 if (each.name is None) == (each.topic_id == NO_ID):
                     raise RefusedError(Code.INVALID_REQUEST, "give either a name or an id")
@@ -447,7 +448,7 @@ class MetadataHandler:
         self, request: CreatePartitionsRequest, context: RequestContext
     ) -> CreatePartitionsResponse:
         """Handle CreatePartitions. As in Kafka, keys may map to other partitions afterwards."""
-        with report_errors():
+        with report_controller_errors():
             await discover_topics(self._broker)
         named = await context.budget.count(each.name for each in request.topics)
         distinct = {each.name: each async for each in context.budget.paced(request.topics, 1)}
@@ -457,7 +458,7 @@ class MetadataHandler:
         ) as allowance:
             async for requested in budget.paced(distinct.values(), _TOPIC_US):
                 results.append(CreatePartitionsResponse.Result(requested.name))
-                with report_errors(results[-1]):
+                with report_controller_errors(results[-1]):
                     _check_not_duplicate(named[requested.name])
                     topic = require_topic(self._broker, requested.name)
                     _check_increase(requested, len(topic.partitions))
