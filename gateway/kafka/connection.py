@@ -41,6 +41,7 @@ from .messages import (
     Response,
     SaslAuthenticateRequest,
     SaslAuthenticateResponse,
+    SaslHandshakeRequest,
 )
 
 REQUEST_BYTES_MAX = 100 << 20
@@ -70,6 +71,9 @@ _REQUEST_US = 20
 """Estimated cost of starting a request, in addition to that of its items."""
 _PRODUCE_KEY = ProduceRequest.api_key.to_bytes(2)
 _FETCH_KEY = FetchRequest.api_key.to_bytes(2)
+_KEYS_BEFORE_LOGIN = [
+    each.api_key.to_bytes(2) for each in (ApiVersionsRequest, SaslHandshakeRequest)
+]
 _FETCHES_PER_S = 4
 """A Fetch returns at most this fraction of a second's quota, so that each delay is short."""
 _THROTTLE_MS_MAX = 10_000
@@ -121,9 +125,19 @@ class _InFlightRequest(Struct):
 class ClientConnection(asyncio.BufferedProtocol):
     """The asyncio protocol of one client connection, over any transport."""
 
-    def __init__(self, manager: ConnectionManager, role: Role | None) -> None:
-        """Start with `role`, or with None if the client must log in."""
+    def __init__(
+        self,
+        manager: ConnectionManager,
+        role: Role | None,
+        log_in_by_certificate: Callable[[ClientSession], Awaitable[None]] | None = None,
+    ) -> None:
+        """Start with `role`, or with None if the client must log in.
+
+        Without `log_in_by_certificate`, a client's certificate grants nothing.
+        """
         self._manager = manager
+        self._log_in_by_certificate = log_in_by_certificate
+        self._certificate_login: asyncio.Future[None] | None = None
         self._loop = asyncio.get_running_loop()
         manager.accepted += 1
         self.session = ClientSession(role, self.close, connection_number=manager.accepted)
@@ -147,6 +161,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         """Register the connection, enforce the connection limit, and start the login timer."""
         self._transport = cast("asyncio.Transport", transport)
         self.session.host = (transport.get_extra_info("peername") or ("",))[0]
+        if self._log_in_by_certificate and (certificate := transport.get_extra_info("peercert")):
+            self.session.role, self.session.certificate = None, certificate
         self._manager.open[self] = None
         if len(self._manager.open) > CONNECTIONS_MAX:
             self._close_with_error(
@@ -285,6 +301,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             and self._reserved_bytes < PIPELINED_BYTES_MAX
         ):
             return None
+        if self.session.certificate is not None and self._awaits_certificate_login():
+            return None
         size = int.from_bytes(unread[:_SIZE_BYTES])
         limit = SMALL_BYTES_MAX if self.session.role is None else REQUEST_BYTES_MAX
         if size > limit:
@@ -300,6 +318,29 @@ class ClientConnection(asyncio.BufferedProtocol):
             if len(unread) - _SIZE_BYTES >= (enough if size > SMALL_BYTES_MAX else size)
             else None
         )
+
+    def _awaits_certificate_login(self) -> bool:
+        """Return True if the next request must wait for the login, which then calls `advance`.
+
+        The login starts only when that request shows that the client does not use SASL.
+        """
+        api_key = self._unread[_SIZE_BYTES : _SIZE_BYTES + 2]
+        if len(api_key) < 2:
+            return True
+        if api_key in _KEYS_BEFORE_LOGIN:
+            return False
+        if self._certificate_login is None:
+            self._certificate_login = self._loop.create_task(self._log_in())
+        return True
+
+    async def _log_in(self) -> None:
+        assert self._log_in_by_certificate is not None
+        try:
+            await self._log_in_by_certificate(self.session)
+        except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
+            self._close_with_error(error)
+        self.session.certificate = None
+        self.advance()
 
     def _is_throttled(self, principal: Principal) -> bool:
         """Return True if the next request must wait for a quota, which then calls `advance`."""

@@ -13,6 +13,8 @@ from typing import ClassVar, TypeVar
 from msgspec import Struct
 
 from corfu.gateway.core.access import Principal
+from corfu.gateway.core.external_logins import ExternalLogin
+from corfu.gateway.core.identities import PeerCertificate
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.listeners import Listener
@@ -57,6 +59,12 @@ class ClientSession(Struct, eq=False, weakref=True):
     host: str = ""
     principal: Principal | None = None
     """The rights and quotas of the key that has logged in. They outlast the key's revocation."""
+    certificate: PeerCertificate | None = None
+    """The client's certificate, until it has been used for a login or the client chooses SASL."""
+    login_error: str = ""
+    """Why a token or a certificate was refused. The response to the next request reports it."""
+    external_login: ExternalLogin | None = None
+    """The login by token or certificate. Once it expires, the client may only reauthenticate."""
 
     @property
     def tenant(self) -> Principal | None:

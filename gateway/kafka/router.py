@@ -29,6 +29,7 @@ from corfu.gateway.kafka.handlers.transactions import TransactionHandler, identi
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.listeners import Listener
 from corfu.keys import Role
+from corfu.types import Address
 
 from . import messages as m
 from .authorization import serve_checked
@@ -136,13 +137,17 @@ class RequestRouter:
         }
 
     def _add_logins(self, settings: SaslSettings) -> None:
-        handler = SaslHandler(
+        handler = self._logins = SaslHandler(
             self.broker.log,
             self.access,
             settings,
             self._sessions,
             lambda host, reason: self.connections.log_close(host, CloseConnectionError(reason)),
         )
+        if (external := handler.external) is not None:
+            first = self.broker.listeners[0]
+            address = str(Address(first.host, first.port))
+            self._background_tasks.append(lambda: external.run(address))
         if settings.has_key:
             self._background_tasks.append(lambda: report_usage(self.access, self.broker))
         self._routes |= {
@@ -167,13 +172,22 @@ class RequestRouter:
         return [each.session for each in self.connections.open]
 
     def connect(
-        self, role: Role | None, listener: Listener, mechanisms: tuple[str, ...]
+        self,
+        role: Role | None,
+        listener: Listener,
+        mechanisms: tuple[str, ...],
+        *,
+        has_certificate_logins: bool = False,
     ) -> ClientConnection:
         """Return the protocol for a new connection, which has `role` without logging in.
 
         While tenants exist, every client must log in.
         """
-        connection = ClientConnection(self.connections, None if self.access.has_tenants else role)
+        connection = ClientConnection(
+            self.connections,
+            None if self.access.has_tenants else role,
+            self._logins.log_in_by_certificate if has_certificate_logins else None,
+        )
         connection.session.listener, connection.session.mechanisms = listener, mechanisms
         return connection
 
@@ -198,8 +212,8 @@ class RequestRouter:
     def _dispatch(self, request: Request, context: RequestContext) -> Awaitable[Response]:
         handler, required_role = self._routes[type(request)]
         role, principal = context.session.role, context.session.principal
-        if required_role is not None and role is None:
-            raise CloseConnectionError("it did not log in; this port takes SASL")
+        if required_role is not None and (role is None or context.session.external_login):
+            self._require_login(request, context.session)
         if principal is not None and principal.rules is not None:
             if (checks := REQUIRED_RIGHTS.get(type(request))) is None:
                 principal.record_denial(type(request).__name__)
@@ -219,6 +233,21 @@ class RequestRouter:
             )
         identify_client(request, context)
         return handler(request, context)
+
+    def _require_login(self, request: Request, session: m.ClientSession) -> None:
+        """Refuse a request if the client's login has failed, is missing or has expired."""
+        if session.login_error:
+            # Outside SASL, the protocol has no error for a failed login.
+            reason = CloseConnectionError(f"its login failed: {session.login_error}")
+            self.connections.log_close(session.host, reason)
+            session.close()
+            raise RefusedError(_authorization_error(request), session.login_error)
+        if session.role is None:
+            expected = "SASL" if session.mechanisms else "a client certificate"
+            raise CloseConnectionError(f"it did not log in; this port takes {expected}")
+        login = session.external_login
+        if login is not None and self.broker.log.endpoint.now() >= login.expires_at:
+            raise CloseConnectionError(f"its login by {login.method} has expired")
 
     async def _api_versions(
         self, request: m.ApiVersionsRequest, context: RequestContext

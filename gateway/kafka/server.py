@@ -10,6 +10,7 @@ import socket
 from dataclasses import dataclass
 
 from corfu.errors import CorfuError
+from corfu.gateway.core.external_logins import ExternalLoginSettings
 from corfu.gateway.core.tasks import LOG, retry_until_available, run_until_first
 from corfu.gateway.hosting import (
     ClusterOptions,
@@ -42,6 +43,7 @@ class ListenerOptions:
     """The role of clients that have not logged in, or None if they must log in."""
     mechanisms: tuple[str, ...]
     tls: TlsContext | None
+    has_certificate_logins: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +53,7 @@ class GatewayOptions(ClusterOptions):
     listeners: tuple[ListenerOptions, ...]
     node: int | None
     defaults: TopicDefaults
+    external_logins: ExternalLoginSettings | None = None
 
 
 class _BoundListener:
@@ -66,12 +69,21 @@ class _BoundListener:
         options = self.options
         server = await listen(
             self.socket,
-            lambda: gateway.connect(options.anonymous, self.advertised, options.mechanisms),
+            lambda: gateway.connect(
+                options.anonymous,
+                self.advertised,
+                options.mechanisms,
+                has_certificate_logins=options.has_certificate_logins,
+            ),
             options.tls,
         )
         LOG.info("listener %s is advertised as %s", self.advertised.title, self.address)
-        if mechanisms := ", ".join(options.mechanisms):
+        if mechanisms := ", ".join(each for each in options.mechanisms if each != "OAUTHBEARER"):
             LOG.info("clients log in by SASL (%s) with a key's name and text", mechanisms)
+        if "OAUTHBEARER" in options.mechanisms:
+            LOG.info("clients log in by SASL (OAUTHBEARER) with an OAuth token")
+        if options.has_certificate_logins:
+            LOG.info("clients log in with a certificate")
         return server
 
 
@@ -112,7 +124,8 @@ async def _run(
             node=options.node,
             listeners=[each.advertised for each in bound],
         )
-        sasl = SaslSettings(os.urandom, any(each.mechanisms for each in options.listeners))
+        has_key = any(each.mechanisms or each.has_certificate_logins for each in options.listeners)
+        sasl = SaslSettings(os.urandom, has_key, options.external_logins)
         gateway = RequestRouter(broker, options.defaults, sasl)
         await run_until_first(gateway.run(), _listen(process, gateway, bound))
 

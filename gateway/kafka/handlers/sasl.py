@@ -1,8 +1,8 @@
-"""SASL authentication with access keys.
+"""Logins of Kafka clients: SASL with a password or an OAuth token, and client certificates.
 
-The user name is a key's name and the password is the key's text. The client gets the key's role,
-rights and quotas. A gateway holds only its own key, so for each login it asks the sequencer leader
-for that user's password verifiers.
+With a password, the user name is a key's name and the password is the key's text. The client gets
+the key's role, rights and quotas. A gateway holds only its own key, so for each login it asks the
+sequencer leader for that user's password verifiers. Tokens and certificates also map to keys.
 
 SCRAM is implemented here because libraries support only one password per user (there are two while
 the cluster key is being replaced), and reject the nonce that older librdkafka sends.
@@ -23,6 +23,12 @@ from corfu.client.log_client import LogClient
 from corfu.client.tenants import KeyLogins
 from corfu.errors import UsageError
 from corfu.gateway.core.access import AccessControl
+from corfu.gateway.core.external_logins import (
+    ExternalAuthenticator,
+    ExternalLogin,
+    ExternalLoginSettings,
+)
+from corfu.gateway.core.identities import LoginError
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
     ClientSession,
@@ -38,12 +44,16 @@ from corfu.messages import Login, name_problem
 
 _HASH_US = 2000
 """Estimated cost of hashing a PLAIN password."""
+_TOKEN_US = 500
+"""Estimated cost of verifying a token."""
 
 _FAILURE_DELAY_S = 0.1
 """Delay of a failed login's response, as in Kafka, because some clients retry without a pause."""
 
 _HASHES = {"SCRAM-SHA-256": ScramHash.SHA256, "SCRAM-SHA-512": ScramHash.SHA512}
+_OAUTHBEARER = "OAUTHBEARER"
 _MESSAGE_BYTES_MAX = 2048
+_BEARER_BYTES_MAX = 64 << 10
 
 # RFC 4616 section 2, and RFC 5802 section 7 without channel binding.
 _PLAIN = re.compile(rb"(?P<acts_as>[^\0]*)\0(?P<user>[^\0]+)\0(?P<password>[^\0]+)")
@@ -51,6 +61,10 @@ _FIRST = re.compile(
     rb"(?P<header>[ny],(a=(?P<acts_as>[^,]+))?,)(?P<bare>n=(?P<user>[^,]+),r=(?P<nonce>[^,]+)(,.*)?)"
 )
 _FINAL = re.compile(rb"(?P<bare>c=(?P<header>[^,]+),r=(?P<nonce>[^,]+)(,.*)?),p=(?P<proof>[^,]+)")
+# RFC 7628 section 3.1. Pairs other than `auth` are extensions, which are ignored.
+_BEARER = re.compile(rb"[ny],(a=(?P<acts_as>[^,]+))?,(?P<pairs>\x01.*\x01)\x01", re.DOTALL)
+_BEARER_TOKEN = re.compile(rb"\x01auth=(?i:bearer) +([^\x01 ]+)\x01")
+_INVALID_TOKEN = b'{"status":"invalid_token"}'
 
 _BAD_CREDENTIALS = (
     "wrong user or password. The user is a key's name (corfu key ls), the password its text"
@@ -65,10 +79,8 @@ class SaslSettings(Struct, frozen=True):
     """A source of cryptographically secure random bytes."""
     has_key: bool = True
     """Whether the gateway has a key."""
-
-
-class _LoginError(Exception):
-    """A login failed. The message never quotes client input, which might be a password."""
+    external: ExternalLoginSettings | None = None
+    """None if no listener accepts tokens or certificates."""
 
 
 class _Challenge(Struct, frozen=True):
@@ -108,17 +120,26 @@ class SaslHandler:
         self._sessions = sessions
         self._log_close = log_close
         self._exchanges: WeakKeyDictionary[ClientSession, _Exchange] = WeakKeyDictionary()
+        external = settings.external
+        self.external = None if external is None else ExternalAuthenticator(log, access, external)
         access.on_changed.append(self._check_sessions)
 
     async def handshake(
         self, request: SaslHandshakeRequest, context: RequestContext
     ) -> SaslHandshakeResponse:
-        """Handle SaslHandshake: select a mechanism, once per connection."""
+        """Handle SaslHandshake: select a mechanism. Only OAUTHBEARER may be repeated (KIP-368)."""
         session, offered = context.session, context.session.mechanisms
-        if session in self._exchanges:
+        session.certificate = None
+        if (previous := self._exchanges.get(session)) is None:
+            is_allowed = session.external_login is None
+        else:
+            is_repeated = previous.mechanism == request.mechanism == _OAUTHBEARER
+            is_allowed = is_repeated and previous.key is not None and context.version > 0
+        if not is_allowed:
             return SaslHandshakeResponse(Code.ILLEGAL_SASL_STATE)
         if request.mechanism not in offered:
-            supported = ", ".join(offered) or "none: it has no key"
+            none = "only certificates" if self._settings.has_key else "none: it has no key"
+            supported = ", ".join(offered) or none
             self._disconnect(session, f"wrong SASL mechanism; this gateway takes {supported}")
             return SaslHandshakeResponse(Code.UNSUPPORTED_SASL_MECHANISM, offered)
         self._exchanges[session] = _Exchange(request.mechanism)
@@ -131,14 +152,17 @@ class SaslHandler:
         """Handle SaslAuthenticate: process the client's next SASL message.
 
         Raises:
-            UnavailableError: The sequencer did not respond. The connection is then closed, so that
-                the client retries; it would treat an authentication error as final.
+            UnavailableError: The sequencer or the issuer did not respond. The connection is then
+                closed, so that the client retries; it would treat an authentication error as final.
         """
         session, message = context.session, bytes(request.auth_bytes)
         exchange = self._exchanges.get(session)
         if exchange is None or exchange.key is not None:
             return SaslAuthenticateResponse(Code.ILLEGAL_SASL_STATE, "no login is in progress")
         try:
+            if exchange.mechanism == _OAUTHBEARER:
+                await context.budget.spend(_TOKEN_US)
+                return await self._check_bearer(session, exchange, message)
             if exchange.mechanism not in _HASHES:
                 response = await self._check_plain(exchange, message, context.budget)
             elif exchange.challenge is None:
@@ -148,7 +172,7 @@ class SaslHandler:
                 reply = await self._look_up(exchange)
                 response = _check_proof(exchange, exchange.challenge, reply.logins, message)
             self._admit(session, exchange)
-        except _LoginError as error:
+        except LoginError as error:
             await self._log.endpoint.sleep(_FAILURE_DELAY_S)
             self._disconnect(session, f"its login failed: {error}")
             return SaslAuthenticateResponse(
@@ -156,12 +180,51 @@ class SaslHandler:
             )
         return SaslAuthenticateResponse(auth_bytes=response)
 
+    async def log_in_by_certificate(self, session: ClientSession) -> None:
+        """Give a session the key of its certificate, or set its `login_error`.
+
+        Raises:
+            UnavailableError: The sequencer did not respond.
+        """
+        assert self.external is not None
+        assert session.certificate is not None
+        try:
+            _admit_external(session, await self.external.log_in_by_certificate(session.certificate))
+        except LoginError as error:
+            await self._log.endpoint.sleep(_FAILURE_DELAY_S)
+            session.login_error = str(error)
+
+    async def _check_bearer(
+        self, session: ClientSession, exchange: _Exchange, message: bytes
+    ) -> SaslAuthenticateResponse:
+        assert self.external is not None
+        if session.login_error:
+            raise LoginError(session.login_error)
+        token, acts_as = _parse_bearer(message)
+        try:
+            if session.external_login is None:
+                login = await self.external.log_in_by_token(token)
+            else:
+                login = await self.external.reauthenticate(session.external_login, token)
+        except LoginError as error:
+            # RFC 7628 section 3.2.2. Some clients take this response for a success, so the session
+            # loses any role that it had.
+            session.login_error, session.role = str(error), None
+            return SaslAuthenticateResponse(auth_bytes=_INVALID_TOKEN)
+        if acts_as not in ("", login.name):
+            raise LoginError("the authorization id differs from the name in the token")
+        exchange.key = login.key
+        _admit_external(session, login)
+        # A lifetime of 0 would mean that the login never expires.
+        lifetime_ms = max(int((login.expires_at - self._log.endpoint.now()) * 1000), 1)
+        return SaslAuthenticateResponse(session_lifetime_ms=lifetime_ms)
+
     def _admit(self, session: ClientSession, exchange: _Exchange) -> None:
         """Give a session its role and principal, if its login is complete."""
         if exchange.key is None or exchange.found is None:
             return
         if (principal := self._access.admit(exchange.found, exchange.key)) is None:
-            raise _LoginError(_BAD_CREDENTIALS)
+            raise LoginError(_BAD_CREDENTIALS)
         session.role, session.user = role_of(exchange.key), exchange.user
         session.principal, session.sends_bare_sasl = principal, False
 
@@ -173,7 +236,7 @@ class SaslHandler:
             if principal is None:
                 if self._access.has_tenants:
                     self._disconnect(session, "it has not logged in, and tenants exist")
-            elif self._exchanges[session].key not in principal.keys:
+            elif (session.external_login or self._exchanges[session]).key not in principal.keys:
                 why = (
                     "cannot be confirmed without a leader"
                     if principal.is_expired
@@ -192,7 +255,7 @@ class SaslHandler:
             # Reject a password that is not a key before it costs a lookup and a hash.
             parse_key(found["password"].decode("latin-1"))
         except UsageError:
-            raise _LoginError(_BAD_CREDENTIALS) from None
+            raise LoginError(_BAD_CREDENTIALS) from None
         exchange.user = _user(found)
         reply = await self._look_up(exchange)
         await budget.spend(_HASH_US)
@@ -201,7 +264,7 @@ class SaslHandler:
             if hmac.compare_digest(stored, login.stored_key):
                 exchange.key = login.name
                 return b""
-        raise _LoginError(_BAD_CREDENTIALS)
+        raise LoginError(_BAD_CREDENTIALS)
 
     async def _challenge(self, exchange: _Exchange, message: bytes) -> bytes:
         """Respond to SCRAM's first message, without revealing whether the user exists."""
@@ -220,19 +283,34 @@ class SaslHandler:
         return exchange.found
 
 
+def _admit_external(session: ClientSession, login: ExternalLogin) -> None:
+    session.role, session.user = role_of(login.key), login.principal.label
+    session.principal, session.sends_bare_sasl = login.principal, False
+    session.external_login = login
+
+
+def _parse_bearer(message: bytes) -> tuple[str, str]:
+    """Return the token and the authorization id, or "", in OAUTHBEARER's first message."""
+    found = _BEARER.fullmatch(message) if len(message) <= _BEARER_BYTES_MAX else None
+    if found is None or len(tokens := _BEARER_TOKEN.findall(found["pairs"])) != 1:
+        raise LoginError(_MALFORMED)
+    acts_as = (found["acts_as"] or b"").replace(b"=2C", b",").replace(b"=3D", b"=")
+    return tokens[0].decode("latin-1"), acts_as.decode(errors="replace")
+
+
 def _parse(pattern: re.Pattern[bytes], message: bytes) -> re.Match[bytes]:
     found = pattern.fullmatch(message) if len(message) <= _MESSAGE_BYTES_MAX else None
     if found is None:
-        raise _LoginError(_MALFORMED)
+        raise LoginError(_MALFORMED)
     return found
 
 
 def _user(found: re.Match[bytes]) -> str:
     user = found["user"].decode("latin-1")
     if found["acts_as"] and found["acts_as"] != found["user"]:
-        raise _LoginError("the authorization id differs from the user")
+        raise LoginError("the authorization id differs from the user")
     if name_problem(user) or TEXT_PREFIX in user:
-        raise _LoginError(_BAD_CREDENTIALS)
+        raise LoginError(_BAD_CREDENTIALS)
     return user
 
 
@@ -243,11 +321,11 @@ def _check_proof(
     found, hash_ = _parse(_FINAL, message), _HASHES[exchange.mechanism]
     # Older librdkafka repeats its own nonce before the combined one, and Kafka accepts that.
     if found["header"] != challenge.header or not found["nonce"].endswith(challenge.nonce):
-        raise _LoginError(_MALFORMED)
+        raise LoginError(_MALFORMED)
     try:
         proof = b64decode(found["proof"], validate=True)
     except binascii.Error:
-        raise _LoginError(_MALFORMED) from None
+        raise LoginError(_MALFORMED) from None
     auth_message = challenge.auth_message + b"," + found["bare"]
     for login in logins:
         signature = hash_.sign(login.stored_key, auth_message)
@@ -256,4 +334,4 @@ def _check_proof(
             if hmac.compare_digest(hash_.of(client_key), login.stored_key):
                 exchange.key = login.name
                 return b"v=" + b64encode(hash_.sign(login.server_key, auth_message))
-    raise _LoginError(_BAD_CREDENTIALS)
+    raise LoginError(_BAD_CREDENTIALS)

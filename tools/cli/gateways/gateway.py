@@ -31,7 +31,15 @@ from .gateway_options import (
 )
 from .gateway_pulsar import pulsar
 from .gateway_release import release
-from .listener_option import MECHANISMS, ROLES, ListenerFlags, parse_listener
+from .listener_option import (
+    ALL_MECHANISMS,
+    MECHANISMS,
+    OAUTHBEARER,
+    ROLES,
+    ListenerFlags,
+    parse_listener,
+)
+from .login_options import LOGINS_HELP, LoginFlags, login_options
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.server import ListenerOptions
@@ -52,7 +60,7 @@ def gateway() -> None:
 
 
 @gateway.command(
-    epilog="""\
+    epilog=f"""\
 \b
 Examples:
   corfu gateway kafka                              for clients on this machine
@@ -60,19 +68,26 @@ Examples:
   corfu gateway kafka --key gateway.key --tls-cert kafka1.crt --tls-key kafka1.key
   corfu gateway kafka --listen 127.0.0.1:9092 \\
     --listener listen=0.0.0.0:9093,advertise=kafka1:9093,tls-cert=kafka1.pem
+  corfu gateway kafka --key gateway.key --tls-cert kafka1.pem --no-passwords \\
+    --oauth-jwks https://id.example.com/jwks --oauth-audience corfu \\
+    --oauth-issuer https://id.example.com --oauth-map '*@example.com=*'
+  corfu gateway kafka --key gateway.key --tls-cert kafka1.pem \\
+    --tls-login-ca clients.crt
   kcat -b 127.0.0.1:9092 -P -t clicks <<< hello    then: corfu read --stream clicks
 
 Each topic is a stream. A gateway keeps its state in the log and needs no data folder. Several
 gateways share the partitions and groups, and take over when one of them fails.
 
 Each --listener adds a listener with its own address and security. Its keys are name, and listen,
-advertise, tls-cert, tls-key, tls-client-ca, sasl and anonymous, which mean the same as the options.
-The name defaults to SSL with a certificate, and otherwise to PLAINTEXT. Clients are sent to the
-listeners with the same name, so give all gateways the same names.
+advertise, tls-cert, tls-key, tls-client-ca, tls-login-ca, sasl and anonymous, which mean the same
+as the options. The name defaults to SSL with a certificate, and otherwise to PLAINTEXT. Clients are
+sent to the listeners with the same name, so give all gateways the same names.
 
 In a cluster with keys, the gateway needs a writer key. Clients then log in with SASL: the user
 is a key's name, the password is the key's text, and the client gets the key's role. A gateway
 without a key accepts every client that can reach it.
+
+{LOGINS_HELP}
 
 The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
 or SIGTERM it hands its work over to the other gateways and exits with status 0.
@@ -118,12 +133,13 @@ or SIGTERM it hands its work over to the other gateways and exits with status 0.
     type=PEM_FILE,
     help="Accept only clients whose certificate is signed by a CA in this file.",
 )
+@login_options
 @click.option(
     "--sasl",
-    type=click.Choice(MECHANISMS),
+    type=click.Choice(ALL_MECHANISMS),
     multiple=True,
-    help="Offer this mechanism; may be repeated.  [default: all, but PLAIN only with TLS or on "
-    "loopback]",
+    help="Offer this mechanism; may be repeated.  [default: all, but PLAIN and OAUTHBEARER only "
+    "with TLS or on loopback]",
 )
 @click.option(
     "--anonymous",
@@ -147,6 +163,7 @@ def kafka(
     more_listeners: tuple[str, ...],
     dictionaries: tuple[bytes, ...],
     cluster: str,
+    logins: LoginFlags,
     **listener_options: Any,
 ) -> None:
     """Run a Kafka gateway until Ctrl-C."""
@@ -163,7 +180,8 @@ def kafka(
             Status.USAGE,
         )
     require_role(Role.WRITER, "a gateway")
-    listeners = _checked_listeners(flags)
+    external_logins = logins.load("kafka", has_login_ca=any(each.tls_login_ca for each in flags))
+    listeners = _checked_listeners(flags, logins)
     # Imported late because they are slow to load, and `corfu --help` loads this module.
     from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
     from corfu.gateway.kafka.server import GatewayOptions, serve
@@ -175,6 +193,7 @@ def kafka(
         node=node,
         defaults=TopicDefaults(partitions, KeyHash[key_hash.upper()], auto_create),
         dictionaries=dictionaries,
+        external_logins=external_logins,
     )
     with listen_errors():
         serve(options)
@@ -216,11 +235,29 @@ gateway.add_command(pulsar)
 gateway.add_command(release)
 
 
-def _checked_listeners(flags: list[ListenerFlags]) -> tuple[ListenerOptions, ...]:
+def _checked_listeners(
+    flags: list[ListenerFlags], logins: LoginFlags
+) -> tuple[ListenerOptions, ...]:
     if len(flags) > LISTENERS_MAX:
         text = f"a gateway has at most {LISTENERS_MAX} listeners, not {len(flags)}"
         raise CommandError(text, Status.USAGE)
-    listeners = tuple(map(_checked_listener, flags))
+    enabled = (MECHANISMS if logins.passwords else ()) + (
+        (OAUTHBEARER,) if logins.oauth_jwks else ()
+    )
+    listeners = tuple(_checked_listener(each, enabled) for each in flags)
+    if logins.oauth_jwks and not any(OAUTHBEARER in each.mechanisms for each in listeners):
+        raise CommandError(
+            "no listener offers OAUTHBEARER, which by default needs TLS: add --tls-cert, or "
+            "--sasl OAUTHBEARER",
+            Status.USAGE,
+        )
+    for each in listeners:
+        if each.anonymous is None and not (each.mechanisms or each.has_certificate_logins):
+            raise CommandError(
+                f"with --no-passwords, no client could log in at {each.listen}: give this listener "
+                "OAUTHBEARER or tls-login-ca",
+                Status.USAGE,
+            )
     [(name, count)] = Counter(each.name for each in listeners).most_common(1)
     if count > 1:
         text = f"{count} listeners are named {name}: add a different name=NAME to each --listener"
@@ -228,40 +265,63 @@ def _checked_listeners(flags: list[ListenerFlags]) -> tuple[ListenerOptions, ...
     return listeners
 
 
-def _checked_listener(flags: ListenerFlags) -> ListenerOptions:
+def _checked_listener(flags: ListenerFlags, enabled: tuple[str, ...]) -> ListenerOptions:
     address = parse_address(flags.listen, port_min=0)
     advertised = advertised_address(address, flags.advertise, ", or with advertise= in --listener")
-    certificate = flags.tls_cert
-    if certificate is None and (flags.tls_key or flags.tls_client_ca):
+    certificate, client_ca = flags.tls_cert, flags.tls_client_ca or flags.tls_login_ca
+    if flags.tls_login_ca not in (None, client_ca):
+        text = (
+            "a listener has one set of CAs: give --tls-client-ca and --tls-login-ca the same file"
+        )
+        raise CommandError(text, Status.USAGE)
+    if certificate is None and (flags.tls_key or client_ca):
         raise CommandError(
             "TLS needs the gateway's certificate: add --tls-cert, or tls-cert= in --listener",
             Status.USAGE,
         )
     role, mechanisms = _authentication(
-        flags.anonymous, flags.sasl, is_private=bool(certificate) or address.host in LOOPBACK_HOSTS
+        flags.anonymous,
+        flags.sasl,
+        enabled,
+        is_private=bool(certificate) or address.host in LOOPBACK_HOSTS,
     )
     require_extra()
     from corfu.gateway.kafka.server import ListenerOptions
     from corfu.gateway.tls import TlsContext
 
+    tls = None
+    if certificate:
+        is_required = flags.tls_client_ca is not None
+        tls = TlsContext(certificate, flags.tls_key, client_ca, requires_certificate=is_required)
     return ListenerOptions(
         name=(flags.name or default_listener_name(tls=bool(certificate))).upper(),
         listen=address,
         advertise=None if flags.advertise is None else advertised,
         anonymous=role,
         mechanisms=mechanisms,
-        tls=TlsContext(certificate, flags.tls_key, flags.tls_client_ca) if certificate else None,
+        tls=tls,
+        has_certificate_logins=flags.tls_login_ca is not None,
     )
 
 
 def _authentication(
-    anonymous: str | None, sasl: tuple[str, ...], *, is_private: bool
+    anonymous: str | None,
+    sasl: tuple[str, ...],
+    enabled: tuple[str, ...] = MECHANISMS,
+    *,
+    is_private: bool,
 ) -> tuple[Role | None, tuple[str, ...]]:
     """Return the role of anonymous clients, and the SASL mechanisms to offer."""
     role = None if anonymous is None else Role[anonymous.upper()]
+    for each in sasl:
+        if each not in enabled:
+            problem = (
+                "needs --oauth-jwks" if each == OAUTHBEARER else "conflicts with --no-passwords"
+            )
+            raise CommandError(f"--sasl {each} {problem}", Status.USAGE)
     if own_key() is not None:
-        # PLAIN sends the key itself, and the key also grants access to the cluster's servers.
-        return role, sasl or tuple(each for each in MECHANISMS if is_private or each != "PLAIN")
+        # The other mechanisms send the key or the token itself, which an eavesdropper could use.
+        return role, sasl or tuple(e for e in enabled if is_private or e.startswith("SCRAM"))
     if sasl:
         raise CommandError(
             "--sasl checks the cluster's keys, so the gateway needs one: add --key", Status.USAGE

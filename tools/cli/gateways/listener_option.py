@@ -8,10 +8,23 @@ from dataclasses import dataclass
 from corfu.tools.cli.common.failure import CommandError, Status
 
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
+"""The SASL mechanisms that use a password."""
+OAUTHBEARER = "OAUTHBEARER"
+ALL_MECHANISMS = (*MECHANISMS, OAUTHBEARER)
 ROLES = ("reader", "writer", "admin")
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,32}")
-_KEYS = ("name", "listen", "advertise", "tls-cert", "tls-key", "tls-client-ca", "sasl", "anonymous")
+_KEYS = (
+    "name",
+    "listen",
+    "advertise",
+    "tls-cert",
+    "tls-key",
+    "tls-client-ca",
+    "tls-login-ca",
+    "sasl",
+    "anonymous",
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,6 +37,7 @@ class ListenerFlags:
     tls_cert: str | None = None
     tls_key: str | None = None
     tls_client_ca: str | None = None
+    tls_login_ca: str | None = None
     sasl: tuple[str, ...] = ()
     anonymous: str | None = None
 
@@ -42,7 +56,7 @@ def parse_listener(text: str) -> ListenerFlags:
             raise invalid(f"{pair!r} is not KEY=VALUE with one of the keys {', '.join(_KEYS)}")
         if key in values:
             raise invalid(f"{key} is given twice, and only sasl may be repeated")
-        choices = {"sasl": MECHANISMS, "anonymous": ROLES}.get(key)
+        choices = {"sasl": ALL_MECHANISMS, "anonymous": ROLES}.get(key)
         if choices and value not in choices:
             raise invalid(f"{key} must be one of {', '.join(choices)}")
         if key == "sasl":
