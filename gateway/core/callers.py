@@ -45,9 +45,17 @@ class GatewayCaller(abc.ABC):
         return None if self.principal is None else self.principal.quotas.partitions
 
     def allows(self, operation: Operation, stream: str) -> bool:
-        """Return True if the client may perform an operation on a stream."""
+        """Return True if the client may perform an operation on a stream.
+
+        Raises the protocol's temporary error if that is unknown, so that no listing is incomplete.
+        """
         if (principal := self.principal) is None:
             return True
+        if principal.is_expired:
+            text = (
+                "the gateway cannot confirm this key's rights, because the cluster is unavailable"
+            )
+            raise self._refusal(text, is_temporary=True)
         if self._key not in principal.keys:
             return False
         if self._role is Role.TENANT:
@@ -58,11 +66,6 @@ class GatewayCaller(abc.ABC):
         """Raise the protocol's error unless `allows`. It does not reveal if the stream exists."""
         if (principal := self.principal) is None or self.allows(operation, stream):
             return
-        if principal.is_expired:
-            text = (
-                "the gateway cannot confirm this key's rights, because the cluster is unavailable"
-            )
-            raise self._refusal(text, is_temporary=True)
         what = f"{operation} on stream {stream[:128]!r}"
         principal.record_denial(what)
         raise self._refusal(f"key {principal.label} is denied {what}", is_temporary=False)
