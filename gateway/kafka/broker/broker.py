@@ -43,8 +43,10 @@ from corfu.formats.labels import (
     first_slot,
 )
 from corfu.formats.value import Value
+from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
 from corfu.gateway.core.reachability import ReachabilityMonitor
+from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import (
     COMMAND_BYTES_MAX,
@@ -75,6 +77,7 @@ from corfu.types import Offset, State
 from .archive_watch import skip_uncounted, watch_archive
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
 from .full_disk import TRIAL_S, FullDiskDetector
+from .partition_quota import publish_deleted_topics
 from .recovery import BrokerSettings, RecoveringReplayer
 from .replay import ABANDONED
 from .scheduler import SliceScheduler
@@ -193,6 +196,7 @@ class Broker:
         self.member = rng.randrange(1, 2**64)
         self.ready = asyncio.Event()
         self.scheduler = SliceScheduler()
+        self.registry = StreamRegistry(log, Interface.KAFKA)
         self.shape_requests = asyncio.Semaphore(_SHAPE_REQUESTS_MAX)
         self.on_slots: list[Callable[[frozenset[int], frozenset[int]], None]] = []
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
@@ -598,6 +602,7 @@ class Broker:
             retry_until_available(self.log, self._run_maintenance),
             retry_until_available(self.log, lambda: watch_archive(self)),
             run_stream_removal(self),
+            self.registry.run(),
         )
         try:
             await self.write(ReleaseSlots(self.node, self.member))
@@ -740,6 +745,7 @@ class Broker:
                 # flight.
                 before, stale = stale, stale_shapes(self)
                 await repair_shapes(self, sorted(before & stale))
+                await publish_deleted_topics(self)
                 if await replayer.checkpoint_is_due():
                     await replayer.checkpoint()
 

@@ -1,81 +1,80 @@
-"""The quota on partitions, which keeps one key from using up the cluster's names and partitions.
-
-Topics have no owner. A key is charged for every topic that it has the right to create or to
-enlarge, and with one partition for each such deleted topic whose name is still in the directory.
-"""
+"""The Kafka gateway's part of the quota on partitions, which `core/partition_quota.py` defines."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Protocol
 
+from corfu.errors import UnavailableError
 from corfu.gateway.core.access import Principal
+from corfu.gateway.core.catalog_entries import CATALOGS
+from corfu.gateway.core.deleted_topics import DELETED_TOPICS_CELL, encode_deleted_topics
+from corfu.gateway.core.partition_quota import (
+    PartitionAllowance,
+    PartitionQuotaError,
+    partition_allowance,
+)
+from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.rights import Operation, ResourceType
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.messages import Cell
 
-from .broker import Broker
-from .scheduler import WorkBudget
-
-_TOPIC_US = 3
+from .checkpoints import request_deadline
 
 
-class PartitionAllowance:
-    """The partitions that one request may still create."""
+class TopicSource(Protocol):
+    """The parts of the broker that the quota needs."""
 
-    def __init__(self, principal: Principal | None = None) -> None:
-        """Start with nothing used. Without a principal, there is no limit."""
-        self._principal = principal
-        self._used = 0
-        self._deleted: set[str] = set()
+    registry: StreamRegistry
 
-    async def count_existing(self, broker: Broker, budget: WorkBudget) -> None:
-        """Count the topics of the current state, and the deleted ones."""
-        state, names = broker.state, broker.log.directory.names
-        async for stream in budget.paced(list(state.generations), _TOPIC_US):
-            if (topic := state.topic_of(stream)) is not None:
-                self._used += len(topic.partitions) if self._is_charged(topic.name) else 0
-                continue
-            name = state.deleted.waiting.get(stream) or names.get(stream)
-            if name is not None and self._is_charged(name):
-                self._used += 1
-                self._deleted.add(name)
+    @property
+    def state(self) -> GatewayState:
+        """The current gateway state."""
 
-    def take(self, name: str, partitions: int) -> None:
-        """Charge new partitions of a topic, or raise RefusedError if they exceed the quota."""
-        principal = self._principal
-        if principal is None or (limit := principal.quotas.partitions) is None:
-            return
-        used = self._used + partitions - (name in self._deleted)
-        if used > limit:
-            principal.record_denial(f"{partitions:,} more partitions for topic {name!r}")
-            raise RefusedError(
-                Code.POLICY_VIOLATION,
-                f"the key {principal.label} would have {used:,} partitions, counting one for each "
-                f"deleted topic, and its quota is {limit:,}: an admin can raise it with "
-                "`corfu key quota --partitions`",
-            )
-        self._used = used
-
-    def _is_charged(self, name: str) -> bool:
-        return self._principal is not None and (
-            self._principal.allows(Operation.CREATE, ResourceType.TOPIC, name)
-            or self._principal.allows(Operation.ALTER, ResourceType.TOPIC, name)
-        )
+    async def catch_up_on(self) -> None:
+        """Wait until the list of topics includes every change that completed before this call."""
 
 
 @asynccontextmanager
-async def partition_allowance(
-    broker: Broker, principal: Principal | None, budget: WorkBudget
+async def topic_allowance(
+    broker: TopicSource, principal: Principal | None
 ) -> AsyncIterator[PartitionAllowance]:
-    """Provide a key's allowance, to one of its requests at a time. Create the topics within.
+    """Like `partition_allowance`, for a broker that has caught up. A timeout is a RefusedError."""
 
-    The caller must have caught up. Requests to different gateways do not wait for each other, so
-    each gateway may grant the same remainder once.
-    """
-    if principal is None or principal.quotas.partitions is None:
-        yield PartitionAllowance()
+    def partitions(name: str) -> int:
+        topic, shapes = broker.state.topic(name), broker.registry.log.directory.shapes
+        return len(topic.partitions) if topic and (name in shapes or topic.earlier) else 0
+
+    try:
+        async with partition_allowance(broker.registry, principal, partitions) as allowance:
+            yield allowance
+    except UnavailableError as error:
+        raise RefusedError(Code.REQUEST_TIMED_OUT, str(error)) from error
+
+
+def take_partitions(allowance: PartitionAllowance, name: str, total: int) -> None:
+    """Like `PartitionAllowance.take`, but raise RefusedError."""
+    try:
+        allowance.take(name, total)
+    except PartitionQuotaError as error:
+        raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
+
+
+async def publish_deleted_topics(broker: TopicSource) -> None:
+    """Update the cell of deleted topics, if a Kinesis or Pulsar gateway has run."""
+    log = broker.registry.log
+    if log.directory.guarded.keys().isdisjoint(CATALOGS.values()):
         return
-    async with principal.creation_lock:
-        allowance = PartitionAllowance(principal)
-        await allowance.count_existing(broker, budget)
-        yield allowance
+    cells = await log.directory.cells(request_deadline(log))
+    cell = cells.get(DELETED_TOPICS_CELL, Cell(DELETED_TOPICS_CELL, 0, b""))
+    while True:
+        # The state is read after the cell, so it is at least as new as that of the cell's writer.
+        await broker.catch_up_on()
+        state = broker.state
+        deleted = (id_ for id_, each in state.generations.items() if each not in state.topics)
+        if (value := encode_deleted_topics(deleted)) == cell.value:
+            return
+        wanted = Cell(DELETED_TOPICS_CELL, cell.number + 1, value)
+        if (cell := await log.directory.raise_cell(wanted, request_deadline(log))) == wanted:
+            return

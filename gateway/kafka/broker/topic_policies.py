@@ -15,10 +15,20 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import NotMarkedError
+from corfu.gateway.core.catalog_entries import Interface
+from corfu.gateway.core.ownership import Limits, RetentionRight, StreamOwnership, limits_in_force
+from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.topics import Topic
-from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamPolicy, StreamState, TopicPolicy
+from corfu.messages import (
+    KEEP_FOREVER,
+    PolicyOwner,
+    Retention,
+    StreamPolicy,
+    StreamState,
+    TopicPolicy,
+)
 from corfu.policy_arguments import TOMBSTONES_S
 from corfu.types import Offset, StreamId
 
@@ -71,23 +81,47 @@ def policy_of(configs: Mapping[str, str], partitions: int) -> StreamPolicy:
     )
 
 
-def configs_in_force(topic: Topic, state: StreamState | None) -> Mapping[str, str]:
-    """Return a topic's configs, with the values of its stream's policy if that overrides them."""
-    if state is None or not state.overrides_topic:
-        return topic.configs
+def defaults_in_force(
+    partitions: int, state: StreamState | None, retention: Retention
+) -> Retention:
+    """Return the limits that a topic's unset retention.ms and retention.bytes stand for."""
+    if state is None or state.policy.inherits:
+        return retention
+    time_s, size_bytes = limits_in_force(state, retention)
+    return replace(retention, time_s=time_s, size_bytes=-(-size_bytes // partitions))
+
+
+def _limit_configs(limits: Retention) -> dict[str, str]:
+    return {
+        "retention.ms": str(limits.time_s * 1000 or -1),
+        "retention.bytes": str(limits.size_bytes or -1),
+    }
+
+
+def configs_in_force(
+    configs: Mapping[str, str], partitions: int, state: StreamState | None, retention: Retention
+) -> Mapping[str, str]:
+    """Return a topic's configs, with the values of its stream's policy where that differs."""
+    if state is None:
+        return configs
+    in_force = _limit_configs(defaults_in_force(partitions, state, retention))
+    if not state.overrides_topic:
+        if _limits_of(policy_of(configs, partitions)) == limits_in_force(state, retention):
+            return configs
+        return {name: in_force.get(name, value) for name, value in configs.items()}
     policy = state.policy
     cleanups = ["compact"] * policy.compacts
     cleanups += ["delete"] * bool(policy.time_s or policy.size_bytes or not policy.compacts)
-    in_force = {
-        "cleanup.policy": ",".join(cleanups),
-        "retention.ms": str(policy.time_s * 1000 or -1),
-        "retention.bytes": str(-(-policy.size_bytes // len(topic.partitions)) or -1),
-    }
+    in_force["cleanup.policy"] = ",".join(cleanups)
     if policy.compacts:
         in_force["delete.retention.ms"] = str(policy.tombstones_s * 1000)
     if policy.lag_s_max:
         in_force["max.compaction.lag.ms"] = str(min(policy.lag_s_max * 1000, _NUMBER_MAX))
-    return {**topic.configs, **in_force}
+    return {**configs, **in_force}
+
+
+def _limits_of(policy: StreamPolicy) -> Limits:
+    return Limits(policy.time_s, policy.size_bytes)
 
 
 async def stream_states(log: LogClient, streams: list[StreamId]) -> dict[StreamId, StreamState]:
@@ -99,29 +133,44 @@ async def stream_states(log: LogClient, streams: list[StreamId]) -> dict[StreamI
     }
 
 
-async def check_policy_change(log: LogClient, topic: Topic, after: Mapping[str, str]) -> bool:
-    """Return True if new configs change a topic's policy. Raise RefusedError if an admin set it."""
-    partitions = len(topic.partitions)
-    if (new := policy_of(after, partitions)) == policy_of(topic.configs, partitions):
-        return False
-    state = await log.archive.state_of(topic.stream, request_deadline(log))
-    is_in_force = new == policy_of(configs_in_force(topic, state), partitions)
-    if state.overrides_topic and not is_in_force:
-        setter = "an admin" if state.owner is PolicyOwner.ADMIN else "a Kinesis or Pulsar client"
-        raise RefusedError(
-            Code.POLICY_VIOLATION,
-            f"{setter} has set what {topic.name} keeps: change that with `corfu retention set "
-            "--stream`, or let the topic's configs decide with `corfu archive adopt`",
-        )
-    if state.owner is PolicyOwner.TOPIC:
-        await require_mark(log, f"change what the topic {topic.name} keeps")
-    return True
+async def accepted_configs(
+    registry: StreamRegistry,
+    stream: StreamOwnership,
+    partitions: int,
+    before: Mapping[str, str],
+    after: Mapping[str, str],
+) -> Mapping[str, str]:
+    """Return the configs to store for a request. Raise RefusedError if they would be ignored."""
+    log, state, actor = registry.log, stream.state, registry.actor()
+    right = stream.retention_right(actor)
+    changed = {n: v for n, v in after.items() if n in POLICY_CONFIGS and v != before.get(n)}
+    if not changed or right is RetentionRight.ENFORCED:
+        return after
+    retention = (await log.directory.retention(request_deadline(log))).retention
+    if right is RetentionRight.NONE:
+        described = _limit_configs(retention)
+        described |= configs_in_force(before, partitions, state, retention)
+        if policy_of(described | changed, partitions) == policy_of(described, partitions):
+            if stream.owner in (Interface.NATIVE, Interface.KAFKA):
+                return after
+            # Stored configs would take the policy from its owner.
+            kept = {name: before[name] for name in changed if name in before}
+            return {name: value for name, value in after.items() if name not in changed} | kept
+    elif state is None or stream.owner is Interface.KAFKA:
+        return after
+    else:
+        policy = policy_of(after, partitions)
+        protected = replace(state, owner=PolicyOwner.UNADOPTED, policy=policy)
+        if policy.inherits or limits_in_force(protected, retention) == _limits_of(policy):
+            return after
+    raise RefusedError(Code.POLICY_VIOLATION, str(stream.retention_refusal(actor)))
 
 
-async def check_deletion(log: LogClient, topic: Topic) -> None:
+async def check_deletion(registry: StreamRegistry, topic: Topic) -> None:
     """Raise RefusedError if deleting a topic must delete its records, and this gateway cannot."""
-    state = await log.archive.state_of(topic.stream, request_deadline(log))
-    if state.owner is PolicyOwner.TOPIC:
+    log = registry.log
+    stream = await registry.ownership(topic.name, request_deadline(log))
+    if stream.deletes_records(registry.actor()):
         await require_mark(log, f"delete the records of the topic {topic.name}")
 
 

@@ -16,6 +16,9 @@ from msgspec.structs import replace
 from corfu.client.directory import RetentionSetError
 from corfu.errors import LimitError, UsageError
 from corfu.formats.labels import SLOTS
+from corfu.gateway.core.catalog_entries import Interface
+from corfu.gateway.core.ownership import RetentionRight
+from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.state.commands import (
     COMMAND_LEVELS,
@@ -34,12 +37,13 @@ from corfu.types import StreamId
 
 from .checkpoints import request_deadline
 from .gateway_mark import require_mark
+from .partition_quota import publish_deleted_topics
 from .scheduler import SliceScheduler, WorkBudget
 from .stream_removal import StreamRemover, remove_streams
 from .topic_policies import (
     POLICY_CONFIGS,
+    accepted_configs,
     check_deletion,
-    check_policy_change,
     hold_records,
     policy_of,
     store_policy,
@@ -62,6 +66,7 @@ class _DirectoryFullError(RefusedError):
 class StateWriter(StreamRemover, Protocol):
     """The parts of the broker that topic operations need."""
 
+    registry: StreamRegistry
     scheduler: SliceScheduler
     shape_requests: asyncio.Semaphore
 
@@ -153,14 +158,29 @@ async def create_topic(
         if name in broker.state.names:
             raise RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
         _check_partition_limit(broker, partitions)
-        await check_retention(broker.log, name, {}, configs)
+        configs = await check_new_configs(broker, name, partitions, configs)
+        was_deleted = name in broker.log.directory.known
         if policy_of(configs, partitions) != StreamPolicy() and await broker.log.archive.is_on():
             async with broker.shape_requests:
                 await require_mark(broker.log, f"set what the topic {name} keeps")
         shape = Shape(partitions, hash, is_compacted(configs), broker.state.at)
         if topic := await _try_create(broker, name, shape, configs):
             await _publish(broker, topic.stream, {}, configs)
+            if was_deleted:
+                await publish_deleted_topics(broker)
             return topic
+
+
+async def check_new_configs(
+    broker: StateWriter, name: str, partitions: int, configs: Mapping[str, str]
+) -> Mapping[str, str]:
+    """Return the configs to store for a new topic, or raise RefusedError."""
+    await check_retention(broker.log, name, {}, configs)
+    if name in broker.log.directory.known and not POLICY_CONFIGS.isdisjoint(configs):
+        stream = await broker.registry.ownership(name, request_deadline(broker.log))
+        if stream.owner in (Interface.KINESIS, Interface.PULSAR):
+            return await accepted_configs(broker.registry, stream, partitions, {}, configs)
+    return configs
 
 
 async def _try_create(
@@ -204,7 +224,7 @@ async def delete_topic(broker: StateWriter, topic: Topic) -> None:
     """
     check_writable(topic)
     if await broker.log.archive.is_on():
-        await check_deletion(broker.log, topic)
+        await check_deletion(broker.registry, topic)
         await broker.catch_up()
     # If the command succeeds, no record below this offset belongs to a later topic of that name.
     deleted_at = broker.state.at
@@ -212,6 +232,7 @@ async def delete_topic(broker: StateWriter, topic: Topic) -> None:
         raise _deleted_error(topic.name)
     await _publish(broker, topic.stream, topic.configs, {}, deleted_at)
     await repair_shapes(broker, [topic.name])
+    await publish_deleted_topics(broker)
 
 
 async def add_partitions(broker: StateWriter, topic: Topic, partitions: int) -> None:
@@ -234,9 +255,11 @@ async def configure_topic(
     broker: StateWriter, topic: Topic, changes: Mapping[str, str | None], *, replace: bool = False
 ) -> None:
     """Change a topic's configs; see `ConfigureTopic`. May raise RefusedError."""
-    command = ConfigureTopic(topic.generation, dict(changes), replace)
-    before, after = topic.configs, command.apply_to(topic.configs)
-    if is_new_policy := await check_configs(broker, topic, after):
+    before = topic.configs
+    wanted = ConfigureTopic(topic.generation, dict(changes), replace).apply_to(before)
+    after, is_new_policy = await check_configs(broker, topic, wanted)
+    command = ConfigureTopic(topic.generation, {name: after.get(name) for name in changes}, replace)
+    if is_new_policy:
         await hold_records(broker.log, broker.state, topic.stream)
     if is_compacted(after):
         shape = Shape(len(topic.partitions), topic.hash, True, broker.state.at)
@@ -251,13 +274,29 @@ async def configure_topic(
         raise _deleted_error(topic.name)
 
 
-async def check_configs(broker: StateWriter, topic: Topic, after: Mapping[str, str]) -> bool:
-    """Raise RefusedError if a topic may not get these configs. Return True for a new policy."""
+async def check_configs(
+    broker: StateWriter, topic: Topic, wanted: Mapping[str, str]
+) -> tuple[Mapping[str, str], bool]:
+    """Return the configs to store, and whether they change the policy. May raise RefusedError."""
     check_writable(topic)
-    if await broker.log.archive.is_on():
-        return await check_policy_change(broker.log, topic, after)
-    await check_retention(broker.log, topic.name, topic.configs, after)
-    return False
+    log, registry = broker.log, broker.registry
+    before, partitions, has_archive = (
+        topic.configs,
+        len(topic.partitions),
+        await log.archive.is_on(),
+    )
+    if all(before.get(name) == wanted.get(name) for name in POLICY_CONFIGS):
+        return wanted, False
+    stream = await registry.ownership(topic.name, request_deadline(log))
+    after = await accepted_configs(registry, stream, partitions, before, wanted)
+    if not has_archive:
+        await check_retention(log, topic.name, before, after)
+        return after, False
+    right = stream.retention_right(registry.actor())
+    is_new = policy_of(after, partitions) != policy_of(before, partitions)
+    if is_new and right is RetentionRight.ENFORCED:
+        await require_mark(log, f"change what the topic {topic.name} keeps")
+    return after, is_new and right is not RetentionRight.NONE
 
 
 def stale_shapes(broker: StateWriter) -> frozenset[str]:

@@ -7,7 +7,11 @@ from collections.abc import Sequence
 from corfu.gateway.core.connections import CONNECTIONS_MAX, RESERVED_BYTES_MAX
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
-from corfu.gateway.kafka.broker.topic_policies import configs_in_force, stream_states
+from corfu.gateway.kafka.broker.topic_policies import (
+    configs_in_force,
+    defaults_in_force,
+    stream_states,
+)
 from corfu.gateway.kafka.broker.topics import check_configs, configure_topic, discover_topics
 from corfu.gateway.kafka.connection import REQUEST_BYTES_MAX
 from corfu.gateway.kafka.messages import (
@@ -106,8 +110,10 @@ class ConfigHandler:
             case ConfigResourceType.TOPIC:
                 check_topic_name(name)
                 topic = require_topic(self._broker, name)
-                configs = configs_in_force(topic, states.get(topic.stream))
-                return describe_topic_configs(configs, topic.hash, retention)
+                partitions, state = len(topic.partitions), states.get(topic.stream)
+                configs = configs_in_force(topic.configs, partitions, state, retention)
+                defaults = defaults_in_force(partitions, state, retention)
+                return describe_topic_configs(configs, topic.hash, defaults)
             case ConfigResourceType.GROUP:
                 return self._group_configs(name)
             case ConfigResourceType.BROKER:

@@ -13,6 +13,7 @@ from itertools import filterfalse, starmap
 from corfu.errors import UnavailableError
 from corfu.formats.labels import SLOTS
 from corfu.gateway.core.access import Principal
+from corfu.gateway.core.partition_quota import PartitionAllowance
 from corfu.gateway.kafka.authorization import require
 from corfu.gateway.kafka.broker.auto_create_blocks import (
     block_auto_create,
@@ -20,12 +21,12 @@ from corfu.gateway.kafka.broker.auto_create_blocks import (
     unblock_auto_create,
 )
 from corfu.gateway.kafka.broker.broker import Broker
-from corfu.gateway.kafka.broker.partition_quota import PartitionAllowance, partition_allowance
+from corfu.gateway.kafka.broker.partition_quota import take_partitions, topic_allowance
 from corfu.gateway.kafka.broker.partition_sizes import PartitionSizes
-from corfu.gateway.kafka.broker.topic_retention import check_retention
 from corfu.gateway.kafka.broker.topics import (
     RESERVED_TOPICS,
     add_partitions,
+    check_new_configs,
     create_topic,
     delete_topic,
     discover_topics,
@@ -205,9 +206,12 @@ class MetadataHandler:
         del new[NEW_PARTITIONS_MAX // self._defaults.partitions :]
         if not new:
             return {}
-        async with partition_allowance(self._broker, session.principal, budget) as allowance:
-            create = partial(self._auto_create, session.tenant, allowance)
-            return dict(zip(new, await budget.gather(create, new, _CHANGE_US), strict=True))
+        try:
+            async with topic_allowance(self._broker, session.principal) as allowance:
+                create = partial(self._auto_create, session.tenant, allowance)
+                return dict(zip(new, await budget.gather(create, new, _CHANGE_US), strict=True))
+        except RefusedError:
+            return dict.fromkeys(new, Code.LEADER_NOT_AVAILABLE)
 
     async def _auto_create(
         self, tenant: Principal | None, allowance: PartitionAllowance, name: str
@@ -217,7 +221,7 @@ class MetadataHandler:
             if tenant is not None:
                 require(tenant, Operation.CREATE, ResourceType.TOPIC, name)
             check_topic_name(name)
-            allowance.take(name, self._defaults.partitions)
+            take_partitions(allowance, name, self._defaults.partitions)
             await self._create(name, self._defaults.partitions, {}, self._defaults.hash)
         except UnavailableError:
             return Code.LEADER_NOT_AVAILABLE
@@ -359,9 +363,9 @@ class MetadataHandler:
                 partitions = self._partitions(requested)
                 given = {each.name: each.value for each in requested.configs}
                 configs, hash_ = new_topic_configs(given, self._defaults, retention)
-                allowance.take(requested.name, partitions)
+                take_partitions(allowance, requested.name, partitions)
                 if request.validate_only:
-                    await check_retention(self._broker.log, requested.name, {}, configs)
+                    await check_new_configs(self._broker, requested.name, partitions, configs)
                 else:
                     topic = await self._create(requested.name, partitions, configs, hash_)
                     reply.topic_id = topic.id
@@ -375,9 +379,7 @@ class MetadataHandler:
 
         distinct = {each.name: each for each in request.topics}
         budget = context.budget
-        async with partition_allowance(
-            self._broker, context.session.principal, budget
-        ) as allowance:
+        async with topic_allowance(self._broker, context.session.principal) as allowance:
             return CreateTopicsResponse(await budget.gather(create, distinct.values(), _CHANGE_US))
 
     def _partitions(self, requested: CreateTopicsRequest.Topic) -> int:
@@ -453,16 +455,14 @@ class MetadataHandler:
         named = await context.budget.count(each.name for each in request.topics)
         distinct = {each.name: each async for each in context.budget.paced(request.topics, 1)}
         budget, results = context.budget, []
-        async with partition_allowance(
-            self._broker, context.session.principal, budget
-        ) as allowance:
+        async with topic_allowance(self._broker, context.session.principal) as allowance:
             async for requested in budget.paced(distinct.values(), _TOPIC_US):
                 results.append(CreatePartitionsResponse.Result(requested.name))
                 with report_controller_errors(results[-1]):
                     _check_not_duplicate(named[requested.name])
                     topic = require_topic(self._broker, requested.name)
                     _check_increase(requested, len(topic.partitions))
-                    allowance.take(topic.name, requested.count - len(topic.partitions))
+                    take_partitions(allowance, topic.name, requested.count)
                     if not request.validate_only:
                         await add_partitions(self._broker, topic, requested.count)
         return CreatePartitionsResponse(results)
