@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -73,6 +74,9 @@ class TenantClient:
         self._is_open = False
         self._rules: dict[str, tuple[int, RuleSet]] = {}
         """The rules of tenants by label, with their `LoginsFound.rules_revision`."""
+        self._all_rules: dict[str, RuleSet] = {}
+        self._all_rules_revision = -1
+        self._all_rules_lock = asyncio.Lock()
 
     async def status(self, deadline: float) -> RightsStatusIs:
         """Return the revision, whether tenants exist, and whether this client's key is marked."""
@@ -129,6 +133,19 @@ class TenantClient:
             rules[part.label] += part.rules
         found = (replace(part, rules=tuple(rules[name])) for name, part in parts.items())
         return {each.label: each for each in found if each != KeyRights(each.label)}
+
+    async def all_rules(self, revision: int, deadline: float) -> Mapping[str, RuleSet]:
+        """Return all rules by label, as of a `RightsStatusIs.revision` or later. They are cached.
+
+        Raises:
+            NotMarkedError: This client's key is not marked.
+        """
+        async with self._all_rules_lock:
+            if self._all_rules_revision < revision:
+                found = await self.rights(deadline)
+                self._all_rules = {label: RuleSet(each.rules) for label, each in found.items()}
+                self._all_rules_revision = revision
+        return self._all_rules
 
     async def change(
         self, changes: Sequence[RightsChange], deadline: float, *, admin: str = ""

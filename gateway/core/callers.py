@@ -35,6 +35,16 @@ class GatewayCaller(abc.ABC):
         return self.principal is None or self._key in self.principal.keys
 
     @property
+    def label(self) -> str | None:
+        """The name of the client's key; None in a cluster without keys."""
+        return None if self.principal is None else self.principal.label
+
+    @property
+    def is_tenant(self) -> bool:
+        """True if the client is limited by rules, and not by a role."""
+        return self._role is Role.TENANT
+
+    @property
     def is_admin(self) -> bool:
         """True if the client may change what belongs to no stream."""
         return self.is_valid and self._role >= Role.ADMIN
@@ -44,6 +54,14 @@ class GatewayCaller(abc.ABC):
         """The limit on the partitions or open shards of all streams that the client may create."""
         return None if self.principal is None else self.principal.quotas.partitions
 
+    def check_confirmed(self) -> None:
+        """Raise the protocol's temporary error while a tenant's rights are unknown."""
+        if self.principal is not None and self.principal.is_expired:
+            text = (
+                "the gateway cannot confirm this key's rights, because the cluster is unavailable"
+            )
+            raise self._refusal(text, is_temporary=True)
+
     def allows(self, operation: Operation, stream: str) -> bool:
         """Return True if the client may perform an operation on a stream.
 
@@ -51,11 +69,7 @@ class GatewayCaller(abc.ABC):
         """
         if (principal := self.principal) is None:
             return True
-        if principal.is_expired:
-            text = (
-                "the gateway cannot confirm this key's rights, because the cluster is unavailable"
-            )
-            raise self._refusal(text, is_temporary=True)
+        self.check_confirmed()
         if self._key not in principal.keys:
             return False
         if self._role is Role.TENANT:
@@ -64,11 +78,31 @@ class GatewayCaller(abc.ABC):
 
     def require(self, operation: Operation, stream: str) -> None:
         """Raise the protocol's error unless `allows`. It does not reveal if the stream exists."""
-        if (principal := self.principal) is None or self.allows(operation, stream):
-            return
-        what = f"{operation} on stream {stream[:128]!r}"
+        if not self.allows(operation, stream):
+            raise self.denial(f"{operation} on stream {stream[:128]!r}")
+
+    def allows_subscription(
+        self, operation: Operation, stream: str, name: str, owner: str | None = None
+    ) -> bool:
+        """Return True if the client owns a subscription, or its role or rules allow an operation.
+
+        Handlers use `SubscriptionRights`, which also covers subscriptions without an owner.
+        """
+        return self.principal is None or (
+            self.is_valid
+            and (
+                owner == self.principal.label
+                or self.principal.allows(operation, ResourceType.GROUP, name)
+                or self.principal.allows(Operation.DELETE, ResourceType.TOPIC, stream)
+            )
+        )
+
+    def denial(self, what: str, remedy: str = "") -> Exception:
+        """Count and log that the client's key is denied `what`, and return the protocol's error."""
+        principal = self.principal
+        assert principal is not None
         principal.record_denial(what)
-        raise self._refusal(f"key {principal.label} is denied {what}", is_temporary=False)
+        return self._refusal(f"key {principal.label} is denied {what}{remedy}", is_temporary=False)
 
     @abc.abstractmethod
     def _refusal(self, text: str, *, is_temporary: bool) -> Exception:

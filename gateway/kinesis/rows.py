@@ -28,10 +28,11 @@ RETENTION_HOURS_MIN, RETENTION_HOURS_MAX = 24, 8760
 
 
 class ConsumerRow(Struct, frozen=True):
-    """A consumer that is registered for enhanced fan-out."""
+    """A consumer that is registered for enhanced fan-out. `owner` is the label of a key."""
 
     created_ms: int
     tags: dict[str, str] = field(default_factory=dict)
+    owner: str | None = None
 
 
 class StreamRow(Struct, frozen=True, kw_only=True):

@@ -9,6 +9,8 @@ from corfu.errors import CorfuError, UsageError
 from corfu.rights import Operation
 
 from .authentication import TokenAuthenticator
+from .handlers.consumers import Consumer
+from .handlers.retry_topics import hide_denied_retry_topic
 from .protocol.errors import ProtocolError, PulsarError, ServerError, not_allowed, not_ready
 from .protocol.messages import MESSAGE_BYTES_DEFAULT
 from .protocol.names import parse_topic
@@ -95,7 +97,7 @@ class CommandDispatcher:
                 work = self._without_route(session, type_, request)
             else:
                 if session.caller.principal is not None:
-                    _authorize(session, route, request)
+                    _authorize(session, type_, route, request)
                 if type_ is Command.SEND:
                     work = route.handler(self.service, session, request, body)
                 else:
@@ -234,12 +236,17 @@ def lost_right(session: Session) -> str | None:
         for each in attachments.values():
             if not caller.allows(operation, each.stream):
                 return f"it may no longer {operation} stream {each.stream}"
+            if isinstance(each, Consumer) and not each.has_subscription_right():
+                return f"it may no longer use its subscription of stream {each.stream}"
     return None
 
 
-def _authorize(session: Session, route: CommandRoute, request: Proto) -> None:
+def _authorize(session: Session, type_: Command, route: CommandRoute, request: Proto) -> None:
     if route.resource is Resource.TOPIC:
-        session.caller.require(route.operation, parse_topic(request.topic).stream)
+        name, is_metadata = parse_topic(request.topic), type_ is Command.PARTITIONED_TOPIC_METADATA
+        if is_metadata and not request.metadata_auto_creation_enabled:
+            hide_denied_retry_topic(session.caller, name)
+        session.caller.require(route.operation, name.stream)
     elif route.resource is not Resource.LISTING:
         is_producer = route.resource is Resource.PRODUCER
         attachments = session.producers if is_producer else session.consumers

@@ -43,14 +43,15 @@ def test_client_suite_passes_except_for_the_listed_tests(suite, tool, tmp_path):
 
 
 @needs_java
-def test_java_clients_observe_the_same_as_on_pulsar(gateway, tmp_path):
-    """ClientProbes.txt is the program's output with Apache Pulsar 4.2.4."""
+@pytest.mark.parametrize("program", ["ClientProbes", "NameProbes"])
+def test_java_clients_observe_the_same_as_on_pulsar(program, gateway, tmp_path):
+    """The text file is the program's output with Apache Pulsar 4.2.4."""
     client = "org.apache.pulsar:pulsar-client-admin-original:4.2.4"
     jars = downloads.jars("pulsar-java", client, "org.slf4j:slf4j-simple:2.0.17")
-    downloads.compile_java(PROGRAMS / "ClientProbes.java", jars, tmp_path)
-    argv = *JAVA, "-cp", f"{jars}:{tmp_path}", "ClientProbes", *gateway[1:]
+    downloads.compile_java(PROGRAMS / f"{program}.java", jars, tmp_path)
+    argv = *JAVA, "-cp", f"{jars}:{tmp_path}", program, *gateway[1:]
     said = subprocess.check_output(argv, text=True, timeout=WAIT_S_MAX)
-    assert said.splitlines() == (PROGRAMS / "ClientProbes.txt").read_text().splitlines()
+    assert said.splitlines() == (PROGRAMS / f"{program}.txt").read_text().splitlines()
 
 
 @needs_java

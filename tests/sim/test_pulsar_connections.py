@@ -7,32 +7,27 @@ from functools import partial
 
 import pytest
 
-from corfu.client.keys import KeyAdmin
 from corfu.errors import UsageError
 from corfu.gateway.core import connections
-from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.pulsar import connection
-from corfu.gateway.pulsar.authentication import TokenAuthenticator
-from corfu.gateway.pulsar.connection import CLIENT_TIMEOUT_S, PulsarConnections
-from corfu.gateway.pulsar.dispatch import UNSUPPORTED, CommandDispatcher
+from corfu.gateway.pulsar.connection import CLIENT_TIMEOUT_S
+from corfu.gateway.pulsar.dispatch import UNSUPPORTED
 from corfu.gateway.pulsar.protocol.compression import CompressionType
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.wire import (
-    POSITION_EARLIEST,
     BaseCommand,
     Command,
     encode_command,
 )
 from corfu.gateway.pulsar.router import ROUTES, Resource
 from corfu.gateway.pulsar.service import PulsarService
-from corfu.gateway.pulsar.topics.catalog import NamespaceRow
 from corfu.gateway.pulsar.topics.ownership import GatewayUrls
 from corfu.keys import Role, parse_key
-from corfu.rights import Operation, QuotaChange, QuotaKind, ResourceType, RightsChange, Rule
+from corfu.rights import Operation, QuotaChange, QuotaKind, ResourceType, Rule
 from corfu.tools.console.gateway_metrics import pulsar_counters
-from corfu.tools.lab.sim.pulsar_hosts import PulsarTransport
 from tests.pulsar_bodies import batch_body, body_of, mutated
 from tests.sim.kinesis import kinesis_test
+from tests.sim.pulsar_site import Site
 from tests.size import sized
 
 LARGE = 200_000
@@ -42,109 +37,6 @@ SHOP = "shop/eu/orders"
 pytestmark = [pytest.mark.sized, pytest.mark.more]
 
 simulated = partial(kinesis_test, unit_journal_bytes=4 << 20)
-
-
-class Client(PulsarTransport):
-    """A client that can stop reading."""
-
-    def __init__(self, *arguments):
-        self.unread = None
-        super().__init__(*arguments)
-
-    def write(self, data):
-        if self.unread is None:
-            super().write(data)
-        else:
-            was_full = len(self.unread) > 65536
-            self.unread += data
-            if not was_full and len(self.unread) > 65536:
-                self.connection.pause_writing()
-
-    def get_write_buffer_size(self):
-        return len(self.unread or b"")
-
-    def read_again(self):
-        unread, self.unread = self.unread, None
-        self.write(unread)
-        self._at_gateway(self.connection.resume_writing)
-
-    async def login(self, token="", **fields):
-        fields = {"auth_method_name": "token", "auth_data": token.encode()} | fields
-        self.command(Command.CONNECT, client_version="test", protocol_version=21, **fields)
-        return (await self.receive()).fields
-
-    async def produce(self, topic="t", producer_id=1):
-        await self.request(Command.PRODUCER, topic=topic, producer_id=producer_id)
-        return self
-
-    async def consume(self, topic="t", name="s", permits=10**6):
-        fields = {"subscription": name, "sub_type": 0, "initial_position": POSITION_EARLIEST}
-        await self.request(Command.SUBSCRIBE, topic=topic, consumer_id=1, **fields)
-        self.command(Command.FLOW, consumer_id=1, message_permits=permits)
-        return self
-
-    def publish(self, body):
-        self.command(Command.SEND, body, producer_id=1, sequence_id=0)
-
-    async def expect(self, type_, count=1):
-        frames = [await self.receive() for _ in range(count)]
-        assert {each.type for each in frames} == {type_}
-        return frames[-1].fields
-
-
-class Site:
-    """A gateway. In a cluster with keys, it has a marked writer's key."""
-
-    @classmethod
-    async def open(cls, scenario, *, has_keys=False):
-        site, key = cls(), None
-        site.scenario = scenario
-        if has_keys:
-            site.log = await scenario.gateway_log(scenario.cluster_keys[0].first_admin()).open()
-            site.keys = KeyAdmin(site.log.internals.backend.cluster)
-            key = parse_key(await site.token("gateway", Role.WRITER))
-            await site.log.tenants.mark_gateway("gateway", scenario.deadline())
-        site.group, started = scenario.loop.group("pulsar"), scenario.loop.create_future()
-        site.task = site.group.run(scenario.loop.create_task, site._run(key, started))
-        await asyncio.wait([started, site.task], return_when=asyncio.FIRST_COMPLETED)
-        assert not site.task.done(), site.task.result()
-        return site
-
-    async def _run(self, key, started):
-        log = await self.scenario.gateway_log(key).open()
-        authenticator = TokenAuthenticator(log, has_key=key is not None)
-        self.service = await PulsarService.open(
-            log, GatewayUrls("pulsar://gateway:6650"), 1, lambda: int(log.internals.now() * 1000)
-        )
-        await self.service.catalog.set_namespace("shop/eu", NamespaceRow())
-        self.all = PulsarConnections(CommandDispatcher(self.service, authenticator))
-        asyncio.get_running_loop().call_soon(
-            started.set_result, None, context=self.scenario.network.context
-        )
-        await run_until_first(self.service.run(), authenticator.access.run())
-
-    def dial(self):
-        return Client(self.group.run(self.all.connect), self.group)
-
-    async def connect(self, token=""):
-        client = self.dial()
-        assert (await client.login(token)).protocol_version == 21
-        return client
-
-    async def token(self, label, role=Role.TENANT):
-        return (await self.keys.create(role, label, self.scenario.deadline())).key
-
-    async def change(self, *change):
-        await self.log.tenants.change([RightsChange(*change)], self.scenario.deadline())
-        await asyncio.sleep(1.5)
-
-    async def assert_all_released(self):
-        for each in list(self.all.open):
-            self.group.run(each.close)
-        await asyncio.sleep(15)
-        shared = self.all
-        assert (shared.reserved_bytes, shared.held_bytes, shared.unsent_bytes) == (0, 0, 0)
-        assert shared.open == shared.awaiting_held == shared.awaiting_reserve == {}
 
 
 def send_frame(body):

@@ -30,8 +30,8 @@ from .queues import MirroredQueue, QueueName
 from .state import BEGINNING, PULSAR_PREFIX, internal_table, row_key
 
 _HORIZON = b"H"
-_OTHER_ROWS = (b"p/", b"e/", _HORIZON)
-"""The producers' sequence ids, the topic epochs, and the ends of the compacted views."""
+_OTHER_ROWS = (b"p/", b"e/", b"O", _HORIZON)
+"""Producers' sequence ids, topic epochs, subscriptions' owners, and the ends of compacted views."""
 
 _FIRST_GENERATION = 1 << 32
 """With the promotion's offset, a generation that no earlier parked row of the target has."""

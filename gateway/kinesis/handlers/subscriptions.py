@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator
 
 from msgspec.structs import replace
 
+from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, end_dry_run
 from corfu.gateway.kinesis.errors import ErrorType, KinesisError
 from corfu.gateway.kinesis.followers import StreamFollower
@@ -15,7 +16,7 @@ from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.rights import Operation, QuotaKind
 from corfu.types import Offset
 
-from .consumers import ConsumerName
+from .consumers import ConsumerName, claim_consumer
 from .reads import PAGE_RECORDS_MAX, ShardPage, first_iterator, read_page
 
 SUBSCRIPTION_S = 300.0
@@ -38,14 +39,16 @@ async def subscribe_to_shard(
     consumer = ConsumerName.of_arn(request.consumer_arn)
     call.caller.require(Operation.READ, consumer.stream)
     stream, tail = await service.find(consumer.stream, call.deadline)
-    consumer.find(stream.row)
+    rights = await SubscriptionRights.load(service.log, call.caller, stream.name)
+    consumer.find(stream.row, rights, Operation.READ)
     start = request.starting_position
     iterator = await first_iterator(service, call, stream, request.shard_id, start, tail)
     if service.followers.subscriptions >= SUBSCRIPTIONS_MAX:
         text = f"this gateway already serves {SUBSCRIPTIONS_MAX:,} subscriptions: use another one"
         raise KinesisError(ErrorType.LIMIT_EXCEEDED, text)
     end_dry_run(request.dry_run)
-    return _events(service, call, stream, consumer, iterator, tail)
+    await claim_consumer(service, call, stream, consumer, rights)
+    return _events(service, call, stream, consumer, rights, iterator, tail)
 
 
 async def _events(
@@ -53,6 +56,7 @@ async def _events(
     call: KinesisCall,
     stream: KinesisStream,
     consumer: ConsumerName,
+    rights: SubscriptionRights,
     iterator: ShardIterator,
     tail: Offset,
 ) -> ShardEvents:
@@ -64,7 +68,7 @@ async def _events(
             tail, is_due = max(tail, follower.end), now >= heartbeat_at
             await service.catalog.reach(tail, log.internals.deadline(None))
             call.caller.require(Operation.READ, stream.name)
-            consumer.find(service.current(stream))
+            consumer.find(service.current(stream), rights, Operation.READ)
             delay_s = call.caller.delay_s(QuotaKind.FETCH)
             page = ShardPage(iterator, 0 if delay_s else PAGE_RECORDS_MAX, _EVENT_BYTES_MAX)
             await read_page(service, call, stream, page, tail)

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
+from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, resource_of
 from corfu.gateway.kinesis.rows import StreamRow, with_tags
@@ -64,9 +65,10 @@ async def list_resource_tags(
     """Serve ListTagsForResource."""
     name, consumer = _authorized_resource(call, request.resource_arn, Operation.DESCRIBE_CONFIGS)
     stream, _ = await service.find(name, call.deadline)
-    return {
-        "Tags": _listed(stream.row.tags if consumer is None else consumer.find(stream.row).tags)
-    }
+    if consumer is None:
+        return {"Tags": _listed(stream.row.tags)}
+    rights = await SubscriptionRights.load(service.log, call.caller, stream.name)
+    return {"Tags": _listed(consumer.find(stream.row, rights, Operation.DESCRIBE).tags)}
 
 
 def _authorized_resource(
@@ -92,13 +94,15 @@ async def _change(
     added: Mapping[str, str],
     removed: Collection[str],
 ) -> KinesisReply:
+    rights = await SubscriptionRights.load(service.log, call.caller, name)
+
     def changed(tags: Mapping[str, str]) -> dict[str, str]:
         return with_tags({key: value for key, value in tags.items() if key not in removed}, added)
 
     def change(row: StreamRow) -> StreamRow:
         if consumer is None:
             return replace(row, tags=changed(row.tags))
-        old = consumer.find(row)
+        old = consumer.find(row, rights, Operation.READ)
         new = replace(old, tags=changed(old.tags))
         return replace(row, consumers=row.consumers | {consumer.name: new})
 

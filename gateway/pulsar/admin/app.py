@@ -23,6 +23,7 @@ from corfu.gateway.core.http_exchange import (
 )
 from corfu.gateway.core.identities import PeerCertificate
 from corfu.gateway.pulsar.authentication import PulsarCaller
+from corfu.gateway.pulsar.handlers.retry_topics import hide_denied_retry_topic
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.names import stream_prefix
 from corfu.gateway.pulsar.service import PulsarService
@@ -113,6 +114,8 @@ def _bearer_token(head: HttpHead) -> str | None:
 
 
 def _authorize(route: Route, call: AdminCall) -> None:
+    if "topic" in call.path and call.query.get("checkAllowAutoCreation") == "false":
+        hide_denied_retry_topic(call.caller, call.topic)
     if isinstance(route.right, Operation):
         stream = call.topic.stream if "topic" in call.path else stream_prefix(call.namespace)
         call.caller.require(route.right, stream)

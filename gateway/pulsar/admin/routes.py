@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import unquote, unquote_plus
 
+from corfu.gateway.core.http_exchange import HttpError
 from corfu.rights import Operation
 
 from . import namespaces, retention, schemas, subscriptions, topics
@@ -121,6 +123,9 @@ def find_route(method: str, path: str) -> tuple[Route, dict[str, str]] | None:
 
 def _decode(variable: str, text: str) -> str:
     """Pulsar's clients encode names as form values, and a subscription's name a second time."""
-    if variable == "subscription":
-        text = unquote(text)
-    return unquote_plus(text)
+    try:
+        encoded = unquote(text, errors="strict") if variable == "subscription" else text
+        return unquote_plus(encoded, errors="strict")
+    except UnicodeDecodeError as error:
+        reason = f"the {variable} in the path is not URL-encoded UTF-8: {text[:100]!r}"
+        raise HttpError(HTTPStatus.BAD_REQUEST, reason) from error

@@ -1,7 +1,7 @@
 """Admin requests that a topic's owner serves from memory: subscriptions, cursors and statistics.
 
 A request for a partitioned topic applies to each partition in turn, so a failure may leave it done
-for only some of them.
+for only some of them. Lists and statistics omit the subscriptions that the caller may not describe.
 """
 
 from __future__ import annotations
@@ -16,12 +16,14 @@ from urllib.parse import quote
 from msgspec import Meta, Struct
 
 from corfu.gateway.core.http_exchange import HttpError
+from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.delivery.subscriptions import TopicSubscriptions
 from corfu.gateway.pulsar.handlers.producers import TopicProducers
 from corfu.gateway.pulsar.protocol.message_ids import LATEST, MessageId
 from corfu.gateway.pulsar.protocol.names import NO_PARTITION
 from corfu.gateway.pulsar.protocol.wire import decode_body
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
+from corfu.rights import Operation
 
 from .calls import AdminCall, AdminResponse, conflict, not_found, precondition_failed
 
@@ -53,23 +55,26 @@ class _Cursor(Struct, rename="camel"):
 
 async def list_subscriptions(call: AdminCall) -> list[str]:
     """List the subscriptions of a topic, or of any of its partitions."""
-    subscriptions, partitions = await _subscriptions(call)
-    return sorted({name for each in partitions for name in subscriptions.names(each)})
+    rights, (subscriptions, partitions) = await _rights(call), await _subscriptions(call)
+    names = {name for each in partitions for name in subscriptions.names(each)}
+    return sorted(e for e in names if rights.allows(Operation.DESCRIBE, e, subscriptions.owner(e)))
 
 
 async def create_subscription(call: AdminCall) -> None:
     """Create a subscription at the position in the body, by default the latest."""
     start = call.json(_Cursor, _Cursor(LATEST.ledger, LATEST.entry)).message_id
-    name, (subscriptions, partitions) = call.path["subscription"], await _subscriptions(call)
+    name, rights = call.path["subscription"], await _rights(call)
+    subscriptions, partitions = await _subscriptions(call)
+    rights.require(Operation.READ, name, subscriptions.owner(name))
     if not (missing := [each for each in partitions if name not in subscriptions.names(each)]):
         raise conflict(f"subscription {name} already exists")
     for partition in missing:
-        await subscriptions.open(partition, name, start)
+        await subscriptions.open(partition, name, start, rights=rights)
 
 
 async def delete_subscription(call: AdminCall) -> None:
     """Delete a subscription. With `force`, disconnect its consumers."""
-    subscriptions, partitions = await _with_subscription(call)
+    subscriptions, partitions = await _with_subscription(call, Operation.DELETE)
     for partition in partitions:
         await subscriptions.delete(partition, call.path["subscription"], force=call.flag("force"))
 
@@ -88,13 +93,13 @@ async def skip_messages(call: AdminCall) -> None:
     """Acknowledge a subscription's oldest messages."""
     if (count := call.number("count")) < 0:
         raise precondition_failed(f"cannot skip {count} messages: use a positive number")
-    subscriptions, partitions = await _with_subscription(call)
+    subscriptions, partitions = await _with_subscription(call, Operation.READ)
     await subscriptions.skip(_only_one(call, partitions), call.path["subscription"], count)
 
 
 async def clear_backlog(call: AdminCall) -> None:
     """Acknowledge all messages of a subscription."""
-    subscriptions, partitions = await _with_subscription(call)
+    subscriptions, partitions = await _with_subscription(call, Operation.READ)
     for partition in partitions:
         await subscriptions.skip(partition, call.path["subscription"], None)
 
@@ -208,14 +213,16 @@ async def _partition_stats(call: AdminCall, topic: LoadedTopic, partition: int) 
         "msgInCounter": sum(each.messages for each in producers),
         "bytesInCounter": sum(each.bytes for each in producers),
         "publishers": publishers,
-        "subscriptions": await call.service.subscriptions(topic).stats(partition),
+        "subscriptions": await call.service.subscriptions(topic).stats(
+            partition, await _rights(call)
+        ),
         "deduplicationStatus": "Enabled" if topic.deduplicates else "Disabled",
         "ownerBroker": call.service.ownership.urls.http.partition("://")[2],
     }
 
 
 async def _reset(call: AdminCall, start: MessageId | int) -> None:
-    subscriptions, partitions = await _with_subscription(call)
+    subscriptions, partitions = await _with_subscription(call, Operation.READ)
     for partition in partitions:
         await subscriptions.reset(partition, call.path["subscription"], start)
 
@@ -235,9 +242,17 @@ async def _subscriptions(call: AdminCall) -> tuple[TopicSubscriptions, list[int]
     return call.service.subscriptions(topic), partitions
 
 
-async def _with_subscription(call: AdminCall) -> tuple[TopicSubscriptions, list[int]]:
-    """Like `_subscriptions`, but return only the partitions that have the path's subscription."""
-    name, (subscriptions, partitions) = call.path["subscription"], await _subscriptions(call)
+async def _rights(call: AdminCall) -> SubscriptionRights:
+    return await SubscriptionRights.load(call.service.log, call.caller, call.topic.stream)
+
+
+async def _with_subscription(
+    call: AdminCall, operation: Operation
+) -> tuple[TopicSubscriptions, list[int]]:
+    """Require a right on the path's subscription, and return only the partitions that have it."""
+    name, rights = call.path["subscription"], await _rights(call)
+    subscriptions, partitions = await _subscriptions(call)
+    rights.require(operation, name, subscriptions.owner(name))
     if not (found := [each for each in partitions if name in subscriptions.names(each)]):
         raise not_found(f"subscription {name[:300]} of {call.topic}")
     return subscriptions, found

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.gateway.pulsar.topics.entries import ROW_OVERHEAD_BYTES, RowChanges
+from corfu.gateway.pulsar.topics.entries import ROW_OVERHEAD_BYTES, RowChanges, rows_bytes
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.rows import encode_write, row_bytes_max
 from corfu.queues.state import QueueState, QueueWrite
 
 _CURSOR_LAG_MAX = 10_000
 """A cursor is stored without an ack once the queue has read this many offsets beyond it."""
+
+_OWNER_PREFIX = b"O"
 
 
 def queue_name(partition: int, subscription: str) -> bytes:
@@ -28,6 +30,7 @@ class StoredQueue:
 
     Attributes:
         state: The queue.
+        owner: The label of the key that owns the subscription, if any.
         mask_bits: The width of the widest mask that it has had, which bounds the size of a row.
     """
 
@@ -42,6 +45,9 @@ class StoredQueue:
         self.state = state
         self.mask_bits = max([e.mask for e in state.unfinished().values()], default=1).bit_length()
         self._topic, self._name, self._on_deleted = topic, name, on_deleted
+        self._owner_key = _OWNER_PREFIX + name
+        self._stored_owner = self._written_owner = topic.rows.get(self._owner_key)
+        self.owner = None if self._stored_owner is None else self._stored_owner.decode()
         self._write: QueueWrite | None = None
         self._has_rows_left = False
 
@@ -53,19 +59,22 @@ class StoredQueue:
     async def wait_until_stored(self) -> None:
         """Wait until all changes so far are durable. Raises PulsarError if the topic closes."""
         version = self.state.version
-        while self.state.stored_version < version:
+        while self._owner_change() or self.state.stored_version < version:
             await self._topic.store(self)
 
     def next_rows(self, bytes_max: int) -> RowChanges:
         """See `RowSource`."""
         row_bytes = ROW_OVERHEAD_BYTES + row_bytes_max(self._name, self.mask_bits)
-        rows_max = max(1, bytes_max // row_bytes - 1)
+        owner = self._owner_change()
+        self._written_owner = owner.get(self._owner_key, self._stored_owner)
+        rows_max = max(1, (bytes_max - rows_bytes(owner)) // row_bytes - 1)
         self._write = self.state.next_write(rows_max, force=self._is_cursor_behind())
         self._has_rows_left = self.state.has_changes
-        return {} if self._write is None else dict(encode_write(self._name, self._write))
+        return owner if self._write is None else owner | dict(encode_write(self._name, self._write))
 
     def on_stored(self) -> None:
         """See `RowSource`."""
+        self._stored_owner = self._written_owner
         write, self._write = self._write, None
         if write is None:
             return
@@ -75,6 +84,11 @@ class StoredQueue:
             self._topic.request_store(self, is_urgent=self._has_rows_left)
         elif self.state.is_removed:
             self._on_deleted(self._name)
+
+    def _owner_change(self) -> dict[bytes, bytes | None]:
+        """Return the owner's row if it differs from the stored one."""
+        value = None if self.owner is None or self.state.is_removed else self.owner.encode()
+        return {} if value == self._stored_owner else {self._owner_key: value}
 
     def _is_cursor_behind(self) -> bool:
         """Without this, a new owner would read again all that an idle partition has skipped."""

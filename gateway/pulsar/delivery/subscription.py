@@ -64,6 +64,9 @@ class AttachedConsumer(Receiver, Protocol):
     def detach(self) -> None:
         """Remove it from its subscription and its session."""
 
+    def has_subscription_right(self) -> bool:
+        """Return True if its client may still consume the subscription."""
+
     def send_close(self) -> None:
         """Make its client subscribe again."""
 
@@ -83,6 +86,7 @@ class PulsarSubscription:
         reader: Its partition.
         queue: Its cursor and unacknowledged batches.
         stored: What stores the queue; None unless the subscription is durable.
+        owner: The label of the key that owns it, if any.
         consumers: The connected consumers.
         dispatcher: None while there are no consumers.
     """
@@ -98,6 +102,7 @@ class PulsarSubscription:
         self.name, self.reader = name, reader
         self.stored = queue if isinstance(queue, StoredQueue) else None
         self.queue = queue.state if isinstance(queue, StoredQueue) else queue
+        self.owner = None if self.stored is None else self.stored.owner
         self.consumers: list[AttachedConsumer] = []
         self.dispatcher: Dispatcher | None = None
         self._topic, self._on_removed = topic, on_removed
@@ -151,6 +156,16 @@ class PulsarSubscription:
             self.dispatcher = None
             self.end_if_unused()
         self.wake()
+
+    def set_owner(self, owner: str | None) -> None:
+        """Change the owner, and disconnect the consumers that lose their right by that."""
+        self.owner = owner
+        if self.stored is not None:
+            self.stored.owner = owner
+            self._topic.request_store(self.stored)
+        for consumer in [each for each in self.consumers if not each.has_subscription_right()]:
+            consumer.detach()
+            consumer.send_close()
 
     def end_if_unused(self) -> None:
         """End a subscription that is not durable, unless it has or expects a consumer."""

@@ -7,18 +7,20 @@ log also raise the errors of a scan.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from weakref import WeakValueDictionary
 
+from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
 from corfu.gateway.pulsar.protocol.message_ids import MessageId
-from corfu.gateway.pulsar.session import NAME_BYTES_MAX
+from corfu.gateway.pulsar.protocol.names import NAME_BYTES_MAX
 from corfu.gateway.pulsar.topics.batch_cache import TopicSource
 from corfu.gateway.pulsar.topics.batch_reader import BatchReader, CompactedView, Start
 from corfu.gateway.pulsar.topics.catalog import TopicRow
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.rows import load_queues, new_queue
 from corfu.queues.state import QueueCursor, QueueState
+from corfu.rights import Operation
 from corfu.types import Offset, Position
 
 from .dispatchers import KeySharedDispatcher, SingleActiveDispatcher
@@ -68,21 +70,39 @@ class TopicSubscriptions:
             raise PulsarError(ServerError.SUBSCRIPTION_NOT_FOUND, text)
         return found
 
+    def owner(self, name: str) -> str | None:
+        """Return the owner that a subscription has on all partitions, if any."""
+        return next((each.owner for each in self._named(name) if each.owner is not None), None)
+
     async def open(
-        self, partition: int, name: str, start: Start, *, is_durable: bool = True
+        self,
+        partition: int,
+        name: str,
+        start: Start,
+        *,
+        is_durable: bool = True,
+        rights: SubscriptionRights | None = None,
     ) -> PulsarSubscription:
         """Return a subscription, and create it at `start` if it does not exist.
 
         One that is not durable needs a consumer or `end_if_unused` before the caller's next wait.
+        A client's request must pass its `rights`, with which it claims the subscription.
         """
+        position = None
         if (partition, name) not in self._subscriptions:
             position = await self._reader(partition).resolve(start)
-            if (partition, name) not in self._subscriptions:
-                self._create(partition, name, position, is_durable)
+        # Nothing waits between this check and the change of the owner.
+        old_owner = self.owner(name)
+        owner = old_owner if rights is None else rights.claim(name, old_owner)
+        if position is not None and (partition, name) not in self._subscriptions:
+            self._create(partition, name, position, is_durable)
         subscription = self._subscriptions[partition, name]
         if is_durable != (subscription.stored is not None):
             kind = "NonDurable" if is_durable else "Durable"
             raise not_allowed(f"{kind} subscription with the same name already exists: {name!r}")
+        for each in [subscription] if owner == old_owner else list(self._named(name)):
+            if each.owner != owner:
+                each.set_owner(owner)
         if subscription.stored is not None:
             await subscription.stored.wait_until_stored()
         return subscription
@@ -141,9 +161,16 @@ class TopicSubscriptions:
         batch = await self._reader(partition).find_batch(MessageId(ledger, entry))
         return None if batch is None else batch.body()
 
-    async def stats(self, partition: int) -> dict[str, dict[str, object]]:
-        """Return the statistics of a partition's subscriptions by name, as Pulsar's JSON."""
+    async def stats(
+        self, partition: int, rights: SubscriptionRights | None = None
+    ) -> dict[str, dict[str, object]]:
+        """Return the statistics of a partition's subscriptions by name, as Pulsar's JSON.
+
+        With `rights`, those that the client may not describe are omitted.
+        """
         own = [each for key, each in self._subscriptions.items() if key[0] == partition]
+        if rights is not None:
+            own = [each for each in own if rights.allows(Operation.DESCRIBE, each.name, each.owner)]
         now = self._topic.wall_ms() / 1000
         return {each.name: _stats(each, await each.backlog(), now) for each in own}
 
@@ -167,6 +194,12 @@ class TopicSubscriptions:
                 view = await self._reader(partition).compacted_view(horizon)
                 self._views[partition] = view
         return view
+
+    def _named(self, name: str) -> Iterator[PulsarSubscription]:
+        """Yield the subscription of this name of each partition that has one."""
+        for partition in self._readers:
+            if (found := self._subscriptions.get((partition, name))) is not None:
+                yield found
 
     def _reader(self, partition: int) -> BatchReader:
         if (reader := self._readers.get(partition)) is None:

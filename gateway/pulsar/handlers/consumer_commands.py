@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 
+from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
 from corfu.gateway.pulsar.protocol.message_ids import (
@@ -52,6 +53,7 @@ async def _subscribe(service: PulsarService, consumer: Consumer, request: Proto)
     session, caller, stream = consumer.session, consumer.session.caller, consumer.stream
     partition, subscription = max(consumer.topic.partition, 0), None
     try:
+        rights = await SubscriptionRights.load(service.log, caller, stream)
         may_create = request.force_topic_creation
         topic = await open_topic(service, caller, consumer.topic, may_create=may_create)
         may_register = (
@@ -66,10 +68,12 @@ async def _subscribe(service: PulsarService, consumer: Consumer, request: Proto)
             consumer.view = await subscriptions.compacted_view(partition)
         start = _start_of(request, service.wall_ms())
         subscription = await subscriptions.open(
-            partition, request.subscription, start, is_durable=request.durable
+            partition, request.subscription, start, is_durable=request.durable, rights=rights
         )
         topic.check_open()
         consumer.check_open()
+        # The owner or the rules may have changed while the subscription was being stored.
+        rights.require(Operation.READ, subscription.name, subscription.owner)
         dispatcher = subscription.check(consumer)
     except BaseException:
         consumer.detach()
@@ -234,7 +238,9 @@ def handle_close_consumer(service: PulsarService, session: Session, request: Pro
 async def handle_unsubscribe(service: PulsarService, session: Session, request: Proto) -> None:
     """Serve Unsubscribe. Unless it is forced, the subscription must have no other consumer."""
     consumer = session.require_consumer(request.consumer_id, Consumer)
+    rights = await SubscriptionRights.load(service.log, session.caller, consumer.stream)
     subscription = consumer.attached()
+    rights.require(Operation.DELETE, subscription.name, subscription.owner)
     if len(subscription.consumers) > 1 and not request.force:
         text = (
             "Unconnected or shared consumer attempting to unsubscribe: close the other "

@@ -21,6 +21,7 @@ from corfu.gateway.pulsar.session import Session, check_attachment
 from corfu.gateway.pulsar.topics.batch_reader import CompactedView
 from corfu.gateway.pulsar.topics.batches import StoredBatch
 from corfu.gateway.pulsar.topics.key_shared import HASHES, HashRange
+from corfu.rights import Operation
 from corfu.stats import ThroughputCounter
 
 _RANGES_MAX = HASHES // 2
@@ -78,6 +79,13 @@ class Consumer:
         if self.subscription is None:
             raise not_ready(f"consumer {self.id} is not subscribed: subscribe again")
         return self.subscription
+
+    def has_subscription_right(self) -> bool:
+        """See `AttachedConsumer`. While it is subscribing, the handler checks the right."""
+        subscription = self.subscription
+        return subscription is None or self.session.caller.allows_subscription(
+            Operation.READ, self.stream, subscription.name, subscription.owner
+        )
 
     def detach(self) -> None:
         """Remove it from its session and its subscription."""

@@ -16,6 +16,8 @@ from corfu.gateway.pulsar.session import Session
 from corfu.gateway.pulsar.topics.catalog import topic_not_found
 from corfu.rights import Operation
 
+from .retry_topics import keeps_dead_letter_topic
+
 
 def check_listener(name: str) -> None:
     """Raise PulsarError if a lookup names a listener, whose address the gateway cannot know."""
@@ -42,7 +44,10 @@ async def handle_partitions(service: PulsarService, session: Session, request: P
     """Serve PartitionedTopicMetadata. It creates no topic: the first producer or consumer does."""
     name = parse_topic(request.topic)
     row, is_partition = await service.catalog.find(name), name.partition != NO_PARTITION
-    may_create = request.metadata_auto_creation_enabled and service.defaults.auto_create
+    may_create = service.defaults.auto_create and (
+        request.metadata_auto_creation_enabled
+        or await keeps_dead_letter_topic(service, session.caller, name)
+    )
     if row is None and (is_partition or not may_create):
         raise topic_not_found(name)
     if row is not None and is_partition:

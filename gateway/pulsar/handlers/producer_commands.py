@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from corfu.client.gateway_level import check_large_allowed
 from corfu.errors import UsageError
+from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.protocol.errors import PulsarError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.message_ids import EARLIEST
 from corfu.gateway.pulsar.protocol.names import parse_topic
@@ -50,8 +51,7 @@ async def _create(service: PulsarService, producer: Producer, request: Proto) ->
         producer.large_refusal = await _large_refusal(service)
         schema_version = await service.schemas.for_producer(producer.stream, request)
         if subscription := request.initial_subscription_name:
-            session.caller.require(Operation.READ, producer.stream)
-            await service.subscriptions(topic).open(producer.partition, subscription, EARLIEST)
+            await _create_subscription(service, topic, producer, subscription)
         await topic.part(TopicProducers).add(producer, on_waiting)
     except BaseException:
         producer.detach()
@@ -65,6 +65,18 @@ async def _create(service: PulsarService, producer: Producer, request: Proto) ->
         topic_epoch=None if producer.mode is AccessMode.SHARED else producer.epoch,
         **reply,
     )
+
+
+async def _create_subscription(
+    service: PulsarService, topic: LoadedTopic, producer: Producer, name: str
+) -> None:
+    """Create a producer's initial subscription. An existing one is left to its owner."""
+    caller, partition = producer.session.caller, producer.partition
+    caller.require(Operation.READ, producer.stream)
+    rights = await SubscriptionRights.load(service.log, caller, producer.stream)
+    subscriptions = service.subscriptions(topic)
+    exists = name in subscriptions.names(partition)
+    await subscriptions.open(partition, name, EARLIEST, rights=None if exists else rights)
 
 
 async def _make_appendable(service: PulsarService, topic: LoadedTopic) -> None:
