@@ -64,6 +64,9 @@ _BATCH_ERRORS = frozenset(
 )
 """The Produce errors that concern only the contents of one batch."""
 
+_STORAGE_ERROR_SINCE: dict[type[Response], int] = {ProduceResponse: 4, FetchResponse: 6}
+"""The versions from which clients know KAFKA_STORAGE_ERROR."""
+
 _SIZE_BYTES = 4
 _OVERHEAD_BYTES = 4096
 """Estimated memory use of a request in addition to its bytes."""
@@ -474,6 +477,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             response = in_flight.response.result()
         except RefusedError as error:
             response = yield from wire.error_response(request, error)
+        if in_flight.header.version < _STORAGE_ERROR_SINCE.get(type(response), 0):
+            yield from _replace_storage_errors(response)
         if (principal := self.session.principal) is not None and principal.is_metered:
             yield from _meter_response(principal, response)
         if in_flight.header is _BARE_SASL:
@@ -532,6 +537,21 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._clear_deadline()
             self._deadline = self._loop.call_later(CLIENT_TIMEOUT_S, transport.abort)
             transport.close()
+
+
+def _replace_storage_errors(response: Response) -> Steps[None]:
+    """Replace KAFKA_STORAGE_ERROR with a code that old clients retry, as Kafka does."""
+    assert isinstance(response, ProduceResponse | FetchResponse)
+    for topic in response.responses:
+        parts = (
+            topic.partitions
+            if isinstance(topic, FetchResponse.Topic)
+            else topic.partition_responses
+        )
+        yield 1 + len(parts) // 4
+        for each in parts:
+            if each.error_code is Code.KAFKA_STORAGE_ERROR:
+                each.error_code = Code.NOT_LEADER_OR_FOLLOWER
 
 
 def _meter_response(principal: Principal, response: Response) -> Steps[None]:

@@ -65,6 +65,14 @@ class RequestRouter:
         self._add_rights()
         self.connections = ConnectionManager(self._routes, self._dispatch, broker.scheduler)
         broker.on_slots.append(self._on_slots_changed)
+        self.access.on_changed.append(self._abort_unconfirmed)
+
+    def _abort_unconfirmed(self) -> None:
+        # A tenant whose rights cannot be confirmed has none. Its requests in progress would get
+        # authorization errors, which clients treat as final, or empty listings.
+        for connection in list(self.connections.open):
+            if (principal := connection.session.principal) is not None and principal.is_expired:
+                connection.abort()
 
     def _on_slots_changed(self, _gained: frozenset[int], lost: frozenset[int]) -> None:
         # A withdrawn gateway cannot learn the outcome of its appends. Its clients would wait for
