@@ -131,11 +131,11 @@ elif [ "${S3:-false}" = true ] && [ ! -e /etc/corfu/s3.env ]; then
     case $SERVERS in *backup-1:\ * | *backup-1:) role=backup ;; *) role=archiver ;; esac
     echo "the $role needs credentials for S3: write the AWS_* variables into $PWD/s3.env, and run this script again"
 fi
-for file in pulsar.pem console.pem; do
-    [ -e $file ] || continue
-    install -m 640 -g corfu $file /etc/corfu/
-    sync /etc/corfu/$file /etc/corfu
-    rm $file
+for file in gateway.pem pulsar.pem console.pem ${LOGIN_FILES:-}; do
+    [ -e "$file" ] || continue
+    install -m 640 -g corfu "$file" /etc/corfu/
+    sync "/etc/corfu/$file" /etc/corfu
+    rm "$file"
     echo "moved $file to /etc/corfu"
 done
 if [ -e console-token.env ]; then
@@ -143,6 +143,11 @@ if [ -e console-token.env ]; then
     rm console-token.env
     echo "the console's token is in /etc/corfu/console-token.env"
 fi
+
+missing_login_files=
+for file in ${LOGIN_FILES:-}; do
+    [ -e "/etc/corfu/$file" ] || missing_login_files="$missing_login_files $file"
+done
 
 started=
 for server in $SERVERS; do
@@ -154,13 +159,20 @@ for server in $SERVERS; do
     case $role in kinesis | pulsar) key=gateway ;; *) key=$role ;; esac
     case $key in gateway | mirror | console | backup) needs_key=$KEYS ;; esac
     case $key in console) rights="reader" ;; backup) rights="admin" ;; *) rights="writer" ;; esac
-    case $role in pulsar) tls=${PULSAR_TLS:-false} ;; console) tls=${CONSOLE_TLS:-false} ;; *) tls=false ;; esac
+    case $role in
+    gateway) tls=${GATEWAY_TLS:-false} missing=$missing_login_files ;;
+    pulsar) tls=${PULSAR_TLS:-false} missing=$missing_login_files ;;
+    console) tls=${CONSOLE_TLS:-false} missing= ;;
+    *) tls=false missing= ;;
+    esac
     case " ${SOURCE_KEYS:-} " in *" $name.key "*) needs_source_key=true ;; esac
     if [ "$needs_key" = true ] && [ ! -e "/etc/corfu/$key.key" ]; then
         echo "$name needs a key: once the cluster runs, run corfu key create $rights $key --file $key.key,"
         echo "copy that file into $PWD, and run this script again"
     elif [ "$tls" = true ] && [ ! -e "/etc/corfu/$role.pem" ]; then
         echo "$name needs a TLS certificate and its private key: copy both to $PWD/$role.pem, and run this script again"
+    elif [ -n "$missing" ]; then
+        echo "$name needs files for its logins: copy$missing into $PWD, and run this script again"
     elif [ $needs_source_key = true ] && [ ! -e "/etc/corfu/$name.key" ]; then
         echo "$name needs a reader key of its source: copy it to $PWD/$name.key, and run this script again"
     else

@@ -69,7 +69,7 @@ spec:
         - name: server
           image: $image
           command: [corfu, gateway, kafka, --listen, "$wildcard:$port",
-                    --advertise, "$$(POD).$name-gateway.$namespace.svc:$port"]
+                    --advertise, "$$(POD).$name-gateway.$namespace.svc:$port"$options]
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -89,7 +89,7 @@ spec:
           resources:
             requests: {cpu: 500m, memory: 512Mi}
           volumeMounts:
-            - {name: key, mountPath: /run/corfu, readOnly: true}
+            - {name: key, mountPath: /run/corfu, readOnly: true}$more_mounts
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -97,4 +97,4 @@ spec:
       volumes:
         # A writer key, which can be created only once the cluster is running. The pods wait for it.
         - name: key
-          secret: {secretName: $name-gateway-key, optional: $is_open, defaultMode: 0440}
+          secret: {secretName: $name-gateway-key, optional: $is_open, defaultMode: 0440}$more_volumes

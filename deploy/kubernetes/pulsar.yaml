@@ -92,7 +92,7 @@ spec:
             requests: {cpu: 500m, memory: 1Gi}
           volumeMounts:
             - {name: key, mountPath: /run/corfu, readOnly: true}
-            - {name: tls, mountPath: /run/tls, readOnly: true}
+            - {name: tls, mountPath: /run/tls, readOnly: true}$more_mounts
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -102,4 +102,4 @@ spec:
         - name: key
           secret: {secretName: $name-gateway-key, optional: $is_open, defaultMode: 0440}
         - name: tls
-          secret: {secretName: $name-pulsar-tls, optional: $is_plaintext, defaultMode: 0440}
+          secret: {secretName: $name-pulsar-tls, optional: $is_plaintext, defaultMode: 0440}$more_volumes

@@ -122,6 +122,13 @@ For one machine:
   [mirrors.east]        # after [machines]; you can also set groups, prefix and from_keys
   from = "10.1.0.1:9700"
   streams = ["carts", "stock"]
+For logins by OAuth token or certificate, with the options of corfu gateway kafka:
+  [logins]              # after [machines]
+  oauth_jwks = "https://id.example.com/jwks"
+  oauth_issuer = "https://id.example.com"
+  oauth_audience = "corfu"
+  tls_login_ca = true   # you provide login-ca.pem
+  passwords = false
 
 \b
 Then copy each folder to its machine. These commands format its data folders and start it:

@@ -45,6 +45,8 @@ _UNUSED = (
     "console_port",
 )
 _TLS_OPTIONS = ", --tls-cert, /run/tls/tls.crt, --tls-key, /run/tls/tls.key"
+_VOLUME_MOUNT = "\n            - {{name: {0}, mountPath: /run/{0}, readOnly: true}}"
+_VOLUME = "\n        - name: {0}\n          {1}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +166,7 @@ def write_for_kubernetes(
         text += template("kubernetes/servers").substitute(values | own)
     if placement.gateways:
         text += template("kubernetes/gateways").substitute(
-            values,
+            values | _security_values(plan, "gateway", folder.name),
             count=len(placement.gateways),
             port=plan.gateway_port,
             probe=_probe(plan, plan.gateway_port),
@@ -177,7 +179,8 @@ def write_for_kubernetes(
             probe=_probe(plan, plan.kinesis_port),
         )
     if placement.pulsar:
-        text += template("kubernetes/pulsar").substitute(values | _pulsar_values(plan, placement))
+        own = _pulsar_values(plan, placement) | _security_values(plan, "pulsar", folder.name)
+        text += template("kubernetes/pulsar").substitute(values | own)
     if placement.archivers:
         own = _archiver_values(plan, placement, folder.name)
         text += template("kubernetes/archivers").substitute(values | own)
@@ -212,15 +215,31 @@ def _console_values(plan: ClusterPlan) -> dict[str, object]:
     }
 
 
-def _pulsar_values(plan: ClusterPlan, placement: Placement) -> dict[str, object]:
-    options = ", --plaintext-tokens" if plan.keys else ""
-    if plan.has_pulsar_tls:
+def _security_values(plan: ClusterPlan, role: str, name: str) -> dict[str, object]:
+    """Return the options and the volumes for TLS and logins of the Kafka or Pulsar gateways."""
+    options, volumes = "", {}
+    if role == "gateway" and plan.has_gateway_tls:
         options = _TLS_OPTIONS
+        volumes["tls"] = f"secret: {{secretName: {name}-gateway-tls, defaultMode: 0440}}"
+    elif role == "pulsar" and plan.has_pulsar_tls:
+        options = _TLS_OPTIONS
+    elif role == "pulsar" and plan.keys:
+        options = ", --plaintext-tokens"
+    if plan.logins.files:
+        volumes["logins"] = f"configMap: {{name: {name}-logins}}"
+    options += "".join(f", {json.dumps(each)}" for each in plan.login_options(role, "/run/logins"))
+    return {
+        "options": options,
+        "more_mounts": "".join(_VOLUME_MOUNT.format(each) for each in volumes),
+        "more_volumes": "".join(_VOLUME.format(*each) for each in volumes.items()),
+    }
+
+
+def _pulsar_values(plan: ClusterPlan, placement: Placement) -> dict[str, object]:
     return {
         "count": len(placement.pulsar),
         "port": plan.pulsar_port,
         "http_port": plan.pulsar_http_port,
-        "options": options,
         "probe": _probe(plan, plan.pulsar_port),
         "is_plaintext": "false" if plan.has_pulsar_tls else "true",
     }

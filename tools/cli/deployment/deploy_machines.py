@@ -23,7 +23,7 @@ from corfu.tools.cli.local.formatting import CLUSTER_KEY_FILE, new_bootstrap, wr
 from corfu.types import Address, ClusterId
 
 from .deploy_hosts import address_of
-from .deploy_plan import ClusterPlan, Placement
+from .deploy_plan import LOGIN_ROLES, ClusterPlan, Placement
 from .deploy_restore import RestoreSource, with_restore
 from .deploy_toml import KeyPath, PlanError
 
@@ -34,6 +34,7 @@ S3_ENVIRONMENT_FILE = "s3.env"
 """Holds the credentials for S3. The operator writes it; no generated file has them."""
 PULSAR_TLS_FILE = "pulsar.pem"
 """Holds the certificate chain and the private key of a Pulsar gateway. The operator writes it."""
+GATEWAY_TLS_FILE = "gateway.pem"
 CONSOLE_TLS_FILE = "console.pem"
 CONSOLE_TOKEN_FILE = "console-token.env"  # noqa: S105 - a file name
 FIRST_START_FOLDER = "first-start"
@@ -82,12 +83,19 @@ class _Server(NamedTuple):
         """Return the name of the file with its certificate, if it uses TLS."""
         if self.role == "pulsar" and plan.has_pulsar_tls:
             return PULSAR_TLS_FILE
+        if self.role == "gateway" and plan.has_gateway_tls:
+            return GATEWAY_TLS_FILE
         return CONSOLE_TLS_FILE if self.role == "console" and plan.console_tls else None
 
-    def options_with_tls(self, plan: ClusterPlan, folder: str) -> tuple[str, ...]:
-        """Return its options, given the folder in which the platform puts its `tls_file`."""
-        file = self.tls_file(plan)
-        return *self.options, *(("--tls-cert", f"{folder}/{file}") if file else ())
+    def files(self, plan: ClusterPlan) -> list[str]:
+        """Return the names of the files for TLS and logins that the operator must provide."""
+        logins = plan.logins.files.values() if self.role in LOGIN_ROLES else ()
+        return [name for name in (self.tls_file(plan), *logins) if name]
+
+    def all_options(self, plan: ClusterPlan, folder: str) -> tuple[str, ...]:
+        """Return its options, given the folder in which the platform puts its `files`."""
+        tls = ("--tls-cert", f"{folder}/{file}") if (file := self.tls_file(plan)) else ()
+        return *self.options, *tls, *plan.login_options(self.role, folder)
 
     def folder(self, default: str) -> str:
         """Return the path of its data folder."""
@@ -139,7 +147,7 @@ def write_for_systemd(
         lines = []
         for server in servers:
             _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", services)
-            options = f"CORFU_OPTIONS={' '.join(server.options_with_tls(plan, '/etc/corfu'))}\n"
+            options = f"CORFU_OPTIONS={' '.join(server.all_options(plan, '/etc/corfu'))}\n"
             if server.role not in ("sequencer", "storage"):
                 options = f"CORFU_CLUSTER={placement.cluster}\n{options}"
             (machine / "etc" / f"{server.name}.env").write_text(options)
@@ -158,6 +166,7 @@ def write_for_systemd(
             for name in plan.machines[machine.name].mirrors
             if plan.needs_source_key(name)
         ]
+        login_files = " ".join(plan.logins.files.values())
         (machine / "install.env").write_text(
             "# Read by install.sh. SERVERS lists NAME:DATA-FOLDER.\n"
             f"SERVERS='{' '.join(lines)}'\n"
@@ -166,6 +175,7 @@ def write_for_systemd(
             f"S3={json.dumps(uses_s3)}\n"
             + (f"SOURCE_KEYS='{' '.join(source_keys)}'\n" if source_keys else "")
             + "".join(f"{each.role.upper()}_TLS=true\n" for each in servers if each.tls_file(plan))
+            + (f"LOGIN_FILES='{login_files}'\n" if login_files else "")
             + ("RESTORE_S3=true\n" if source and source.is_from_s3 else "")
         )
     return cluster
@@ -188,7 +198,7 @@ def write_for_compose(
             secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
         for server in servers:
             key = f"{server.role}.key" if server.role in ("console", "backup") else None
-            secrets |= {name: name for name in (key, server.tls_file(plan)) if name}
+            secrets |= {name: name for name in (key, *server.files(plan)) if name}
         for mirror in plan.machines[machine.name].mirrors:
             secrets |= {name: name for name in (MIRROR_KEY_FILE, source_key_file(mirror))}
         for name in secrets.values():
@@ -255,11 +265,11 @@ def _compose_service(plan: ClusterPlan, server: _Server) -> str:
         kind, words = "console", []
         if server.role in _GATEWAY_COMMANDS:
             kind, words = "gateway", [_GATEWAY_COMMANDS[server.role]]
-        words += server.options_with_tls(plan, "/run/secrets")
+        words += server.all_options(plan, "/run/secrets")
         return template(f"compose/{kind}").substitute(
             server=server.name,
             command=json.dumps(["corfu", kind, *words]),
-            more_secrets=f", {file}" if (file := server.tls_file(plan)) else "",
+            more_secrets="".join(f", {file}" for file in server.files(plan)),
             probe=tcp_probe(server.local),
         )
     return template(

@@ -13,8 +13,12 @@ from corfu.tools.cli.common.tables import counted
 from corfu.types import Address, SyncMode
 
 from .deploy_hosts import address_of
+from .deploy_logins import LoginPlan
 from .deploy_settings import PORT_MAX, check_settings
 from .deploy_toml import KeyPath, PlanError, load_toml
+
+LOGIN_ROLES = ("gateway", "pulsar")
+"""The servers that the section [logins] applies to."""
 
 _TCP_PORTS = ("gateway_port", "kinesis_port", "pulsar_port", "pulsar_http_port", "console_port")
 
@@ -161,6 +165,8 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     backup_store: str | None = None
     backup_keep: str | None = None
     ipv6: bool | None = None
+    gateway_tls: bool | None = None
+    logins: LoginPlan = LoginPlan()
 
     @property
     def is_ipv6(self) -> bool:
@@ -185,6 +191,20 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def has_pulsar_tls(self) -> bool:
         """Whether Pulsar gateways use TLS. With keys they do by default, since tokens are keys."""
         return bool(self.keys) if self.pulsar_tls is None else self.pulsar_tls
+
+    @property
+    def has_gateway_tls(self) -> bool:
+        """Whether Kafka gateways use TLS. They do by default with tokens or client certificates."""
+        return self.logins.is_enabled if self.gateway_tls is None else self.gateway_tls
+
+    def login_options(self, role: str, folder: str) -> list[str]:
+        """Return a server's options for [logins], given the folder with the files that it names."""
+        found = self.logins.options(folder) if role in LOGIN_ROLES else []
+        if role == "gateway" and self.logins.oauth_jwks and not self.has_gateway_tls:
+            # Without TLS, a gateway offers OAUTHBEARER only if it is listed.
+            scram = ("SCRAM-SHA-256", "SCRAM-SHA-512") if self.logins.passwords else ()
+            found += [f"--sasl={each}" for each in (*scram, "OAUTHBEARER")]
+        return found
 
     def needs_source_key(self, mirror: str) -> bool:
         """Return True if a mirror's source requires keys."""
@@ -253,7 +273,22 @@ def parse_plan(text: str) -> ClusterPlan:
         )
     _check_mirrors(plan)
     _check_backup(plan)
+    _check_logins(plan)
     return plan
+
+
+def _check_logins(plan: ClusterPlan) -> None:
+    plan.logins.check()
+    if not plan.logins.is_enabled:
+        return
+    if not plan.keys:
+        raise PlanError("tokens and certificates map to keys: set keys = true", ("logins",))
+    if not any(map(plan.hosts_with, LOGIN_ROLES)):
+        text = "[logins] needs a gateway: set gateway = true or pulsar = true on a machine"
+        raise PlanError(text, ("logins",))
+    for role, has_tls in (("gateway", plan.has_gateway_tls), ("pulsar", plan.has_pulsar_tls)):
+        if plan.logins.tls_login_ca and plan.hosts_with(role) and not has_tls:
+            raise PlanError(f"tls_login_ca needs TLS: remove {role}_tls = false", (f"{role}_tls",))
 
 
 def _check_backup(plan: ClusterPlan) -> None:

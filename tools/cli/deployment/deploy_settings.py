@@ -12,10 +12,12 @@ from corfu.addresses import parse_addresses, parse_reachable
 from corfu.archiver.s3 import parse_s3_url
 from corfu.archiver.store import StoreError
 from corfu.errors import UsageError
+from corfu.gateway.core.identities import CERTIFICATE_FIELDS, MappingRule
 from corfu.messages import name_problem
 from corfu.storage_units.settings import JOURNAL_MB
 from corfu.types import SyncMode
 
+from .deploy_logins import JWKS_FILE
 from .deploy_toml import MACHINE_EXAMPLE, KeyPath, PlanError
 
 PORT_MAX = 65535
@@ -51,7 +53,7 @@ def _text(pattern: str, expected: str) -> _Rule:
     )
 
 
-def _is_address(value: object, parse: Callable[[str], object] = parse_reachable) -> bool:
+def _parses(value: object, parse: Callable[[str], object]) -> bool:
     if not isinstance(value, str):
         return False
     try:
@@ -106,6 +108,7 @@ _DEFAULTS = {
 _CLUSTER = {
     "chains": _integer(1),
     "copies": _integer(1),
+    "gateway_tls": _BOOLEAN,
     "pulsar_tls": _BOOLEAN,
     "console_tls": _BOOLEAN,
     "ipv6": _BOOLEAN,
@@ -124,6 +127,9 @@ _CLUSTER = {
     "machines": _Rule(
         lambda value: isinstance(value, dict),
         f"the line [machines], followed by a line for each machine, such as {MACHINE_EXAMPLE}",
+    ),
+    "logins": _Rule(
+        lambda value: isinstance(value, dict), "the line [logins], followed by its settings"
     ),
     "kubernetes": _Rule(
         lambda value: isinstance(value, dict), "the line [kubernetes], followed by its settings"
@@ -154,7 +160,8 @@ _MACHINE = {
     ),
     "archiver_data": _FOLDER,
     "gateway_advertise": _Rule(
-        _is_address, 'the HOST:PORT that clients connect to, such as "kafka1.example:9092"'
+        lambda value: _parses(value, parse_reachable),
+        'the HOST:PORT that clients connect to, such as "kafka1.example:9092"',
     ),
     "mirrors": _Rule(_are_names, 'a list of the names of mirrors, such as ["east"]'),
 }
@@ -163,7 +170,7 @@ _SERVERS = {"replica", "units", "gateway", "kinesis", "pulsar", "archiver", "con
 
 _MIRROR = {
     "from": _Rule(
-        lambda value: _is_address(value, parse_addresses),
+        lambda value: _parses(value, parse_addresses),
         'the replicas of the source cluster, such as "10.1.0.1:9700,10.1.0.2:9700"',
     ),
     "from_keys": _BOOLEAN,
@@ -192,10 +199,44 @@ _KUBERNETES = {
     "storage_class": _text(r"[a-z0-9.-]*", 'a name of a-z, 0-9, . and -, such as "fast-ssd"'),
 }
 
+# Spaces, quotes, backslashes and $ have a special meaning in unit files, Compose or Kubernetes.
+_OPTION_VALUE = _text(
+    r"[\w.,+:/=@*|?&%~#-]+", "letters, digits and _ . , + : / = @ * | ? & % ~ # -"
+)
+_MAPPING_RULES = _Rule(
+    lambda value: (
+        isinstance(value, list)
+        and all(_OPTION_VALUE.accepts(each) and _parses(each, MappingRule.parse) for each in value)
+    ),
+    'a list of rules NAME=KEY without spaces or quotes, such as ["*@example.com=*"]',
+)
+
+_LOGINS = {
+    "oauth_jwks": _text(
+        rf"{re.escape(JWKS_FILE)}|https://[\w.:\[\]-]+/[\w.,+:/=@?&%~-]*",
+        f'an https:// URL without credentials, or "{JWKS_FILE}" for a file that you provide',
+    ),
+    "oauth_ca": _BOOLEAN,
+    "oauth_issuer": _OPTION_VALUE,
+    "oauth_audience": _Rule(
+        lambda value: all(
+            map(_OPTION_VALUE.accepts, value if isinstance(value, list) else [value])
+        ),
+        f"a name or a list of names of {_OPTION_VALUE.expected}",
+    ),
+    "oauth_claim": _OPTION_VALUE,
+    "oauth_map": _MAPPING_RULES,
+    "tls_login_ca": _BOOLEAN,
+    "tls_login_name": _one_of(*CERTIFICATE_FIELDS),
+    "tls_login_map": _MAPPING_RULES,
+    "passwords": _BOOLEAN,
+}
+
 _SECTIONS = (
     (_CLUSTER, "the whole cluster: move it to the top of the file, above every [section]"),
     (_MACHINE, "a machine: move it between the braces of a line under [machines]"),
     (_KUBERNETES, "Kubernetes: move it under the line [kubernetes]"),
+    (_LOGINS, "logins: move it under the line [logins]"),
     (_MIRROR, "a mirror: move it under a line such as [mirrors.east]"),
 )
 
@@ -228,6 +269,8 @@ def check_settings(table: Mapping[str, object]) -> None:
     machines, kubernetes = table.get("machines"), table.get("kubernetes")
     if isinstance(kubernetes, dict):
         _check_table(kubernetes, _KUBERNETES, ("kubernetes",))
+    if isinstance(logins := table.get("logins"), dict):
+        _check_table(logins, _LOGINS, ("logins",))
     if not isinstance(machines, dict) or not machines:
         raise PlanError(
             f"there are no machines: list them under the line [machines], as in {MACHINE_EXAMPLE}",
@@ -308,7 +351,7 @@ def _unknown(name: str, value: object, rules: Mapping[str, _Rule]) -> str:
 
 def _invalid(name: str, value: object, rule: _Rule) -> str:
     # An invalid URL is not repeated, because it may contain a password.
-    if name in ("machines", "kubernetes", "archive_store", "backup_store"):
+    if name in ("machines", "kubernetes", "archive_store", "backup_store", "oauth_jwks"):
         return f"{name} must be {rule.expected}"
     text = f"{name} must be {rule.expected}, not {json.dumps(value, default=str)}"
     if isinstance(value, str) and re.fullmatch("true|false|[1-9][0-9]{0,9}", value):

@@ -14,6 +14,7 @@ from .deploy_machines import (
     CONSOLE_TOKEN_FILE,
     FIRST_START_FOLDER,
     GATEWAY_KEY_FILE,
+    GATEWAY_TLS_FILE,
     MIRROR_KEY_FILE,
     PULSAR_TLS_FILE,
     S3_ENVIRONMENT_FILE,
@@ -204,10 +205,19 @@ def _machine_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Pa
             *_gateway_key_steps(plan, placement, how),
             f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy",
         ]
-    if placement.pulsar and plan.has_pulsar_tls:
+    for protocol, file, has_tls in (
+        ("Kafka", GATEWAY_TLS_FILE, placement.gateways and plan.has_gateway_tls),
+        ("Pulsar", PULSAR_TLS_FILE, placement.pulsar and plan.has_pulsar_tls),
+    ):
+        if has_tls:
+            lines.append(
+                f"each {protocol} gateway needs its host's TLS certificate and private key: copy "
+                f"both, as {file}, into its folder, and run {_START[how]} again"
+            )
+    if files := ", ".join(plan.logins.files.values()):
         lines.append(
-            f"each Pulsar gateway needs its host's TLS certificate and private key: copy both, as "
-            f"{PULSAR_TLS_FILE}, into its folder, and run {_START[how]} again"
+            f"each Kafka or Pulsar gateway needs files for its logins: copy {files} into its "
+            f"folder, and run {_START[how]} again"
         )
     if plan.keys:
         keys = [str(each) for each in files_to_delete(folder) if each.name == CLUSTER_KEY_FILE]
@@ -241,11 +251,20 @@ def _kubernetes_steps(plan: ClusterPlan, placement: Placement, folder: Path) -> 
             f"  {secret} {name}-gateway-key --from-file=corfu.key={GATEWAY_KEY_FILE} "
             f"&& rm {GATEWAY_KEY_FILE}",
         ]
-    if placement.pulsar and plan.has_pulsar_tls:
-        domain = placement.pulsar[1].host.partition(".")[2]
+    for protocol, role, addresses, has_tls in (
+        ("Kafka", "gateway", placement.gateways, plan.has_gateway_tls),
+        ("Pulsar", "pulsar", placement.pulsar, plan.has_pulsar_tls),
+    ):
+        if addresses and has_tls:
+            domain = addresses[1].host.partition(".")[2]
+            lines += [
+                f"the {protocol} gateways wait for a certificate for {domain} and *.{domain}:",
+                f"  {kubectl} create secret tls {name}-{role}-tls --cert=FILE --key=FILE",
+            ]
+    if files := " ".join(f"--from-file={each}" for each in plan.logins.files.values()):
         lines += [
-            f"the Pulsar gateways wait for a certificate for {domain} and *.{domain}:",
-            f"  {kubectl} create secret tls {name}-pulsar-tls --cert=FILE --key=FILE",
+            "the Kafka and Pulsar gateways wait for the files of their logins:",
+            f"  {kubectl} create configmap {name}-logins {files}",
         ]
     if plan.keys:
         lines += ["once the secret exists, delete your copy of the cluster key:", f"  rm {key}"]

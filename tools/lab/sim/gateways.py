@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from corfu.gateway.core.external_logins import ExternalLoginSettings
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -43,6 +44,7 @@ class GatewayHost(GatewayMachine):
         self.defaults = defaults or TopicDefaults()
         self.listeners: tuple[Listener, ...] = ()
         """The listeners of the next process. By default, one without TLS."""
+        self.external_logins: ExternalLoginSettings | None = None
         self.gateway: RequestRouter | None = None
         self.on_broker: Callable[[Broker], None] = lambda broker: None
         """Hook called with the broker of each new process, before the broker runs."""
@@ -79,7 +81,9 @@ class GatewayHost(GatewayMachine):
             listeners=self.listeners,
         )
         self.on_broker(broker)
-        sasl = SaslSettings(world.entropy, has_key=world.clients_key is not None)
+        sasl = SaslSettings(
+            world.entropy, has_key=world.clients_key is not None, external=self.external_logins
+        )
         self.gateway = RequestRouter(broker, self.defaults, sasl)
         await self.gateway.run()
 
