@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Coroutine
 
 from corfu.errors import CorfuError, UsageError
+from corfu.gateway.core.failures import is_temporary
 from corfu.rights import Operation
 
 from .authentication import TokenAuthenticator
@@ -188,11 +189,12 @@ class CommandDispatcher:
         self, session: Session, type_: Command, request: Proto, cause: PulsarError | CorfuError
     ) -> None:
         counts = self.service.counts
+        is_refusal = isinstance(cause, PulsarError | UsageError) and not is_temporary(cause)
         if isinstance(cause, PulsarError):
             error = cause
         else:
-            error = (not_allowed if isinstance(cause, UsageError) else not_ready)(str(cause))
-        counts["refused" if isinstance(cause, PulsarError | UsageError) else "failed"] += 1
+            error = (not_allowed if is_refusal else not_ready)(str(cause))
+        counts["refused" if is_refusal else "failed"] += 1
         counts["denied"] += error.code in _DENIALS
         is_answered = send_error(session, type_, request, error)
         if type_ is Command.CONNECT:
@@ -203,12 +205,15 @@ class CommandDispatcher:
 
 
 def send_error(session: Session, type_: Command, request: Proto, error: PulsarError) -> bool:
-    """Send the error response of a command. Return False if that command has no response."""
+    """Send the error response of a command. Return False if it gets no response."""
     code, text = int(error.code), str(error)[:_ERROR_CHARACTERS_MAX]
     if type_ is Command.SEND:
         ids = {"producer_id": request.producer_id, "sequence_id": request.sequence_id}
         session.send(Command.SEND_ERROR, error=code, message=text, **ids)
     elif type_ is Command.CONNECT:
+        if error.code is ServerError.SERVICE_NOT_READY:
+            # Before 4.2, the C++ client gives up after any error here. It retries a disconnection.
+            return False
         session.send(Command.ERROR, request_id=NO_REQUEST, error=code, message=text)
     elif not (hasattr(request, "request_id") and request.HasField("request_id")):
         return False

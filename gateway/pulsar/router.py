@@ -8,13 +8,16 @@ A handler that is a coroutine runs as a task, concurrently with the connection's
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import NamedTuple
 
 from corfu.rights import Operation
 
 from .handlers import consumer_commands, lookup, producer_commands, schema_commands
-from .protocol.wire import Command
+from .protocol.wire import Command, Proto
+from .retries import retry_request
+from .service import PulsarService
+from .session import Session
 
 Handler = Callable[..., Coroutine[object, object, None] | None]
 
@@ -37,19 +40,30 @@ class CommandRoute(NamedTuple):
     resource: Resource
 
 
+def _retrying(handler: Callable[[PulsarService, Session, Proto], Awaitable[None]]) -> Handler:
+    """Wrap the handler of an idempotent command that Java or Go does not repeat after an error."""
+
+    async def handle(service: PulsarService, session: Session, request: Proto) -> None:
+        await retry_request(
+            service.log, lambda: handler(service, session, request), lambda: not session.is_closed
+        )
+
+    return handle
+
+
 ROUTES: dict[Command, CommandRoute] = {
     Command.LOOKUP_TOPIC: CommandRoute(lookup.handle_lookup, Operation.DESCRIBE, Resource.TOPIC),
     Command.PARTITIONED_TOPIC_METADATA: CommandRoute(
         lookup.handle_partitions, Operation.DESCRIBE, Resource.TOPIC
     ),
     Command.GET_TOPICS_OF_NAMESPACE: CommandRoute(
-        lookup.handle_list_topics, Operation.DESCRIBE, Resource.LISTING
+        _retrying(lookup.handle_list_topics), Operation.DESCRIBE, Resource.LISTING
     ),
     Command.GET_SCHEMA: CommandRoute(
-        schema_commands.handle_get_schema, Operation.DESCRIBE, Resource.TOPIC
+        _retrying(schema_commands.handle_get_schema), Operation.DESCRIBE, Resource.TOPIC
     ),
     Command.GET_OR_CREATE_SCHEMA: CommandRoute(
-        schema_commands.handle_get_or_create_schema, Operation.WRITE, Resource.TOPIC
+        _retrying(schema_commands.handle_get_or_create_schema), Operation.WRITE, Resource.TOPIC
     ),
     Command.PRODUCER: CommandRoute(
         producer_commands.handle_producer, Operation.WRITE, Resource.TOPIC

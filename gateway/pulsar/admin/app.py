@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from corfu.errors import AccessError, CorfuError, UsageError
+from corfu.gateway.core.failures import is_temporary
 from corfu.gateway.core.http_exchange import (
     PEER_CERTIFICATE,
     AsgiMessage,
@@ -26,6 +27,7 @@ from corfu.gateway.pulsar.authentication import PulsarCaller
 from corfu.gateway.pulsar.handlers.retry_topics import hide_denied_retry_topic
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.names import stream_prefix
+from corfu.gateway.pulsar.retries import retry_request
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.catalog import TopicExistsError
 from corfu.rights import Operation
@@ -90,22 +92,36 @@ class AdminApp:
             raise HttpError(HTTPStatus.NOT_IMPLEMENTED, text)
         route, variables = found
         if route.right is Access.ANYONE:
-            call = AdminCall(service, PulsarCaller(), {}, {}, b"")
-        else:
+            return await _run_handler(route, AdminCall(service, PulsarCaller(), {}, {}, b""))
+        body: bytes | None = None
+        may_repeat = True
+
+        async def attempt() -> AdminResponse:
+            nonlocal body, may_repeat
             caller = await self._authenticate(_bearer_token(head), certificate)
-            body = await exchange.read_body(BODY_BYTES_MAX)
+            if body is None:
+                body = await exchange.read_body(BODY_BYTES_MAX)
             call = AdminCall(service, caller, variables, dict(parse_qsl(head.query)), body)
             _authorize(route, call)
-        if route.needs_owner:
-            owner = await service.ownership.find(call.topic.stream)
-            if owner != service.ownership.urls:
-                location = f"{owner.http}{head.path}?{head.query}".removesuffix("?")
-                return AdminResponse(b"", {"location": location}, HTTPStatus.TEMPORARY_REDIRECT)
-        if (result := await route.handler(call)) is None:
-            return AdminResponse(status=HTTPStatus.NO_CONTENT)
-        if isinstance(result, AdminResponse):
-            return result
-        return AdminResponse(msgspec.json.encode(result), _JSON)
+            if route.needs_owner:
+                owner = await service.ownership.find(call.topic.stream)
+                if owner != service.ownership.urls:
+                    location = f"{owner.http}{head.path}?{head.query}".removesuffix("?")
+                    return AdminResponse(b"", {"location": location}, HTTPStatus.TEMPORARY_REDIRECT)
+            # A failed change may have taken effect. Repeating a skip would lose messages.
+            may_repeat = head.method == "GET"
+            return await _run_handler(route, call)
+
+        # Admin clients retry no status, and neither do the HTTP lookups of C++, Python and Go.
+        return await retry_request(service.log, attempt, lambda: may_repeat)
+
+
+async def _run_handler(route: Route, call: AdminCall) -> AdminResponse:
+    if (result := await route.handler(call)) is None:
+        return AdminResponse(status=HTTPStatus.NO_CONTENT)
+    if isinstance(result, AdminResponse):
+        return result
+    return AdminResponse(msgspec.json.encode(result), _JSON)
 
 
 def _bearer_token(head: HttpHead) -> str | None:
@@ -132,7 +148,7 @@ def _status_of(error: HttpError | PulsarError | CorfuError) -> HTTPStatus:
         return _STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     if isinstance(error, AccessError):
         return HTTPStatus.FORBIDDEN
-    if isinstance(error, UsageError):
+    if isinstance(error, UsageError) and not is_temporary(error):
         return HTTPStatus.PRECONDITION_FAILED
     return HTTPStatus.SERVICE_UNAVAILABLE
 
