@@ -197,6 +197,25 @@ async def test_pulsar_messages_schemas_and_acknowledgements_are_copied(east, wes
     assert await (await source.subscribe(SubType.SHARED, **own)).data() == b"bd01f"
 
 
+@mirror_test()
+async def test_escaped_pulsar_name_and_the_owner_of_a_subscription_are_copied(east, west):
+    (source, target), name = await pulsar_gateways(east, west), parse_topic("a b")
+
+    async def subscription(service):
+        return service.subscriptions(await service.topic(name)).get(0, "s")
+
+    async def set_owner(service):
+        (await subscription(service)).set_owner("ads")
+
+    await source.subscribe(topic="a b")
+    await source.call(set_owner)
+    await asyncio.sleep(1)
+    await catch_up(east, west, MirrorSpec((name.stream,), (), ""))
+    await promote(west)
+    assert name in await target.call(lambda service: service.catalog.topics())
+    assert (await target.call(subscription)).owner == "ads"
+
+
 @mirror_test(east_archivers=1)
 async def test_compacted_pulsar_batch_arrives_with_its_remaining_messages(east, west):
     source, target = await pulsar_gateways(east, west)
