@@ -83,7 +83,7 @@ def catalog_entry(interface: Interface, rows: Rows, stream: str) -> CatalogEntry
     is_pulsar = interface is Interface.PULSAR
     if (data := rows.get((PULSAR_TOPIC_PREFIX if is_pulsar else b"") + stream.encode())) is None:
         return None
-    class_ = _PulsarRow if is_pulsar else _KinesisRow
+    class_: type[_KinesisRow | _PulsarRow] = _PulsarRow if is_pulsar else _KinesisRow
     try:
         row: _KinesisRow | _PulsarRow = msgspec.json.decode(data, type=class_)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

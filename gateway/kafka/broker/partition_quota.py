@@ -23,7 +23,7 @@ from corfu.messages import Cell
 from .checkpoints import request_deadline
 
 
-class TopicSource(Protocol):
+class QuotaBroker(Protocol):
     """The parts of the broker that the quota needs."""
 
     registry: StreamRegistry
@@ -38,7 +38,7 @@ class TopicSource(Protocol):
 
 @asynccontextmanager
 async def topic_allowance(
-    broker: TopicSource, principal: Principal | None
+    broker: QuotaBroker, principal: Principal | None
 ) -> AsyncIterator[PartitionAllowance]:
     """Like `partition_allowance`, for a broker that has caught up. A timeout is a RefusedError."""
 
@@ -61,7 +61,7 @@ def take_partitions(allowance: PartitionAllowance, name: str, total: int) -> Non
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
 
 
-async def publish_deleted_topics(broker: TopicSource) -> None:
+async def publish_deleted_topics(broker: QuotaBroker) -> None:
     """Update the cell of deleted topics, if a Kinesis or Pulsar gateway has run."""
     log = broker.registry.log
     if log.directory.guarded.keys().isdisjoint(CATALOGS.values()):
