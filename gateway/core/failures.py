@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from corfu.errors import AppendError, MissedTombstoneError, UnavailableError, UsageError
-from corfu.messages import STREAM_HAS_CHANGED
+from corfu.errors import AppendError, MissedTombstoneError, UnavailableError
 from corfu.retries import LASTING_ERRORS
 
 
 def is_temporary(error: Exception) -> bool:
     """Return True if a request has failed because of an outage, a full disk or a conflict."""
-    if isinstance(error, UsageError):
-        # The leader refuses the loser of two concurrent policy changes like an invalid request.
-        return STREAM_HAS_CHANGED in str(error)
     if isinstance(error, LASTING_ERRORS):
         return False
     return isinstance(error, UnavailableError | AppendError | MissedTombstoneError)

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Coroutine
 
 from corfu.errors import CorfuError, UsageError
-from corfu.gateway.core.failures import is_temporary
 from corfu.rights import Operation
 
 from .authentication import TokenAuthenticator
@@ -189,12 +188,11 @@ class CommandDispatcher:
         self, session: Session, type_: Command, request: Proto, cause: PulsarError | CorfuError
     ) -> None:
         counts = self.service.counts
-        is_refusal = isinstance(cause, PulsarError | UsageError) and not is_temporary(cause)
         if isinstance(cause, PulsarError):
             error = cause
         else:
-            error = (not_allowed if is_refusal else not_ready)(str(cause))
-        counts["refused" if is_refusal else "failed"] += 1
+            error = (not_allowed if isinstance(cause, UsageError) else not_ready)(str(cause))
+        counts["refused" if isinstance(cause, PulsarError | UsageError) else "failed"] += 1
         counts["denied"] += error.code in _DENIALS
         is_answered = send_error(session, type_, request, error)
         if type_ is Command.CONNECT:

@@ -10,7 +10,6 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from corfu.errors import AccessError, CorfuError, UsageError
-from corfu.gateway.core.failures import is_temporary
 from corfu.gateway.core.http_exchange import (
     PEER_CERTIFICATE,
     AsgiMessage,
@@ -148,7 +147,7 @@ def _status_of(error: HttpError | PulsarError | CorfuError) -> HTTPStatus:
         return _STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     if isinstance(error, AccessError):
         return HTTPStatus.FORBIDDEN
-    if isinstance(error, UsageError) and not is_temporary(error):
+    if isinstance(error, UsageError):
         return HTTPStatus.PRECONDITION_FAILED
     return HTTPStatus.SERVICE_UNAVAILABLE
 
