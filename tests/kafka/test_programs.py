@@ -16,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from contextlib import AsyncExitStack, ExitStack, closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from urllib.request import Request, urlopen
 
@@ -31,8 +31,6 @@ from confluent_kafka.admin import (
 
 import corfu
 from corfu.tools.cli.local.local_cluster import free_base_port
-from corfu.tools.lab.bench.peers.base import Setup
-from corfu.tools.lab.bench.peers.kafka import KafkaServers
 from tests.integration.archived_cluster import archived_cluster, evict_all
 from tests.integration.gateways import create_topic
 from tests.integration.redundancy import leader_process, whole
@@ -335,16 +333,6 @@ async def test_connect(trial):
     sink = trial.folder / "out.txt"
     await trial.until("the file is whole", lambda: sink.read_text().endswith(f"{RECORDS - 1}\n"))
     require_all_once_in_order([*dict.fromkeys(map(int, sink.read_text().split()))])
-
-
-@pytest.fixture
-async def kafka(tmp_path):
-
-    java = [*downloads.JAVA, "-Xmx384m", "-cp", downloads.kafka_jars()]
-    async with AsyncExitStack() as stack:
-        servers = KafkaServers(Setup(java=tuple(java)), tmp_path)
-        await servers.start(stack)
-        yield servers.target["brokers"]
 
 
 @pytest.mark.parametrize("way", ["from_kafka", "to_kafka"])

@@ -14,6 +14,7 @@ import uuid
 
 import pytest
 
+from tests.integration.gateways import create_topic, read_topic
 from tests.integration.running import small_cluster
 from tests.kafka import downloads
 
@@ -124,6 +125,17 @@ def test_console_consumer_leaves_a_lag_that_is_described_reset_and_deleted(tool,
     assert topic not in tool("GroupsCommand --list")
 
 
+@pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
+def test_compression_type_shrinks_batches_that_java_and_librdkafka_read(tool, brokers, codec):
+    topic, value = f"{codec}-{uuid.uuid4().hex[:8]}", "click " * 50_000
+    create_topic(brokers, topic, configs={"compression.type": codec})
+    tool(f"ConsoleProducer --topic {topic}", value)
+    assert tool(f"{CONSUMER} --topic {topic} --from-beginning --max-messages 1") == f"{value}\n"
+    assert read_topic(brokers, topic) == [(0, None, value.encode())]
+    size = re.search(r'"size":(\d+)', tool(f"LogDirsCommand --describe --topic-list {topic}"))[1]
+    assert 0 < int(size) < len(value) / 10
+
+
 def test_offsets_follow_deleted_records(tool, topic, tmp_path):
     fill(tool, topic)
     plan = tmp_path / "plan.json"
@@ -166,7 +178,10 @@ def test_verifiable_consumer_finds_each_record_at_its_acknowledged_offset(tool, 
 def test_inspection_tools_report_a_healthy_cluster(tool, topic, brokers):
     assert re.search(r"ID: [\w-]{22}\n", tool(f"ClusterTool cluster-id -b {brokers}"))
     assert tool("BrokerApiVersionsCommand").count("Produce(0): 0 to ") == 3
-    assert "transaction.version" in tool("FeatureCommand describe")
+    features = tool("FeatureCommand describe")
+    assert "transaction.version" in features
+    assert re.search(r"metadata\.version.*FinalizedVersionLevel: 4\.\d-IV", features)
+    assert "UNKNOWN" not in features
     assert "No partition reassignments" in tool("reassign.ReassignPartitionsCommand --list")
     assert f'"partition":"{topic}-1","size":0' in tool(
         f"LogDirsCommand --describe --topic-list {topic}"
