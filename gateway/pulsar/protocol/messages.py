@@ -2,7 +2,11 @@
 
 A message's payload, key, properties and event time become a record's data, key, headers and time.
 The rest of a batch's metadata is encoded as a `BatchMetadata`, which the origin column stores.
-The ordering keys of a batch's messages are the origin's details.
+The ordering keys of a batch's messages are the origin's details. A delivery time also becomes the
+header `corfu.due`, which native queues obey.
+
+A field that a record cannot hold, such as an event time after the year 9999, stays in the message's
+metadata, which is then stored as its *remainder*. Only Pulsar consumers receive such a field.
 """
 
 from __future__ import annotations
@@ -19,6 +23,8 @@ from msgspec import Struct
 from corfu.errors import WireError
 from corfu.formats.labels import Headers
 from corfu.formats.origins import OriginBatch
+from corfu.queues.rows import DUE_HEADER
+from corfu.stream_records import TIME_RANGE_US
 
 from .compression import decompress
 from .errors import ProtocolError, not_allowed
@@ -43,6 +49,10 @@ _SINGLE, _BATCH, _OPAQUE = range(3)
 
 _EVENT_TIME, _BASE64_KEY, _NULL_KEY, _SEQUENCE_ID, _ORDERING_KEY = 1, 2, 4, 8, 16
 """The flags of a message: the optional fields that it had, and that its record does not show."""
+_REMAINDER = 32
+"""The message's details are its remainder: a `SingleMessageMetadata`, with any ordering key."""
+_DELAYED = 64
+"""The record's last header is the delivery time, and not a property of the message."""
 
 _SIMPLE_FLAGS = bytes((_SEQUENCE_ID,))
 
@@ -58,7 +68,7 @@ _SINGLE_BYTES_MAX = 1 << 20
 """Likewise for the metadata of one message of a batch."""
 
 _HEADER_NAME_BYTES_MAX = 2**16 - 1
-_TIME_MS_MAX = 253_402_300_799_999
+_TIME_MS_MAX = TIME_RANGE_US[-1] // 1000
 """The end of the year 9999. Native readers cannot represent a later time."""
 
 _RECORD_OVERHEAD_BYTES = 160
@@ -130,8 +140,8 @@ class RecordColumns(NamedTuple):
     details: Sequence[bytes] = ()
 
 
-class _NotNativeError(Exception):
-    """A message has a value or a size that records cannot hold, so it is stored unopened."""
+class _OversizedError(Exception):
+    """A batch has more metadata than an append's labels hold, so it is stored unopened."""
 
 
 _ENCODER = msgspec.msgpack.Encoder()
@@ -177,7 +187,7 @@ def unpack_send(body: Buffer, bytes_max: int = MESSAGE_BYTES_DEFAULT) -> SentBat
         data = decompress(outer.compression, payload, size) if outer.compression else bytes(payload)
         outer.ClearField("compression")
         outer.ClearField("uncompressed_size")
-        with suppress(_NotNativeError):
+        with suppress(_OversizedError):
             if outer.HasField("num_messages_in_batch"):
                 return _unpack_simple(outer, data) or _unpack_batch(outer, data)
             return _unpack_single(outer, data)
@@ -187,10 +197,10 @@ def unpack_send(body: Buffer, bytes_max: int = MESSAGE_BYTES_DEFAULT) -> SentBat
 def unpack_opaque(body: Buffer) -> SentBatch:
     """Like `unpack_send`, but return one record that holds the payload as it was sent."""
     outer, payload = _decode_send(body)
-    count = outer.num_messages_in_batch
+    count, due = outer.num_messages_in_batch, _due_headers(outer)
     metadata = _ENCODER.encode(BatchMetadata(_OPAQUE, outer.SerializeToString(), count))
     # The record has no key, because compaction would remove other keys or chunks with it.
-    records = OriginBatch((bytes(payload),), metadata=metadata)
+    records = OriginBatch((bytes(payload),), headers=(due,) if due else (), metadata=metadata)
     return _sent_batch(records, outer, outer.sequence_id + count - 1, len(payload))
 
 
@@ -212,9 +222,10 @@ def _sent_batch(records: OriginBatch, outer: Proto, highest: int, size: int) -> 
 
 def _unpack_single(outer: Proto, payload: bytes) -> SentBatch:
     size = len(payload) + outer.ByteSize()
-    data, key, headers, time_us, flags = _to_record(outer, payload)
-    for name in ("properties", "partition_key", "event_time"):
-        outer.ClearField(name)
+    data, key, headers, time_us, flags = _to_record(outer, payload, _due_headers(outer))
+    # The remainder of a single message stays in the outer metadata.
+    _keep_remainder(outer, flags)
+    flags &= ~_REMAINDER
     metadata = BatchMetadata(
         _SINGLE, outer.SerializeToString(), 1, bytes((flags,) if flags else ())
     )
@@ -230,7 +241,7 @@ def _unpack_single(outer: Proto, payload: bytes) -> SentBatch:
 
 def _unpack_simple(outer: Proto, payload: bytes) -> SentBatch | None:
     first, count = outer.sequence_id, outer.num_messages_in_batch
-    if (split := split_simple(payload, first, count)) is None:
+    if outer.deliver_at_time > 0 or (split := split_simple(payload, first, count)) is None:
         return None
     data, keys = split
     metadata = BatchMetadata(_BATCH, outer.SerializeToString(), count, _SIMPLE_FLAGS, (first,))
@@ -241,20 +252,25 @@ def _unpack_simple(outer: Proto, payload: bytes) -> SentBatch | None:
 
 
 def _unpack_batch(outer: Proto, payload: bytes) -> SentBatch:
-    count, properties = outer.num_messages_in_batch, 0
-    rows, sequence_ids, ordering_keys = [], [], []
+    count, properties, due = outer.num_messages_in_batch, 0, _due_headers(outer)
+    rows, sequence_ids, details = [], [], []
     for index, (single, message) in enumerate(_split_batch(payload, count)):
         properties += len(single.properties)
-        if single.compacted_out or properties > _PROPERTIES_MAX:
-            raise _NotNativeError
-        *record, flags = _to_record(single, message)
+        if properties > _PROPERTIES_MAX:
+            raise _OversizedError
+        *record, flags = _to_record(single, message, due)
         has_id = single.HasField("sequence_id")
-        flags |= _SEQUENCE_ID * has_id | _ORDERING_KEY * single.HasField("ordering_key")
-        rows.append((*record, flags))
         sequence_ids.append(
             single.sequence_id if has_id else (outer.sequence_id + index) % _SEQUENCE_ID_END
         )
-        ordering_keys.append(single.ordering_key)
+        if flags & _REMAINDER or single.compacted_out:
+            flags |= _REMAINDER
+            _keep_remainder(single, flags)
+            details.append(single.SerializeToString())
+        else:
+            flags |= _ORDERING_KEY * single.HasField("ordering_key")
+            details.append(single.ordering_key)
+        rows.append((*record, flags | _SEQUENCE_ID * has_id))
     data, keys, headers, times_us, all_flags = zip(*rows, strict=True)
     first = sequence_ids[0]
     metadata = BatchMetadata(
@@ -267,10 +283,10 @@ def _unpack_batch(outer: Proto, payload: bytes) -> SentBatch:
     records = OriginBatch(
         data,
         () if keys.count(None) == count else keys,
-        headers if properties else (),
+        headers if any(headers) else (),
         () if times_us.count(None) == count else times_us,
         _ENCODER.encode(metadata),
-        ordering_keys if any(ordering_keys) else (),
+        details if any(details) else (),
     )
     return _sent_batch(records, outer, max(sequence_ids), len(payload))
 
@@ -282,7 +298,7 @@ def _split_batch(payload: bytes, count: int) -> Iterator[tuple[Proto, bytes]]:
         size = int.from_bytes(payload[end : end + 4])
         start = end + 4 + size
         if size > _SINGLE_BYTES_MAX and start <= len(payload):
-            raise _NotNativeError
+            raise _OversizedError
         try:
             single = parse(SingleMessageMetadata, payload[end + 4 : start])
         except ProtocolError as error:
@@ -295,46 +311,69 @@ def _split_batch(payload: bytes, count: int) -> Iterator[tuple[Proto, bytes]]:
         raise not_allowed(f"a batch has {len(payload) - end:,} bytes after its last message")
 
 
+def _due_headers(outer: Proto) -> Headers:
+    """Return the header for the delivery time of a Send, if it has one."""
+    due_ms = outer.deliver_at_time
+    return ((DUE_HEADER, b"%d" % min(due_ms, _TIME_MS_MAX)),) if due_ms > 0 else ()
+
+
 def _to_record(
-    fields: Proto, data: bytes
+    fields: Proto, data: bytes, due: Headers
 ) -> tuple[bytes | None, bytes | None, Headers, int | None, int]:
     """Return a message's data, key, headers, time and flags, from either kind of metadata."""
     key, time_us, flags = None, None, _NULL_KEY * fields.null_partition_key
     if fields.HasField("partition_key"):
         key = fields.partition_key
         if fields.partition_key_b64_encoded:
-            key, flags = _decode_key(key), flags | _BASE64_KEY
-    if time_ms := fields.event_time:
-        if time_ms > _TIME_MS_MAX:
-            raise _NotNativeError
+            if (decoded := _decode_key(key)) is None:
+                flags |= _REMAINDER
+            else:
+                key, flags = decoded, flags | _BASE64_KEY
+    if (time_ms := fields.event_time) > _TIME_MS_MAX:
+        flags |= _REMAINDER
+    elif time_ms:
         time_us, flags = time_ms * 1000, flags | _EVENT_TIME
-    headers = _to_headers(fields.properties) if fields.properties else ()
-    if fields.null_value and data:
-        raise _NotNativeError
-    return None if fields.null_value else data, key, headers, time_us, flags
+    headers: Headers = ()
+    if properties := fields.properties:
+        headers = _to_headers(properties)
+        flags |= _REMAINDER * (len(headers) < len(properties))
+    if due:
+        headers, flags = headers + due, flags | _DELAYED
+    if fields.null_value:
+        return data or None, key, headers, time_us, flags | _REMAINDER * bool(data)
+    return data, key, headers, time_us, flags
 
 
-def _decode_key(text: bytes) -> bytes:
+def _keep_remainder(fields: Proto, flags: int) -> None:
+    """Clear the key, time and properties that a message's record holds."""
+    others = []
+    if flags & _REMAINDER:
+        others = [(e.key, e.value) for e in fields.properties if not _is_header_name(e.key)]
+    fields.ClearField("properties")
+    for key, value in others:
+        fields.properties.add(key=key, value=value)
+    fields.ClearField("partition_key")
+    if fields.event_time <= _TIME_MS_MAX:
+        fields.ClearField("event_time")
+
+
+def _decode_key(text: bytes) -> bytes | None:
+    """Decode base64. Return None unless encoding the result gives the same text."""
     try:
         key = b64decode(text)
     except binascii.Error:
-        raise _NotNativeError from None
-    if b64encode(key) != text:
-        raise _NotNativeError
-    return key
+        return None
+    return key if b64encode(key) == text else None
 
 
 def _to_headers(properties: Sequence[Proto]) -> Headers:
     if len(properties) > _PROPERTIES_MAX:
-        raise _NotNativeError
-    try:
-        headers = tuple([(each.key.decode(), each.value) for each in properties])
-    except UnicodeDecodeError:
-        raise _NotNativeError from None
-    for name, _ in headers:
-        if 4 * len(name) > _HEADER_NAME_BYTES_MAX:
-            raise _NotNativeError
-    return headers
+        raise _OversizedError
+    return tuple([(name.decode(), e.value) for e in properties if _is_header_name(name := e.key)])
+
+
+def _is_header_name(name: bytes) -> bool:
+    return len(name) <= _HEADER_NAME_BYTES_MAX and (name.isascii() or _is_text(name))
 
 
 # From records to Pulsar
@@ -377,8 +416,21 @@ def _pack_messages(metadata: BatchMetadata, records: RecordColumns) -> bytes:
         if flags[index] & _ORDERING_KEY:
             fields["ordering_key"] = records.details[index] if records.details else b""
         single = SingleMessageMetadata(payload_size=len(data), **fields).SerializeToString()
+        if flags[index] & _REMAINDER and records.details:
+            single = _with_remainder(single, records.details[index])
         parts[index] = b"".join((len(single).to_bytes(4), single, data))
     return b"".join(parts)
+
+
+def _with_remainder(single: bytes, remainder: bytes) -> bytes:
+    """Merge two encoded `SingleMessageMetadata`. The fields of the first take precedence."""
+    try:
+        merged = parse(SingleMessageMetadata, remainder)
+    except ProtocolError:
+        # Any writer can append a malformed origin, which must not block the subscriptions.
+        return single
+    merged.MergeFromString(single)
+    return bytes(merged.SerializeToString())
 
 
 _COMPACTED_OUT = b"\0\0\0\x04\x18\x00\x20\x01"
@@ -396,7 +448,7 @@ def _from_record(records: RecordColumns, row: int, flags: int) -> dict[str, obje
         fields["null_partition_key"] = True
     if flags & _EVENT_TIME and records.times_us is not None:
         fields["event_time"] = max(records.times_us[row] // 1000, 0)
-    if headers := records.headers[row]:
+    if headers := records.headers[row][:-1] if flags & _DELAYED else records.headers[row]:
         fields["properties"] = [{"key": n.encode(), "value": v or b""} for n, v in headers]
     if records.data[row] is None:
         fields["null_value"] = True

@@ -21,6 +21,8 @@ from corfu.gateway.pulsar.protocol.messages import (
     unpack_send,
 )
 from corfu.gateway.pulsar.protocol.wire import Command, decode_body
+from corfu.queues.rows import due_time
+from corfu.stream_records import TIME_RANGE_US
 from tests.kafka import downloads
 from tests.pulsar_bodies import batch_body, body_of, mutated, payload_of
 from tests.size import sized
@@ -54,6 +56,7 @@ def random_message(rng, sequence_id, *, is_simple):
         {"null_partition_key": True},
         {"sequence_id": rng.choice([None, 5, 2**64 - 1])},
         {"null_value": True},
+        {"event_time": 2**60},
     ]
     for more in () if is_simple else rng.sample(options, rng.randrange(3)):
         fields |= more
@@ -72,7 +75,8 @@ def test_batch_of_any_codec_is_delivered_as_it_was_sent_but_uncompressed(is_simp
     for seed in range(sized(100, 1000, 50_000)):
         rng = random.Random(seed)
         first, batch = random_batch(rng, is_simple=is_simple)
-        fields = {"sequence_id": first, "schema_version": b"v", "deliver_at_time": 3}
+        fields = {"sequence_id": first, "schema_version": b"v"}
+        fields["deliver_at_time"] = rng.choice([None, 3])
         body = batch_body(batch, rng.choice(list(CompressionType)), **fields)
         assert delivered(body) == decode_body(batch_body(batch, **fields)), seed
         sent = unpack_send(body)
@@ -115,9 +119,6 @@ def test_removed_records_are_marked_compacted_out():
         {"encryption_keys": [{"key": "k", "value": b"v"}], "num_messages_in_batch": 3},
         {"num_messages_in_batch": 100_000},
         {"uncompressed_size": 2**32 - 1},
-        {"properties": [{"key": b"\xff", "value": b""}]},
-        {"partition_key": b"not base64", "partition_key_b64_encoded": True},
-        {"event_time": 2**64 - 1},
     ],
 )
 def test_what_records_cannot_hold_is_stored_unopened_and_without_a_key(fields):
@@ -125,6 +126,55 @@ def test_what_records_cannot_hold_is_stored_unopened_and_without_a_key(fields):
     records = unpack_send(body).records
     assert (decode_metadata(records.metadata).is_opaque, records.keys) == (True, ())
     assert delivered(body) == decode_body(body)
+
+
+USUAL = {"partition_key": b"k", "event_time": 5, "properties": [{"key": b"a", "value": b"b"}]}
+
+
+@pytest.mark.parametrize(
+    ("unusual", "key", "time_us"),
+    [
+        ({"event_time": 1_800_000_000_000_000}, b"k", None),
+        ({"event_time": 2**64 - 1, "ordering_key": b"o"}, b"k", None),
+        ({"event_time": TIME_RANGE_US.stop // 1000}, b"k", None),
+        ({"partition_key": b"not base64", "partition_key_b64_encoded": True}, b"not base64", 5000),
+        ({"partition_key": b"aw==\n", "partition_key_b64_encoded": True}, b"aw==\n", 5000),
+        ({"properties": [{"key": b"\xff", "value": b"v"}, *USUAL["properties"]]}, b"k", 5000),
+        ({"properties": [{"key": bytes(2**16), "value": b""}, *USUAL["properties"]]}, b"k", 5000),
+        ({"null_value": True}, b"k", 5000),
+        ({"compacted_out": True}, b"k", 5000),
+    ],
+)
+def test_unusual_field_leaves_all_records_readable_and_reaches_consumers(unusual, key, time_us):
+    batch = [(b"0", USUAL | {"ordering_key": b"first"}), (b"1", USUAL | unusual), (b"2", USUAL)]
+    records = unpack_send(body := batch_body(batch)).records
+    assert (records.data, records.keys) == ((b"0", b"1", b"2"), (b"k", key, b"k"))
+    assert (records.headers, records.times_us) == (((("a", b"b"),),) * 3, (5000, time_us, 5000))
+    assert delivered(body) == decode_body(body)
+    gone = b"", {"compacted_out": True}
+    assert delivered(body, kept=[1])[1] == payload_of([gone, batch[1], gone])
+    if "compacted_out" not in unusual:
+        single = unpack_send(body := body_of(b"1", **USUAL | unusual)).records
+        assert (single.data, single.keys, single.headers) == ((b"1",), (key,), records.headers[:1])
+        assert delivered(body) == decode_body(body)
+
+
+def test_message_with_a_malformed_remainder_is_delivered_without_it():
+    records = unpack_send(batch_body([(b"a", {"event_time": 2**60})])).records
+    stored = RecordColumns([b"a"], [None], [()], None, None, [b"\x0a\x7f"])
+    assert pack_batch(decode_metadata(records.metadata), stored).endswith(payload_of([(b"a", {})]))
+
+
+@pytest.mark.parametrize(("sent", "due"), [(1500, 1.5), (-1, 0), (2**63 - 1, 253402300798.999)])
+def test_delivery_time_becomes_a_header_that_consumers_do_not_receive(sent, due):
+    own = [{"key": b"corfu.due", "value": b"0"}]
+    for body in (
+        body_of(b"a", deliver_at_time=sent, properties=own),
+        body_of(b"a", deliver_at_time=sent, num_chunks_from_msg=2),
+        batch_body([(b"a", {"sequence_id": n}) for n in range(2)], deliver_at_time=sent),
+    ):
+        assert set(map(due_time, unpack_send(body).records.headers or [()])) == {due}
+        assert delivered(body) == decode_body(body)
 
 
 def test_foreign_record_has_text_keys_and_the_last_of_repeated_headers():
