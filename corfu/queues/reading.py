@@ -13,13 +13,11 @@ from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import OnLost
 from corfu.queues.letter_rows import LetterRows
+from corfu.queues.read_planner import ReadPlanner
 from corfu.queues.table import QueueTable, until_available
 from corfu.runtime.loggers import warn_always
 from corfu.stream_records import StreamBatch, StreamRecord
 from corfu.types import Offset, Position
-
-_NEAR_OFFSETS = 32
-"""Parked records that are at most this far apart are read by one scan."""
 
 _SCANS_MAX = 16
 
@@ -34,6 +32,7 @@ class QueueReader:
         self._name = name
         self._streams = streams
         self._on_lost: OnLost = on_lost
+        self._planner = ReadPlanner()
 
     async def follow(
         self, start: Position, expected: Position
@@ -71,12 +70,7 @@ class QueueReader:
 
     async def fetch_records(self, positions: Collection[Position]) -> dict[Position, StreamRecord]:
         """Return the streams' records at some positions, except those that no longer exist."""
-        spans: list[list[Position]] = []
-        for position in sorted(positions):
-            if spans and position.offset - spans[-1][-1].offset <= _NEAR_OFFSETS:
-                spans[-1].append(position)
-            else:
-                spans.append([position])
+        spans = self._planner.group(positions)
         found: dict[Position, StreamRecord] = {}
 
         async def scan_spans() -> None:
@@ -98,10 +92,17 @@ class QueueReader:
         end = Position(positions[-1].offset, positions[-1].index + 1)
         ids = await log.scanner.ids_of(self._streams, log.timeout_s, waits=False)
         streams = dict(zip(ids, self._streams, strict=True))
+        sizes: list[int] = []
         while start < end:
             offsets = start.offset, Offset(end.offset + 1)
             batches = log.scanner.select_streams(
-                streams, *offsets, start, end, on_lost=self._on_lost, rules=KEPT
+                streams,
+                *offsets,
+                start,
+                end,
+                on_lost=self._on_lost,
+                rules=KEPT,
+                on_entry=lambda entry: sizes.append(entry.size),
             )
             try:
                 async with aclosing(batches):
@@ -111,7 +112,8 @@ class QueueReader:
             except TrimmedError as error:
                 start = _after_trim(start, error)
             else:
-                return
+                break
+        self._planner.on_read(end.offset + 1 - positions[0].offset, sum(sizes))
 
 
 async def existing_streams(log: LogInternals, names: Sequence[str]) -> list[str]:

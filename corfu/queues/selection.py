@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from itertools import islice, takewhile
 from operator import attrgetter
 from typing import NamedTuple
@@ -16,7 +17,7 @@ from corfu.queues.rows import due_time
 from corfu.queues.state import Unfinished
 from corfu.queues.view import ALL_SLOTS
 from corfu.queues.window import RecordWindow
-from corfu.types import Position
+from corfu.types import Offset, Position
 
 SUSPECT_CRASHES, ISOLATION_S = 2, 10.0
 """After this many crashes, jobs run alone for this long in total. Each further crash doubles it."""
@@ -103,9 +104,7 @@ class JobSelection:
     def _claim_parked(self) -> bool:
         """Claim the parked jobs that are due. Return False if nothing else may be claimed."""
         change, write, demand = self._change, self._write, self._demand
-        for due, position in self._view.claimable():
-            if due > demand.now:
-                break
+        for position in self._due_jobs():
             if not change.room:
                 return False
             if position in change.jobs:
@@ -127,6 +126,26 @@ class JobSelection:
             if is_isolated:
                 return False
         return True
+
+    def _due_jobs(self) -> Iterator[Position]:
+        """Yield the parked jobs that are due, in the order of their due times.
+
+        While the worker prefetches, each is followed by the due jobs of its entry. Reading that
+        entry again for each of them would take longer than such short jobs.
+        """
+        view, now = self._view, self._demand.now
+        seen: set[Position] = set()
+        offsets: set[Offset] = set()
+        for _, position in takewhile(lambda job: job[0] <= now, view.claimable()):
+            jobs = [position]
+            # A job with index 0 is often alone in its entry, so it is not worth the search.
+            if self._prefetch and position.index and position.offset not in offsets:
+                offsets.add(position.offset)
+                jobs += view.due_near(position, now)
+            for each in jobs:
+                if each not in seen:
+                    seen.add(each)
+                    yield each
 
     def _is_running(self, position: Position) -> bool:
         """Return True for an unclaimed job that the worker has had since before its eviction."""

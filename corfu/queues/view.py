@@ -40,6 +40,8 @@ from corfu.types import Position
 
 ALL_SLOTS = (1 << GROUP_SLOTS) - 1
 
+_NEAR_RECORDS = 128
+
 _FIRST = attrgetter("first")
 
 
@@ -132,6 +134,18 @@ class QueueView:
         for job in ascending(heap):
             if job != last and self._is_claimable(*job):
                 yield (last := job)
+
+    def due_near(self, position: Position, now: float) -> list[Position]:
+        """Return the nearby jobs of a job's entry that are due, unclaimed, and were in no crash."""
+        offset, index = position
+        # A low index suggests a short entry, so the search ends sooner.
+        indexes = range(max(0, index - _NEAR_RECORDS), index + min(8 * index, _NEAR_RECORDS))
+        near = filter(self.parked.__contains__, [Position(offset, each) for each in indexes])
+        return [each for each in near if self._is_due(each, now)]
+
+    def _is_due(self, position: Position, now: float) -> bool:
+        is_free = position not in self._claims and self.is_shared(position)
+        return is_free and self.parked[position].due <= now
 
     def next_due(self, now: float) -> float:
         """Return the first due time after `now`, or infinity if it follows many that are due."""

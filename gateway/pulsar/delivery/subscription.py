@@ -13,7 +13,6 @@ from contextlib import aclosing
 from typing import Any, Protocol
 
 from corfu.errors import CorfuError
-from corfu.gateway.core.chunks import CACHE_S
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.message_ids import MessageId, first_at_or_above
@@ -22,7 +21,6 @@ from corfu.gateway.pulsar.topics.batch_cache import BatchChunk
 from corfu.gateway.pulsar.topics.batch_reader import BatchReader, Start
 from corfu.gateway.pulsar.topics.batches import StoredBatch
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
-from corfu.queues.read_planner import ReadPlanner
 from corfu.queues.state import WHOLE_BATCH, QueueState
 from corfu.runtime.event_loop import background_task
 from corfu.types import Offset, Position
@@ -36,6 +34,7 @@ from .dispatchers import (
     SharedDispatcher,
     SingleActiveDispatcher,
 )
+from .reloader import READ_AHEAD_S, BatchReloader
 from .stored_queue import StoredQueue
 
 SEEK_RECONNECT_S = 60.0
@@ -47,8 +46,6 @@ EARLY_ACKS_MAX = 100_000
 CONSUMERS_MAX = 10_000
 """The limit on the consumers of one subscription."""
 
-_READ_AHEAD_S = CACHE_S / 2
-"""A batch that has left the cache is read with the nearby ones that are due within this time."""
 _RETRY_S = 1.0
 _TIMER_S_MAX = 60.0
 """Due times are checked at least this often, because the wall clock may jump."""
@@ -118,7 +115,7 @@ class PulsarSubscription:
         """Acknowledged masks of batches that are not read yet, as after a change of owner."""
         self._early_acks_applied = asyncio.Event()
         self._unread = UnreadCounter(reader)
-        self._planner = ReadPlanner()
+        self._reloader = BatchReloader(reader)
 
     # Consumers
 
@@ -452,15 +449,9 @@ class PulsarSubscription:
         self._run(chunk)
 
     async def _reload(self, offset: Offset) -> BatchChunk:
-        """Read an entry again, and the following ones as far as they will be delivered soon."""
-        wanted = [Position(offset, 0)]
-        if self.dispatcher is not None:
-            upcoming = self.dispatcher.upcoming(self._topic.wall_ms() / 1000 + _READ_AHEAD_S)
-            wanted += [each for each in upcoming if each.offset > offset]
-        end = Offset(self._planner.group(wanted)[0][-1].offset + 1)
-        chunk = await self.reader.chunk_at(offset, self.reader.uncached_until(offset, end))
-        self._planner.on_read(chunk.end - chunk.start, chunk.size_bytes)
-        return chunk
+        until = self._topic.wall_ms() / 1000 + READ_AHEAD_S
+        upcoming = () if self.dispatcher is None else self.dispatcher.upcoming(until)
+        return await self._reloader.load(offset, upcoming)
 
     def _stop_reading(self) -> None:
         self._set_due_timer(math.inf)

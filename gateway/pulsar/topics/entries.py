@@ -22,6 +22,7 @@ from corfu.formats.labels import (
 from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
 from corfu.formats.origins import BatchOrigin, OriginBatch, encode_origins, origin_bytes
 from corfu.messages import Shape
+from corfu.queues.rows import due_time
 from corfu.types import StreamId
 
 RowChanges = Mapping[bytes, bytes | None]
@@ -35,6 +36,10 @@ _FIXED_LABEL_BYTES = 128
 
 _RESERVED_BYTES, _RESERVED_ROWS = 2048, 2
 """The room in every entry for the row that locates the state, and for one producer's row."""
+
+_DUE_PERIOD_S, _DUE_PERIODS_MAX = 5, 2
+_SCATTERED_BYTES_MAX, _SCATTERED_SENDS_MAX = 128 << 10, 64
+"""The limits of an entry whose messages are due in more periods: it is read again in each one."""
 
 _KEYED, _HEADED, _TIMED = 1, 2, 4
 _WIDTHS = [
@@ -55,6 +60,7 @@ class QueuedSend(Struct, gc=False):
         data_bytes: The size of the records.
         label_bytes: The size of their labels, beyond the fixed size per record.
         columns: The optional label columns that they need.
+        due: The delivery time in Unix seconds, or 0.
     """
 
     batch: OriginBatch | None
@@ -64,6 +70,7 @@ class QueuedSend(Struct, gc=False):
     data_bytes: int = 0
     label_bytes: int = 0
     columns: int = 0
+    due: float = 0.0
 
     def fits(self, *, allows_large: bool) -> bool:
         """Return True if the batch fits in an append of its own."""
@@ -101,7 +108,8 @@ def measured_send(
             labels += 6 + len(name if name.isascii() else name.encode()) + len(value or b"")
     if batch.times_us:
         columns |= _TIMED
-    return QueuedSend(batch, partition, row, on_stored, data_bytes, labels, columns)
+    due = due_time(batch.headers[0]) if batch.headers else 0.0
+    return QueuedSend(batch, partition, row, on_stored, data_bytes, labels, columns, due)
 
 
 def _label_bytes(variable: int, columns: int, count: int) -> int:
@@ -123,12 +131,22 @@ class EntryBuilder:
         row_bytes: Their size, with `ROW_OVERHEAD_BYTES` each.
     """
 
-    __slots__ = ("_columns", "_count", "_data_bytes", "_label_bytes", "row_bytes", "rows", "sends")
+    __slots__ = (
+        "_columns",
+        "_count",
+        "_data_bytes",
+        "_due_periods",
+        "_label_bytes",
+        "row_bytes",
+        "rows",
+        "sends",
+    )
 
     def __init__(self) -> None:
         self.sends: list[QueuedSend] = []
         self.rows: dict[bytes, bytes | None] = {}
         self.row_bytes = self._count = self._data_bytes = self._label_bytes = self._columns = 0
+        self._due_periods: frozenset[float] = frozenset()
 
     @property
     def has_batches(self) -> bool:
@@ -151,8 +169,15 @@ class EntryBuilder:
             all_labels = _label_bytes(labels + row_bytes, columns, count)
             if (self._count or self.rows) and not _fits_entry(data, all_labels, count):
                 return False
+            periods = self._due_periods
+            if send.due and len(periods) <= _DUE_PERIODS_MAX:
+                periods |= {send.due // _DUE_PERIOD_S}
+            if len(periods) > _DUE_PERIODS_MAX and (
+                data > _SCATTERED_BYTES_MAX or len(self.sends) >= _SCATTERED_SENDS_MAX
+            ):
+                return False
             self._count, self._columns, self.row_bytes = count, columns, row_bytes
-            self._data_bytes, self._label_bytes = data, labels
+            self._data_bytes, self._label_bytes, self._due_periods = data, labels, periods
             if row is not None:
                 self.rows[row[0]] = row[1]
         self.sends.append(send)
