@@ -85,5 +85,6 @@ class _HttpConnection(H11Protocol):
             scope = {**scope, PEER_CERTIFICATE: self._certificate}
             await self.config.loaded_app(scope, receive, send)
         finally:
+            self._idle_timer.cancel()
             if self in self.connections:
                 self._idle_timer = self.loop.call_later(IDLE_S, self.transport.abort)

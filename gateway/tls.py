@@ -98,7 +98,8 @@ class TlsContext:
                 wanted = f"certificates in {client_ca}"
                 context.load_verify_locations(client_ca)
                 context.verify_mode = self._verify_mode
-                # A resumed session is not verified again, so it would outlast the removal of a CA.
+                # A resumed session is not verified again, and tickets can be renewed forever, even
+                # after the CA is removed. The session cache of TLS 1.2 expires after two hours.
                 context.options |= ssl.OP_NO_TICKET
                 context.num_tickets = 0
         except OSError as error:

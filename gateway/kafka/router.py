@@ -36,6 +36,7 @@ from .authorization import serve_checked
 from .connection import ClientConnection, CloseConnectionError, ConnectionManager
 from .messages import Request, RequestContext, Response
 from .required_rights import REQUIRED_RIGHTS
+from .wire import error_response
 
 Handler = Callable[[Any, RequestContext], Awaitable[Response]]
 """Called in the order in which requests arrive. It may return a future, which saves a task."""
@@ -221,7 +222,9 @@ class RequestRouter:
         handler, required_role = self._routes[type(request)]
         role, principal = context.session.role, context.session.principal
         if required_role is not None and (role is None or context.session.external_login):
-            self._require_login(request, context.session)
+            if context.session.login_error:
+                return self._refuse_login(request, context)
+            self._require_login(context.session)
         if principal is not None and principal.rules is not None:
             if (checks := REQUIRED_RIGHTS.get(type(request))) is None:
                 principal.record_denial(type(request).__name__)
@@ -242,14 +245,23 @@ class RequestRouter:
         identify_client(request, context)
         return handler(request, context)
 
-    def _require_login(self, request: Request, session: m.ClientSession) -> None:
-        """Refuse a request if the client's login has failed, is missing or has expired."""
-        if session.login_error:
-            # Outside SASL, the protocol has no error for a failed login.
-            reason = CloseConnectionError(f"its login failed: {session.login_error}")
-            self.connections.log_close(session.host, reason)
-            session.close()
-            raise RefusedError(_authorization_error(request), session.login_error)
+    async def _refuse_login(self, request: Request, context: RequestContext) -> Response:
+        """Deny a request and disconnect. Outside SASL, Kafka has no error for a failed login."""
+        session, listener = context.session, context.session.listener
+        reason = CloseConnectionError(f"its login failed: {session.login_error}")
+        self.connections.log_close(session.host, reason)
+        session.close()
+        error = RefusedError(_authorization_error(request), session.login_error)
+        response = await context.budget.run(error_response(request, error))
+        if isinstance(response, m.MetadataResponse) and listener is not None:
+            # Java ignores a response without brokers, and would report only a timeout.
+            response.brokers = [
+                m.MetadataResponse.Broker(self.broker.node, listener.host, listener.port)
+            ]
+        return response
+
+    def _require_login(self, session: m.ClientSession) -> None:
+        """Raise CloseConnectionError if the client's login is missing or has expired."""
         if session.role is None:
             expected = "SASL" if session.mechanisms else "a client certificate"
             raise CloseConnectionError(f"it did not log in; this port takes {expected}")

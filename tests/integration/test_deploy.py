@@ -203,3 +203,25 @@ def test_install_formats_once_and_refuses_a_folder_that_has_disappeared(tmp_path
     assert done.stdout.count("sequencer-1 is formatted already") == 2
     assert "a spare with a new incarnation" in done.stdout
     assert done.stdout.endswith("# edited\n")
+
+
+@needs_unshare
+@pytest.mark.more
+def test_install_starts_a_gateway_once_it_has_the_files_of_its_logins(tmp_path: Path) -> None:
+    description = tmp_path / "clicks.toml"
+    description.write_text(
+        f'copies = 1\nkeys = true\n[machines]\n"{NETWORK}1" = {{replica = true, units = 1}}\n'
+        f'"{NETWORK}2" = {{gateway = true}}\n[logins]\ntls_login_ca = true'
+    )
+    assert corfu("deploy", "init", str(description)).returncode == 0
+    script = f"""
+        cd {tmp_path}/clicks/{NETWORK}2
+        for file in gateway.key gateway.pem login-ca.pem; do
+            touch $file; sh install.sh; echo ==
+        done
+    """
+    done = install_in_private_mounts(tmp_path, script)
+    runs = done.stdout.split("==")[:3]
+    assert ["corfu-gateway@gateway-1" in each for each in runs] == [False, False, True], done.stderr
+    assert "needs a TLS certificate" in runs[0]
+    assert "copy login-ca.pem into" in runs[1]

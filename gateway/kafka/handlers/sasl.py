@@ -63,7 +63,7 @@ _FIRST = re.compile(
 _FINAL = re.compile(rb"(?P<bare>c=(?P<header>[^,]+),r=(?P<nonce>[^,]+)(,.*)?),p=(?P<proof>[^,]+)")
 # RFC 7628 section 3.1. Pairs other than `auth` are extensions, which are ignored.
 _BEARER = re.compile(rb"[ny],(a=(?P<acts_as>[^,]+))?,(?P<pairs>\x01.*\x01)\x01", re.DOTALL)
-_BEARER_TOKEN = re.compile(rb"\x01auth=(?i:bearer) +([^\x01 ]+)\x01")
+_BEARER_TOKEN = re.compile(rb"\x01auth=(?i:bearer) +([^\x01 ]+)(?=\x01)")
 _INVALID_TOKEN = b'{"status":"invalid_token"}'
 
 _BAD_CREDENTIALS = (

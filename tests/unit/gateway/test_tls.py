@@ -3,8 +3,15 @@
 import shutil
 
 from corfu.gateway.tls import TlsContext
-from corfu.messages import REPORT_VALID_S, REPORTS_MAX, ReportCertificate
-from corfu.sequencer.handlers.gateway_reports import CertificateList
+from corfu.messages import (
+    REPORT_VALID_S,
+    REPORTS_MAX,
+    LoginCounters,
+    ReportCertificate,
+    ReportLogins,
+)
+from corfu.sequencer.handlers.gateway_reports import CertificateList, LoginCounterList
+from corfu.tools.console.login_metrics import jwks_gauge
 from tests.certificates import issue
 
 
@@ -47,3 +54,13 @@ def test_leader_keeps_the_earliest_valid_reports_until_they_are_stale():
         listed.on_report(ReportCertificate(1, f"host:{number}", number), None, 0)
     assert sorted(listed.counts(1).values()) == list(range(REPORTS_MAX))
     assert listed.counts(REPORT_VALID_S) == {}
+
+
+def test_leader_lists_a_limited_number_of_recent_login_reports():
+    listed = LoginCounterList()
+    for name in ("a\n", "x" * 301, *map(str, range(REPORTS_MAX + 1))):
+        listed.on_report(ReportLogins(1, name, LoginCounters()), None, 0)
+    listed.on_report(ReportLogins(1, "0", LoginCounters(jwks_failing=1)), None, 1)
+    names = {labels["gateway"] for labels, _ in jwks_gauge(listed.counts(1))[2]}
+    assert names == set(map(str, range(REPORTS_MAX)))
+    assert jwks_gauge(listed.counts(REPORT_VALID_S))[2] == [({"gateway": "0"}, 1)]
