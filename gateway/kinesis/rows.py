@@ -47,7 +47,7 @@ class StreamRow(Struct, frozen=True, kw_only=True):
         is_deleted: Whether DeleteStream has hidden the stream.
         is_managed: Whether the log's stream was created by CreateStream. Only then may Kinesis
             requests delete its records.
-        retention_hours: The retention that is reported while the stream has no policy in the log.
+        retention_hours: The retention that a managed stream reports while the archive is off.
         mode: The capacity mode, which has no effect.
         record_kib_max: The size limit of a record's data.
         tags: The stream's tags.

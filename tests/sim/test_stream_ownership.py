@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from corfu.errors import UnavailableError
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.gateway.kafka.messages import CreateTopicsRequest
 from corfu.gateway.kafka.state.commands import ConfigureTopic
+from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.pulsar.protocol.names import parse_topic
 from corfu.keys import Role
 from corfu.messages import PolicyOwner, StreamChange, StreamPolicy, TopicPolicy
@@ -230,6 +232,20 @@ def test_all_protocols_count_the_same_partitions_and_deleted_names(has_archive):
         await check_used(used + 4)
 
     test_body()
+
+
+@site_test(has_archive=False)
+async def test_kafka_clients_retry_while_the_catalogs_are_loading(site):
+    async def time_out(_deadline):
+        raise UnavailableError("the tables were still loading")
+
+    line = (await site.tenant("shop", OWN))["Kafka"].line
+    site.scenario.gateways[0].gateway.broker.registry.catalogs = time_out
+    for request, code in (
+        (kafka_admin.about("shop-a", make=True), Code.LEADER_NOT_AVAILABLE),
+        (CreateTopicsRequest([kafka_admin.New("shop-a", 1, -1)]), Code.NOT_CONTROLLER),
+    ):
+        assert kafka_admin.codes((await line.ask(request)).topics) == [code]
 
 
 @site_test()

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
-from corfu.errors import UnavailableError
 from corfu.gateway.core.access import Principal
 from corfu.gateway.core.catalog_entries import CATALOGS
 from corfu.gateway.core.deleted_topics import DELETED_TOPICS_CELL, encode_deleted_topics
@@ -36,21 +34,16 @@ class QuotaBroker(Protocol):
         """Wait until the list of topics includes every change that completed before this call."""
 
 
-@asynccontextmanager
-async def topic_allowance(
+def topic_allowance(
     broker: QuotaBroker, principal: Principal | None
-) -> AsyncIterator[PartitionAllowance]:
-    """Like `partition_allowance`, for a broker that has caught up. A timeout is a RefusedError."""
+) -> AbstractAsyncContextManager[PartitionAllowance]:
+    """Like `partition_allowance`, for a broker that has caught up."""
 
     def partitions(name: str) -> int:
         topic, shapes = broker.state.topic(name), broker.registry.log.directory.shapes
         return len(topic.partitions) if topic and (name in shapes or topic.earlier) else 0
 
-    try:
-        async with partition_allowance(broker.registry, principal, partitions) as allowance:
-            yield allowance
-    except UnavailableError as error:
-        raise RefusedError(Code.REQUEST_TIMED_OUT, str(error)) from error
+    return partition_allowance(broker.registry, principal, partitions)
 
 
 def take_partitions(allowance: PartitionAllowance, name: str, total: int) -> None:

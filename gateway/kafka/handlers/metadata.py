@@ -6,7 +6,7 @@ import asyncio
 import base64
 import contextlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from itertools import filterfalse, starmap
 
@@ -210,7 +210,7 @@ class MetadataHandler:
             async with topic_allowance(self._broker, session.principal) as allowance:
                 create = partial(self._auto_create, session.tenant, allowance)
                 return dict(zip(new, await budget.gather(create, new, _CHANGE_US), strict=True))
-        except RefusedError:
+        except UnavailableError:
             return dict.fromkeys(new, Code.LEADER_NOT_AVAILABLE)
 
     async def _auto_create(
@@ -379,8 +379,14 @@ class MetadataHandler:
 
         distinct = {each.name: each for each in request.topics}
         budget = context.budget
-        async with topic_allowance(self._broker, context.session.principal) as allowance:
+        async with self._allowance(context) as allowance:
             return CreateTopicsResponse(await budget.gather(create, distinct.values(), _CHANGE_US))
+
+    @contextlib.asynccontextmanager
+    async def _allowance(self, context: RequestContext) -> AsyncIterator[PartitionAllowance]:
+        with report_controller_errors():
+            async with topic_allowance(self._broker, context.session.principal) as allowance:
+                yield allowance
 
     def _partitions(self, requested: CreateTopicsRequest.Topic) -> int:
         if requested.num_partitions != -1:
@@ -455,7 +461,7 @@ class MetadataHandler:
         named = await context.budget.count(each.name for each in request.topics)
         distinct = {each.name: each async for each in context.budget.paced(request.topics, 1)}
         budget, results = context.budget, []
-        async with topic_allowance(self._broker, context.session.principal) as allowance:
+        async with self._allowance(context) as allowance:
             async for requested in budget.paced(distinct.values(), _TOPIC_US):
                 results.append(CreatePartitionsResponse.Result(requested.name))
                 with report_controller_errors(results[-1]):
