@@ -176,10 +176,8 @@ class CommandDispatcher:
     def _watch_expiry(self, session: Session, request: Proto) -> None:
         external, login = self.authenticator.external, session.caller.external_login
         if external is not None and login is not None and not session.is_closed:
-            now, refreshes = (
-                self.service.log.endpoint.now,
-                request.feature_flags.supports_auth_refresh,
-            )
+            now = self.service.log.endpoint.now
+            refreshes = request.feature_flags.supports_auth_refresh
             session.login_expiry = asyncio.ensure_future(
                 enforce_expiry(session, external, login, now, supports_refresh=refreshes)
             )

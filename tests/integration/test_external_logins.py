@@ -11,7 +11,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer
 
 from corfu.gateway.jwks_source import JwksSource
 from corfu.gateway.pulsar.reauthentication import GRACE_S
@@ -125,7 +125,7 @@ def repeat_for(seconds, call):
 
 
 def test_librdkafka_gets_tokens_and_reauthenticates_on_its_connection(site):
-    statistics, outcomes = [], set()
+    statistics = ['{"brokers": {}}']
     settings = librdkafka(
         site,
         "SASL_SSL",
@@ -138,15 +138,19 @@ def test_librdkafka_gets_tokens_and_reauthenticates_on_its_connection(site):
     )
     producer = Producer(settings | {"stats_cb": statistics.append})
     assert produce(producer, "bank") is not None
-    repeat_for(2 * LIFETIME_S + 1, lambda: outcomes.add(produce(producer, "shop.tokens")))
+    assert produce(producer, "shop.tokens") is None
+    group = {"group.id": "shop.g", "auto.offset.reset": "earliest"}
 
     def has_reauthenticated():
-        outcomes.add(produce(producer, "shop.tokens"))
+        assert produce(producer, "shop.tokens") is None
+        assert consumer.poll(DEADLINE_S).value() == b"x"
         brokers = json.loads(statistics[-1])["brokers"].values()
         return any(each["req"]["SaslAuthenticate"] > each["connects"] for each in brokers)
 
-    eventually(has_reauthenticated)
-    assert outcomes == {None}
+    with contextlib.closing(Consumer(settings | group)) as consumer:
+        consumer.subscribe(["shop.tokens"])
+        repeat_for(2 * LIFETIME_S + 1, has_reauthenticated)
+        eventually(has_reauthenticated)
 
 
 def test_librdkafka_reports_why_a_token_or_a_password_is_refused(site):
