@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from corfu.client.directory import DirectoryClient
-from corfu.errors import UsageError
+from corfu.errors import UnavailableError, UsageError
 from corfu.rights import Operation, ResourceType
 
 from .access import Principal
@@ -87,6 +87,9 @@ async def _costs(
         if principal.allows(Operation.CREATE, ResourceType.TOPIC, name)
         or principal.allows(Operation.ALTER, ResourceType.TOPIC, name)
     ]
+    if principal.is_expired:
+        # Its rules were withdrawn during an outage, so no stream would count.
+        raise UnavailableError(f"the rights of the key {principal.label} cannot be confirmed")
     if kafka is None:
         kafka = await _kafka_partitions(log.directory, names, deadline)
     elif deleted := [name for name in names if name in log.directory.shapes and not kafka(name)]:

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
+import pytest
 from msgspec.structs import replace
 
 from corfu.errors import AppendError
@@ -57,7 +58,12 @@ async def full_disk(scenario, log):
     return end
 
 
-OUTAGES = [no_leader, no_unit, no_archiver, unknown_outcomes, full_disk]
+OUTAGES = [
+    no_leader,
+    unknown_outcomes,
+    full_disk,
+    *(pytest.param(each, marks=pytest.mark.long) for each in (no_unit, no_archiver)),
+]
 """Each begins a failure, and returns the function that ends it."""
 
 

@@ -65,11 +65,18 @@ async def add_key(scenario, log, label, role):
     return (await keys.create(role, label, scenario.deadline())).key
 
 
-@pytest.mark.parametrize(
-    ("outage", "user"), [*((each, "boss") for each in (*OUTAGES, stopping)), (no_leader, "probe")]
-)
+@pytest.mark.parametrize("outage", [*OUTAGES, stopping])
 @outage_test(1)
-async def test_every_request_succeeds_or_is_retried(scenario, outage, user):
+async def test_every_request_succeeds_or_is_retried(scenario, outage):
+    await check_every_request(scenario, outage, "boss")
+
+
+@outage_test(1)
+async def test_tenant_whose_rights_expire_gets_no_authorization_error(scenario):
+    await check_every_request(scenario, no_leader, "probe")
+
+
+async def check_every_request(scenario, outage, user):
     host, log = scenario.gateways[0], await scenario.archive_on()
     roles = {"boss": Role.ADMIN, "probe": Role.TENANT}
     keys = {label: await add_key(scenario, log, label, role) for label, role in roles.items()}

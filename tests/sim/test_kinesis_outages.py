@@ -4,6 +4,7 @@ import pytest
 
 from corfu.gateway.core.access import CONFIRMED_FOR_S
 from corfu.gateway.kinesis.router import ROUTES
+from corfu.rights import QuotaChange, QuotaKind
 from tests.sim.kinesis import RefusedError, shard
 from tests.sim.kinesis_requests import Site, requests_for
 from tests.sim.outages import (
@@ -54,12 +55,15 @@ async def test_every_request_succeeds_or_is_retried(scenario, outage):
     assert not {key: status for key, status in failed.items() if status not in RETRIED_STATUSES}
 
 
+@pytest.mark.parametrize("operation", ["ListStreams", "CreateStream"])
 @outage_test()
-async def test_listing_is_not_empty_if_a_tenants_rights_expire_meanwhile(scenario):
-    shop = await tenant_of(await Site.open(scenario))
+async def test_rights_that_expire_during_a_request_empty_no_listing_or_quota(scenario, operation):
+    site = await Site.open(scenario)
+    shop, fields = await tenant_of(site), {"StreamName": "shop.more", "ShardCount": 1}
+    await site.change("shop", (), (), (QuotaChange(QuotaKind.PARTITIONS, 1),))
     await shop.create("shop.s")
     scenario.replicas[0].kill()
-    requests = {("list", CONFIRMED_FOR_S - 2): status_of(shop, "ListStreams", {})}
+    requests = {(operation, CONFIRMED_FOR_S - 2): status_of(shop, operation, fields)}
     results = await results_during(scenario.replicas[0].start, requests, CONFIRMED_FOR_S + 1)
     assert list(results.values()) == [500]
     assert (await shop("ListStreams"))["StreamNames"] == ["shop.s"]
