@@ -1,5 +1,6 @@
 """Real Kafka and Pulsar clients log in by OAuth token and by certificate."""
 
+import asyncio
 import contextlib
 import http.client
 import json
@@ -247,15 +248,24 @@ def test_pulsar_client_logs_in_both_ways_and_answers_challenges(site, tmp_path):
 
 async def test_issuer_outage_keeps_known_keys_and_shows_in_the_metrics(site):
     old, label = site.issuer.token("shop"), f'gateway="{site.pulsar_gateway.address}"'
-    site.issuer.rotate()
-    tokens = old, site.issuer.token("shop")
+
+    def log_in_with_new_key():
+        token = site.issuer.token("shop")
+        return eventually(lambda: admin_status(site, "clusters", token=token), lambda s: s != 503)
+
+    def metrics_with(is_failing):
+        line = f"corfu_gateway_jwks_failing{{{label}}} {is_failing:d}".encode()
+        return until(lambda: get(f"{url}/metrics"), lambda text: line in text)
+
     async with console(site.cluster, "--key", site.key_file("admin")) as url:
-        for site.issuer.is_down, statuses in ((True, [200, 503]), (False, [200, 200])):
-            assert [admin_status(site, "clusters", token=each) for each in tokens] == statuses
-            line = f"corfu_gateway_jwks_failing{{{label}}} {site.issuer.is_down:d}".encode()
-            metrics = await until(
-                lambda: get(f"{url}/metrics"), lambda text, line=line: line in text
-            )
+        site.issuer.is_down = True
+        site.issuer.rotate()
+        waiting = asyncio.create_task(asyncio.to_thread(log_in_with_new_key))
+        await metrics_with(is_failing=True)
+        assert (admin_status(site, "clusters", token=old), waiting.done()) == (200, False)
+        site.issuer.is_down = False
+        assert await waiting == 200
+        metrics = await metrics_with(is_failing=False)
     accepted = f'logins_total{{{label},method="token",result="accepted"}}'
     assert re.search(f"{re.escape(accepted)} [1-9]", metrics.decode())
     assert f'logins_total{{gateway="{site.kafka_gateway.address}"' in metrics.decode()
