@@ -51,7 +51,7 @@ command -v systemctl > /dev/null || refuse "systemctl not found: start the serve
     refuse "a gateway needs the kafka extra: run $corfu/bin/pip install 'WHEEL[kafka]'"
 [ ! -e services/corfu-kinesis@.service ] || "$corfu/bin/python" -c 'import granian' 2> /dev/null ||
     refuse "a Kinesis gateway needs the kinesis extra: run $corfu/bin/pip install 'WHEEL[kinesis]'"
-[ ! -e services/corfu-pulsar@.service ] || "$corfu/bin/python" -c 'import avro, granian' 2> /dev/null ||
+[ ! -e services/corfu-pulsar@.service ] || "$corfu/bin/python" -c 'import mmh3, granian' 2> /dev/null ||
     refuse "a Pulsar gateway needs the pulsar extra: run $corfu/bin/pip install 'WHEEL[pulsar]'"
 [ ! -e services/corfu-console@.service ] || "$corfu/bin/python" -c 'import starlette, uvicorn' 2> /dev/null ||
     refuse "the console needs the console extra: run $corfu/bin/pip install 'WHEEL[console]'"

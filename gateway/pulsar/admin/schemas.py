@@ -13,12 +13,14 @@ from corfu.gateway.pulsar.topics.schemas import (
     Schema,
     SchemaType,
     SchemaVersion,
-    check_new_version,
     find_equal,
+    find_or_check,
     key_and_value,
 )
 
 from .calls import AdminCall, not_found
+
+_TYPES = {**SchemaType.__members__, "BYTES": SchemaType.NONE}
 
 
 class _SchemaBody(Struct):
@@ -70,9 +72,9 @@ async def check_compatibility(call: AdminCall) -> dict[str, object]:
     versions, strategy = await registry.versions(stream), registry.strategy_of(stream)
     reply: dict[str, object] = {"compatibility": True, "schemaCompatibilityStrategy": strategy}
     try:
-        check_new_version(versions, schema, strategy)
+        find_or_check(versions, schema, strategy)
     except PulsarError:
-        reply["compatibility"] = find_equal(versions, schema) is not None
+        reply["compatibility"] = False
     return reply
 
 
@@ -84,7 +86,7 @@ async def _stream(call: AdminCall) -> str:
 
 def _schema(call: AdminCall) -> Schema:
     body = call.json(_SchemaBody)
-    if (type_ := SchemaType.__members__.get(body.type.upper())) is None:
+    if (type_ := _TYPES.get(body.type.upper())) is None:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"unknown schema type {body.type[:40]!r}")
     data = (body.schema or "").encode()
     if type_ is SchemaType.KEY_VALUE:

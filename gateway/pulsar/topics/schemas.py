@@ -7,21 +7,12 @@ Payloads are not validated against schemas, as in Pulsar.
 from __future__ import annotations
 
 import json
-import warnings
-from collections.abc import Callable, Sized
+from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum, StrEnum
 from typing import Literal
 
-import avro.schema
 import msgspec
-from avro.compatibility import (
-    ReaderWriterCompatibilityChecker,
-    SchemaCompatibilityResult,
-    SchemaCompatibilityType,
-)
-from avro.errors import AvroException
-from avro.schema import RecordSchema
 from msgspec import Struct, field
 
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
@@ -32,15 +23,18 @@ from corfu.places import OnLost
 from corfu.tables import Table
 from corfu.transactions import Transaction
 
+from .avro_resolution import SchemaResolution
+from .avro_types import AvroSchema
+
 TABLE = f"{PULSAR_PREFIX}schemas"
 
-SCHEMA_BYTES_MAX = 256 << 10
-"""The limit on one definition."""
+SCHEMA_BYTES_MAX = 700 << 10
+"""The limit on one definition, which fits in a row as base64."""
 ROW_BYTES_MAX = 1_000_000
 """The limit on all versions of a topic's schema, as stored."""
 
 _VERSION_BYTES = 8
-_CHECK_STEPS_MAX = 200_000
+_CHECK_STEPS_MAX = 1_000_000
 """The limit on the work of one compatibility check, which blocks the gateway: about a second."""
 
 
@@ -133,12 +127,11 @@ class _Row(Struct, frozen=True, kw_only=True):
     versions: tuple[SchemaVersion, ...] = ()
 
 
-class _Checker(ReaderWriterCompatibilityChecker):
-    """One compatibility check. Unlike in Avro, and as in Pulsar, records may differ in name."""
+class _Checker:
+    """One compatibility check."""
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self._parsed: dict[bytes, avro.schema.Schema] = {}
+        self._parsed: dict[bytes, AvroSchema] = {}
         self._steps = 0
 
     def check_can_read(
@@ -154,29 +147,16 @@ class _Checker(ReaderWriterCompatibilityChecker):
             for parts in zip(key_and_value(reader), key_and_value(writer), strict=True):
                 self.check_can_read(*parts, reader_name, writer_name)
         elif reader.type in _AVRO_TYPES:
+            resolution = SchemaResolution(self._parse(reader), self._parse(writer), self._charge)
             try:
-                result = self.get_compatibility(self._parse(reader), self._parse(writer))
-            except (AvroException, TypeError, RecursionError) as error:
-                raise _incompatible(f"the schemas cannot be compared: {error}") from error
-            if result.compatibility is not SchemaCompatibilityType.compatible:
-                reasons = ", ".join(sorted({each.value for each in result.incompatibilities}))
+                problem = resolution.find_problem()
+            except RecursionError as error:
+                raise _incompatible("the schemas are nested too deeply to compare") from error
+            if problem is not None:
                 raise _incompatible(
                     f"Incompatible schema: {reader_name} cannot read the messages of "
-                    f"{writer_name}: {reasons} ({', '.join(sorted(result.messages))})"
+                    f"{writer_name}: {problem}"
                 )
-
-    def calculate_compatibility(
-        self, reader: avro.schema.Schema, writer: avro.schema.Schema, location: list[str]
-    ) -> SchemaCompatibilityResult:
-        """Compare two types, and count the work."""
-        self._charge(10 + _size(reader) + _size(writer))
-        if isinstance(reader, RecordSchema) and isinstance(writer, RecordSchema):
-            # The library goes through all fields for each name and alias that it looks up.
-            aliases = (each.get_prop("aliases") for each in reader.fields)
-            names = sum(1 + len(each) if isinstance(each, Sized) else 1 for each in aliases)
-            self._charge(names * (len(reader.fields) + len(writer.fields) + 100) // 200)
-            return self.check_reader_writer_record_fields(reader, writer, location)
-        return super().calculate_compatibility(reader, writer, location)
 
     def _charge(self, steps: int) -> None:
         self._steps += steps
@@ -186,7 +166,7 @@ class _Checker(ReaderWriterCompatibilityChecker):
                 "not transitive, or ALWAYS_COMPATIBLE"
             )
 
-    def _parse(self, schema: Schema) -> avro.schema.Schema:
+    def _parse(self, schema: Schema) -> AvroSchema:
         if schema.data not in self._parsed:
             self._parsed[schema.data] = _parse_avro(schema)
         return self._parsed[schema.data]
@@ -234,9 +214,8 @@ class SchemaRegistry:
 
         async def add(tx: Transaction) -> int:
             row = _decode_row(stream, await tx.get(self._table, stream))
-            if (stored := find_equal(row.versions, schema)) is not None:
+            if (stored := find_or_check(row.versions, schema, strategy)) is not None:
                 return stored.number
-            check_new_version(row.versions, schema, strategy)
             versions = *row.versions, SchemaVersion(row.next_number, schema, self._now_ms())
             data = msgspec.json.encode(_Row(next_number=row.next_number + 1, versions=versions))
             if len(data) > ROW_BYTES_MAX:
@@ -314,6 +293,33 @@ def find_equal(versions: tuple[SchemaVersion, ...], schema: Schema) -> SchemaVer
     return next((each for each in reversed(versions) if _comparable(each.schema) == wanted), None)
 
 
+def find_or_check(
+    versions: tuple[SchemaVersion, ...], schema: Schema, strategy: Strategy
+) -> SchemaVersion | None:
+    """Return the version that a producer's schema uses, or None if it may be added.
+
+    Raises PulsarError if it may not be added, unless Pulsar takes it for an existing version.
+    """
+    if (found := find_equal(versions, schema)) is None:
+        try:
+            check_new_version(versions, schema, strategy)
+        except PulsarError:
+            if (found := _find_equivalent(versions, schema)) is None:
+                raise
+    return found
+
+
+def _find_equivalent(versions: tuple[SchemaVersion, ...], schema: Schema) -> SchemaVersion | None:
+    candidates = (each for each in reversed(versions) if each.schema.type is schema.type)
+    if schema.type not in _AVRO_TYPES:
+        return next((each for each in candidates if each.schema.data == schema.data), None)
+    parsed = _parse_avro(schema)
+    try:
+        return next((e for e in candidates if parsed.is_equivalent(_parse_avro(e.schema))), None)
+    except RecursionError as error:
+        raise _incompatible("the schemas are nested too deeply to compare") from error
+
+
 def check_new_version(
     versions: tuple[SchemaVersion, ...], schema: Schema, strategy: Strategy
 ) -> None:
@@ -344,12 +350,6 @@ def _check_definition(schema: Schema) -> None:
                 _parse_avro(part)
 
 
-def _size(schema: avro.schema.Schema) -> int:
-    """Return the steps that comparing an enum's symbols, or a named type's aliases, takes."""
-    lists = schema.get_prop("symbols"), schema.get_prop("aliases")
-    return sum(len(each) for each in lists if isinstance(each, Sized)) // 20
-
-
 def key_and_value(schema: Schema) -> list[Schema]:
     """Return the two parts of a KEY_VALUE schema. Each definition follows its 4-byte length."""
     parts, rest = [], schema.data
@@ -362,14 +362,10 @@ def key_and_value(schema: Schema) -> list[Schema]:
     return parts
 
 
-def _parse_avro(schema: Schema) -> avro.schema.Schema:
+def _parse_avro(schema: Schema) -> AvroSchema:
     try:
-        # The library warns about logical types that it does not know, and then ignores them.
-        with warnings.catch_warnings(action="ignore"):
-            return avro.schema.parse(
-                schema.data.decode(), validate_enum_symbols=False, validate_names=False
-            )
-    except (AvroException, ValueError, TypeError, AttributeError, RecursionError) as error:
+        return AvroSchema(schema.data)
+    except (ValueError, RecursionError) as error:
         text = f"Invalid schema definition data for {schema.type.name} schema: {error!s:.200}"
         raise _incompatible(text) from error
 
@@ -385,7 +381,8 @@ def _comparable(schema: Schema) -> object:
 
 
 def _incompatible(text: str) -> PulsarError:
-    return PulsarError(ServerError.INCOMPATIBLE_SCHEMA, text)
+    # A name from JSON may have a lone surrogate, which a response cannot carry.
+    return PulsarError(ServerError.INCOMPATIBLE_SCHEMA, text.encode(errors="replace").decode())
 
 
 def _decode_row(stream: str, data: bytes | None) -> _Row:

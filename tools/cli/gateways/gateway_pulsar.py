@@ -26,7 +26,7 @@ PULSAR_PORT = 6650
 PULSAR_HTTP_PORT = 8080
 
 _MESSAGE_BYTES_MAX = 15_000_000
-_EXTRA = ("google.protobuf", "crc32c", "granian", "cramjam", "lz4", "zstandard", "avro", "mmh3")
+_EXTRA = ("google.protobuf", "crc32c", "granian", "cramjam", "lz4", "zstandard", "mmh3")
 
 
 def require_pulsar_extra() -> None:

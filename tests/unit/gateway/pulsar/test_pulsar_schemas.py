@@ -71,6 +71,17 @@ def test_strategy_decides_which_new_versions_are_accepted(history, new, accepted
     assert {each for each in Strategy if is_accepted(history, new, each)} == expected
 
 
+def test_record_inside_another_of_its_name_is_compared_by_its_own_fields():
+    def nested(inner):
+        fields = [{"name": "inner", "type": json.loads(inner.data)}]
+        outer = {"type": "record", "name": "User", "fields": fields}
+        return Schema(SchemaType.AVRO, json.dumps(outer).encode())
+
+    history = [nested(record("a"))]
+    assert is_accepted(history, nested(record("a", name="Inner")), Strategy.FULL)
+    assert not is_accepted(history, nested(record("b")), Strategy.FULL)
+
+
 def test_transitive_strategy_also_checks_earlier_versions():
     history, new = [record("a"), record("a", optional="b")], record("a", "b")
     assert is_accepted(history, new, Strategy.FULL)
@@ -97,7 +108,7 @@ def test_comparison_of_large_unions_is_refused_at_the_step_limit(monkeypatch):
         branches = [{"type": "fixed", "name": f"f{n}", "size": 1} for n in range(count)]
         return Schema(SchemaType.AVRO, json.dumps(branches).encode())
 
-    monkeypatch.setattr(schemas, "_CHECK_STEPS_MAX", 5000)
+    monkeypatch.setattr(schemas, "_CHECK_STEPS_MAX", 500)
     assert is_accepted([union(10)], union(11), Strategy.BACKWARD)
     assert not is_accepted([union(100)], union(101), Strategy.BACKWARD)
 
