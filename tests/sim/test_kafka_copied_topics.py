@@ -43,6 +43,8 @@ async def test_refused_topic_is_auto_created_by_no_gateway_even_after_restarts(s
     await scenario.settled()
     await auto_create(scenario, "other", *(topic.name for topic in refused))
     assert await names(scenario) == ["other"]
+    stored = scenario.gateways[0].gateway.broker.state.broker_configs
+    assert stored == {"no-auto-create": {"large": "", "compacted": "", "wide": ""}}
 
 
 @scenario_test()
