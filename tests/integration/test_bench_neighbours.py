@@ -1,4 +1,4 @@
-"""`corfu bench neighbours`, with real writers, gateways and clients."""
+"""`corfu bench neighbours` and `idle-topics`, with real writers, gateways and clients."""
 
 import json
 import subprocess
@@ -38,3 +38,14 @@ def test_every_default_writer_runs_on_a_cluster_with_keys(tmp_path):
     found = measure(tmp_path, "--sealed")
     assert tuple(found) == DEFAULT_WRITERS
     assert [name for name, each in found.items() if not each["slow"]["appends_s"]] == ["killed"]
+
+
+def test_idle_topics_are_measured_at_every_gateway(tmp_path):
+    pytest.importorskip("pulsar")
+    short = ["--rounds", "1", "--seconds", "1", "--topics", "3", "--clients", "2", "-o", "json"]
+    argv = command("bench", "idle-topics", *short, *SMALL, "--data", tmp_path)
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=280, check=False)
+    assert (done.returncode, list(tmp_path.iterdir())) == (0, []), done.stderr
+    results = json.loads(done.stdout)["results"]
+    assert list(results) == ["kafka", "pulsar", "kinesis"]
+    assert all(figure > 0 for figures in results.values() for figure in figures.values())

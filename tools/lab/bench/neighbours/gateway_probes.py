@@ -60,15 +60,22 @@ def _open_kafka(address: str, topic: str, secret: str, samples: Samples) -> Send
     return partial(producer.produce, topic, on_delivery=on_result)
 
 
-def _open_pulsar(address: str, topic: str, secret: str, samples: Samples) -> Send:
+def connect_pulsar(address: str, secret: str) -> Any:
+    """Return a Pulsar client that logs nothing."""
     import pulsar
 
-    client = pulsar.Client(
+    return pulsar.Client(
         address,
         authentication=pulsar.AuthenticationToken(secret) if secret else None,
         # Its default logger writes to stdout, where the latencies go.
         logger=pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull),
     )
+
+
+def _open_pulsar(address: str, topic: str, secret: str, samples: Samples) -> Send:
+    import pulsar
+
+    client = connect_pulsar(address, secret)
     consumer, producer = client.subscribe(topic, "bench"), client.create_producer(topic)
     failures: queue.SimpleQueue[object] = queue.SimpleQueue()
 

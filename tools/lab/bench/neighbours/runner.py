@@ -3,36 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
 import msgspec
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.lab.bench.children import Child, run_module
-from corfu.tools.lab.bench.peers.base import PeerError
 from corfu.tools.lab.bench.target import Target
 from corfu.types import Offset, State
 
 from .delay_proxy import DelayProxy
 from .kinds import ADAPTATION_S, GATEWAYS, OWN_READERS, ROUND_TRIP_S, WriterKind
+from .probe_processes import ADD_GATEWAY, measure_probes, read_line, run_probes
 from .results import TurnResult, WriterResult, combine
 from .samples import Latencies
 from .writer import WriterTurn
-
-_ADD_GATEWAY: dict[str, Callable[[LocalCluster], None]] = {
-    "kafka": lambda local: local.add_gateways(1),
-    "kinesis": LocalCluster.add_kinesis_gateway,
-    "pulsar": LocalCluster.add_pulsar_gateway,
-}
-_WARM_UP_RECORDS, _WARM_UP_S = 20, 0.5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,22 +45,22 @@ class Plan:
     def gateways(self) -> list[str]:
         """The gateways that the readers and writers need."""
         used = {*self.other_readers, *(each.target for each in self.writers)}
-        return [name for name in _ADD_GATEWAY if name in used]
+        return [name for name in ADD_GATEWAY if name in used]
 
 
 async def measure_neighbours(target: Target, plan: Plan) -> list[WriterResult]:
     """Measure each writer of a plan on a temporary cluster."""
     for name in plan.gateways:
         target.show_status(f"starting the {name} gateway")
-        await target.start_gateway(_ADD_GATEWAY[name])
+        await target.start_gateway(ADD_GATEWAY[name])
     target.show_status("starting the readers")
     # A gateway may ignore a topic without consumers, so each topic of a writer gets one.
     topics = {each.target: each.stream for each in plan.writers if each.target in GATEWAYS}
     async with (
         corfu.connect(target.cluster) as log,
         run_module(f"{__package__}.writer") as writer,
-        _run_probes(target, topics) as consumers,
-        _run_probes(target, {name: f"probe.{name}" for name in plan.other_readers}) as others,
+        run_probes(target, topics) as consumers,
+        run_probes(target, {name: f"probe.{name}" for name in plan.other_readers}) as others,
     ):
         assert isinstance(log, LogClient)
         runner, results = _TurnRunner(target, plan, log, writer), []
@@ -77,51 +68,13 @@ async def measure_neighbours(target: Target, plan: Plan) -> list[WriterResult]:
             if kind.has_own_readers:
                 # These run only now: they fill the writer's holes, which would help the others.
                 streams = dict(zip(OWN_READERS, (kind.stream, "probe.log"), strict=True))
-                async with _run_probes(target, streams) as own:
+                async with run_probes(target, streams) as own:
                     results.append(await runner.compare(kind, own))
             else:
                 results.append(await runner.compare(kind, others))
         # Fail if one of these has stopped reading.
-        await _measure(consumers, 1, 0)
+        await measure_probes(consumers, 1, 0)
         return results
-
-
-@asynccontextmanager
-async def _run_probes(target: Target, streams: dict[str, str]) -> AsyncIterator[dict[str, Child]]:
-    """Run a probe for each reader and its stream, and wait until records arrive."""
-    local = target.temporary
-    addresses = {"kafka": local.kafka, "kinesis": local.kinesis, "pulsar": local.pulsar}
-    async with AsyncExitStack() as stack:
-        probes = {
-            name: await stack.enter_async_context(
-                run_module(f"{__package__}.probe", name, addresses.get(name, local.cluster), stream)
-            )
-            for name, stream in streams.items()
-        }
-        await _measure(probes, _WARM_UP_RECORDS, _WARM_UP_S)
-        yield probes
-
-
-async def _measure(probes: dict[str, Child], count: int, seconds: float) -> Latencies:
-    """Make all probes send `count` records at the same time, and return the latencies by row."""
-    for probe in probes.values():
-        probe.send_line(json.dumps([count, seconds]))
-    latencies: Latencies = {}
-    for name, probe in probes.items():
-        found = json.loads(await _read_line(probe, f"{name} probe"))
-        if name in GATEWAYS:
-            latencies |= {f"{name}-producer": found["send"], f"{name}-consumer": found["delivery"]}
-        elif name == "table":
-            latencies |= {"table-transact": found["send"], "table-watch": found["delivery"]}
-        else:
-            latencies[name] = found["delivery"]
-    return latencies
-
-
-async def _read_line(child: Child, name: str) -> str:
-    if not (line := await child.read_line()):
-        raise PeerError(f"the {name} {await child.describe_exit()}")
-    return line.decode().strip()
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +107,7 @@ class _TurnRunner:
 
         async def measure() -> Latencies:
             await asyncio.sleep(skipped_s)
-            return await _measure(probes, math.ceil(rate * measured_s), measured_s)
+            return await measure_probes(probes, math.ceil(rate * measured_s), measured_s)
 
         with ExitStack() as stack:
             address_map = {}
@@ -166,7 +119,7 @@ class _TurnRunner:
             seconds = skipped_s + measured_s
             turn = WriterTurn(self.target.cluster, kind, is_slow, seconds, address_map)
             self.writer.send_line(msgspec.json.encode(turn).decode())
-            await _read_line(self.writer, "writer")
+            await read_line(self.writer, "writer")
             latencies, (outcomes, took_s, cpu_s) = await asyncio.gather(
                 measure(), self._wait_for_writer()
             )
@@ -182,7 +135,7 @@ class _TurnRunner:
     async def _wait_for_writer(self) -> tuple[Counter[str], float, float]:
         """Return the outcomes of its appends, the time until the last one, and its CPU seconds."""
         outcomes, began, took_s = Counter[str](), time.monotonic(), 0.0
-        while (line := await _read_line(self.writer, "writer")) in ("appended", "failed"):
+        while (line := await read_line(self.writer, "writer")) in ("appended", "failed"):
             outcomes[line] += 1
             took_s = time.monotonic() - began
         return outcomes, took_s, float(line)
