@@ -7,6 +7,7 @@ import io
 import struct
 import zlib
 from collections.abc import Callable
+from functools import cache
 from typing import ClassVar, TypeVar
 
 import cbor2
@@ -60,19 +61,23 @@ class BodyEncoding(abc.ABC):
 
     def event(self, name: str, value: object, *, is_error: bool = False) -> bytes:
         """Return one message of an `application/vnd.amazon.eventstream` response."""
-        kind = b"exception" if is_error else b"event"
-        headers = b"".join(
-            struct.pack(f">B{len(key)}sBH", len(key), key, 7, len(text)) + text
-            for key, text in (
-                (b":message-type", kind),
-                (b":%b-type" % kind, name.encode()),
-                (b":content-type", self.content_type),
-            )
-        )
+        headers = _event_headers(b"exception" if is_error else b"event", name, self.content_type)
         payload = self.encode(value)
         prelude = struct.pack(">II", 16 + len(headers) + len(payload), len(headers))
         head = prelude + zlib.crc32(prelude).to_bytes(4) + headers
         return b"".join((head, payload, zlib.crc32(payload, zlib.crc32(head)).to_bytes(4)))
+
+
+@cache
+def _event_headers(kind: bytes, name: str, content_type: bytes) -> bytes:
+    return b"".join(
+        struct.pack(f">B{len(key)}sBH", len(key), key, 7, len(text)) + text
+        for key, text in (
+            (b":message-type", kind),
+            (b":%b-type" % kind, name.encode()),
+            (b":content-type", content_type),
+        )
+    )
 
 
 class _Json(BodyEncoding):

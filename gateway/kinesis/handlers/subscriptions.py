@@ -13,6 +13,7 @@ from corfu.gateway.kinesis.followers import StreamFollower
 from corfu.gateway.kinesis.positions import ShardIterator, gap_number
 from corfu.gateway.kinesis.requests import SubscribeToShardInput
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
+from corfu.gateway.kinesis.shards import find_shard, shard_id
 from corfu.rights import Operation, QuotaKind
 from corfu.types import Offset
 
@@ -62,16 +63,21 @@ async def _events(
 ) -> ShardEvents:
     log = service.log
     heartbeat_at = log.internals.now()
-    ends_at = heartbeat_at + SUBSCRIPTION_S
+    ends_at, read_row = heartbeat_at + SUBSCRIPTION_S, None
     with service.followers.subscribed(stream.in_log, tail) as follower:
         while (now := log.internals.now()) < ends_at:
             tail, is_due = max(tail, follower.end), now >= heartbeat_at
-            await service.catalog.reach(tail, log.internals.deadline(None))
+            if service.catalog.offset < tail:
+                await service.catalog.reach(tail, log.internals.deadline(None))
             call.caller.require(Operation.READ, stream.name)
-            consumer.find(service.current(stream), rights, Operation.READ)
+            consumer.find(row := service.current(stream), rights, Operation.READ)
             delay_s = call.caller.delay_s(QuotaKind.FETCH)
             page = ShardPage(iterator, 0 if delay_s else PAGE_RECORDS_MAX, _EVENT_BYTES_MAX)
-            await read_page(service, call, stream, page, tail)
+            # Without new offsets, only a new row can end the shard.
+            if iterator.offset < tail or row is not read_row:
+                await read_page(service, call, stream, page, tail)
+                is_open = find_shard(row.shards, shard_id(iterator.shard)).end is None
+                read_row = row if is_open else None
             iterator = page.iterator
             if page.children is not None:
                 # KCL accepts child shards only in an event without a continuation number.
