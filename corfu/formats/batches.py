@@ -1,7 +1,8 @@
 """Kafka record batches (message format 2): validation, decoding and encoding.
 
 This module does no I/O, except that it imports compression libraries on first use. A gateway stores
-each batch as one record of an entry. The batch header is big-endian and never compressed:
+each batch unchanged, as one record of an entry. The batch header is big-endian and never
+compressed:
 
     offset i64, length of the rest i32, leader epoch i32, format i8, CRC-32C of the rest u32,
     attributes u16, count - 1 i32, first time i64, newest time i64, producer i64, epoch i16,
@@ -68,9 +69,7 @@ _UNCOUNTED_BYTES = 12
 _CODEC, _APPEND_TIME, _TRANSACTIONAL, _CONTROL = 7, 8, 16, 32
 
 _XERIAL, _XERIAL_HEAD_BYTES = b"\x82SNAPPY\0", 16
-_XERIAL_VERSIONS = struct.pack(">ii", 1, 1)
 _CHUNK_BYTES = 256 << 10
-_COMPRESSION_STEP_BYTES, _COMPRESSION_STEP_US = 32 << 10, 20
 
 _GZIP_FEED_BYTES = 64 << 10
 _ZSTD_MAGIC, _ZSTD_HEAD_BYTES_MAX, _ZSTD_RLE = b"\x28\xb5\x2f\xfd", 18, 1
@@ -101,15 +100,6 @@ class Codec(enum.IntEnum):
 
 
 _CODECS = tuple(Codec)
-
-_COMPRESSED_BYTES_PER_US = {
-    Codec.NONE: _COPIED_BYTES_PER_US,
-    Codec.GZIP: 32,
-    Codec.SNAPPY: 512,
-    Codec.LZ4: 512,
-    Codec.ZSTD: 256,
-}
-"""Estimated speeds of compressing."""
 
 
 class BatchErrorCode(enum.IntEnum):
@@ -363,19 +353,6 @@ def stamped(batch: bytes, time_ms: int) -> bytes:
     attributes, last, first_ms, _, *rest = _AFTER_CRC.unpack_from(batch, _THROUGH_CRC.size)
     after_crc = _AFTER_CRC.pack(attributes | _APPEND_TIME, last, first_ms, time_ms, *rest)
     return _with_crc(0, after_crc, batch[BATCH_HEAD_BYTES:])
-
-
-def compress_batch(batch: bytes | memoryview, codec: Codec) -> Steps[bytes]:
-    """Return a valid, uncompressed batch with its records compressed, and its header kept."""
-    records = memoryview(batch)[BATCH_HEAD_BYTES:]
-    start, compress, flush = _compressor(codec, len(records))
-    parts = [start]
-    for at in range(0, len(records), _COMPRESSION_STEP_BYTES):
-        chunk = records[at : at + _COMPRESSION_STEP_BYTES]
-        yield _COMPRESSION_STEP_US + len(chunk) // _COMPRESSED_BYTES_PER_US[codec]
-        parts.append(compress(chunk))
-    attributes, *rest = _AFTER_CRC.unpack_from(batch, _THROUGH_CRC.size)
-    return _with_crc(0, _AFTER_CRC.pack(attributes | codec, *rest), b"".join([*parts, flush()]))
 
 
 def _with_crc(offset: int, after_crc: bytes, data: bytes) -> bytes:
@@ -632,31 +609,6 @@ def _compress(codec: Codec, raw: bytes) -> bytes:
             return bytes(_library("lz4.frame").compress(raw, block_linked=False))
         case Codec.ZSTD:
             return bytes(_library("zstandard").compress(raw))
-
-
-def _compressor(
-    codec: Codec, size: int
-) -> tuple[bytes, Callable[[memoryview], bytes], Callable[[], bytes]]:
-    """Start compressing `size` bytes. Return the header, and the functions to compress and end."""
-    match codec:
-        case Codec.NONE:
-            return b"", bytes, bytes
-        case Codec.GZIP:
-            gzip = zlib.compressobj(wbits=31)
-            return b"", gzip.compress, gzip.flush
-        case Codec.SNAPPY:
-            return _XERIAL + _XERIAL_VERSIONS, _xerial_block, bytes
-        case Codec.LZ4:
-            lz4 = _library("lz4.frame").LZ4FrameCompressor(block_linked=False)
-            return lz4.begin(), lz4.compress, lz4.flush
-        case Codec.ZSTD:
-            zstd = _library("zstandard").ZstdCompressor().compressobj(size)
-            return b"", zstd.compress, zstd.flush
-
-
-def _xerial_block(raw: memoryview) -> bytes:
-    block = _compress(Codec.SNAPPY, bytes(raw))
-    return len(block).to_bytes(4) + block
 
 
 def _decompression_error(codec: str, why: object) -> BadBatchError:

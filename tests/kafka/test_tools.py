@@ -14,7 +14,6 @@ import uuid
 
 import pytest
 
-from tests.integration.gateways import create_topic, read_topic
 from tests.integration.running import small_cluster
 from tests.kafka import downloads
 
@@ -123,17 +122,6 @@ def test_console_consumer_leaves_a_lag_that_is_described_reset_and_deleted(tool,
     assert "Successful" in tool(f"{GROUPS} --group {topic} --topic {topic}:0 --delete-offsets")
     assert "was successful" in tool(f"{GROUPS} --delete --group {topic}")
     assert topic not in tool("GroupsCommand --list")
-
-
-@pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
-def test_compression_type_shrinks_batches_that_java_and_librdkafka_read(tool, brokers, codec):
-    topic, value = f"{codec}-{uuid.uuid4().hex[:8]}", "click " * 50_000
-    create_topic(brokers, topic, configs={"compression.type": codec})
-    tool(f"ConsoleProducer --topic {topic}", value)
-    assert tool(f"{CONSUMER} --topic {topic} --from-beginning --max-messages 1") == f"{value}\n"
-    assert read_topic(brokers, topic) == [(0, None, value.encode())]
-    size = re.search(r'"size":(\d+)', tool(f"LogDirsCommand --describe --topic-list {topic}"))[1]
-    assert 0 < int(size) < len(value) / 10
 
 
 def test_offsets_follow_deleted_records(tool, topic, tmp_path):

@@ -11,7 +11,7 @@ from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigSource
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import DELETE, SET, New, about, alter, codes, configs, names
-from tests.sim.kafka_partitions import batch, batches_in, consume, fetch, natively, produce
+from tests.sim.kafka_partitions import batch, batches_in, fetch, produce
 
 Config = m.CreateTopicsRequest.Config
 UNKNOWN = Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -124,17 +124,8 @@ async def test_decompressed_limit_applies_to_each_record_of_compressed_batches(s
     assert await produce(scenario, *batches, batch(large)) == [0, "INVALID_RECORD", 2]
 
 
-@pytest.mark.parametrize("codec", [Codec.GZIP, Codec.SNAPPY, Codec.LZ4, Codec.ZSTD])
 @scenario_test()
-async def test_compression_type_compresses_the_uncompressed_batches_that_shrink(scenario, codec):
-    await scenario.create("t", configs={"compression.type": codec.name.lower()})
-    values = [f"click {n} " * 500 for n in range(40)]
-    plain = batch(*values, producer=7, epoch=0, sequence=0)
-    sent = plain, plain, batch(1), batch(values[0], codec=Codec.LZ4)
-    assert await produce(scenario, *sent) == [0, 0, 40, 41]
-    fetched = await fetch(scenario, 0)
-    assert [each.compression_type for each in batches_in(fetched)] == [codec, 0, Codec.LZ4]
-    assert sum(map(len, fetched.records)) < len(plain) / 10
-    expected = [b"%a" % each for each in (*values, 1, values[0])]
-    assert [each.value for each in await consume(scenario)] == expected
-    assert [each.data for each in await natively(scenario)] == expected
+async def test_compression_type_adds_no_codec_that_native_readers_would_need(scenario):
+    await scenario.create("t", configs={"compression.type": "zstd"})
+    assert await produce(scenario, batch("click " * 500)) == [0]
+    assert [each.compression_type for each in batches_in(await fetch(scenario, 0))] == [Codec.NONE]

@@ -128,7 +128,6 @@ TOPIC_DEFS = {
         "producer",
         choices=("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"),
         broker_name="compression.type",
-        effect="The codec for batches that arrive uncompressed. Others keep their codec.",
     ),
     "compression.zstd.level": ConfigDef(ConfigType.INT, 3, -131072),
     "delete.retention.ms": ConfigDef(ConfigType.LONG, 86_400_000, effect=_COMPACTION),

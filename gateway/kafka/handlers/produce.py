@@ -30,7 +30,6 @@ from corfu.formats.batches import (
     BatchInfo,
     Codec,
     check_batch_steps,
-    compress_batch,
     stamped,
     visit_records,
 )
@@ -74,8 +73,6 @@ _LOOKUP_US, _BATCH_US = 2, 15
 _ZSTD_SINCE, _JOINS_SINCE = 7, 12
 """The Produce versions that introduced zstd, and implicit joining of transactions."""
 
-_CODEC_NAMES = {codec.name.lower(): codec for codec in Codec}
-
 
 class _BatchLimits(NamedTuple):
     """The constraints that a topic's configs place on its batches."""
@@ -86,8 +83,6 @@ class _BatchLimits(NamedTuple):
     before_ms_max: int
     after_ms_max: int
     record_bytes_max: int
-    codec: Codec
-    """The codec for batches that arrive uncompressed."""
 
 
 class _BadRecordsError(RefusedError):
@@ -317,10 +312,6 @@ class ProduceHandler:
         except RefusedError as error:
             pending.refuse(response, error, self._refused.record(led, batch, error.code))
             return
-        if limits.codec is not Codec.NONE and checked.codec is Codec.NONE:
-            compressed = yield from compress_batch(batch, limits.codec)
-            # A batch must not grow, because its size was checked and its memory is reserved.
-            batch = compressed if len(compressed) < len(batch) else batch
         if limits.uses_append_time:
             batch, checked = stamped(bytes(batch), now_ms), replace(checked, newest_ms=now_ms)
             response.log_append_time_ms = now_ms
@@ -519,7 +510,6 @@ def _limits_from(own: dict[str, str]) -> _BatchLimits:
         int(configs["message.timestamp.before.max.ms"]),
         int(configs["message.timestamp.after.max.ms"]),
         int(configs.get("max.decompressed.message.bytes", EXPANDED_BYTES_MAX)),
-        _CODEC_NAMES.get(configs["compression.type"], Codec.NONE),
     )
 
 
