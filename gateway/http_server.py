@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -118,7 +119,10 @@ class HttpServer(Server):
         # On Linux, Granian would bind later in another thread, and nobody would learn when.
         try:
             bound = SocketSpec(self.bind_addr, self.bind_port, self.backlog).build()
-        except RuntimeError as error:
+            # The worker listens only when its thread runs, which may be after the `ready` line.
+            with socket.socket(fileno=os.dup(bound.get_fd())) as duplicate:
+                duplicate.listen(self.backlog)
+        except (RuntimeError, OSError) as error:
             raise ListenError(f"cannot listen at port {self.bind_port}: {error}") from error
         self._shd, self._ssp = bound, None  # type: ignore[assignment]
         self.listening.set()
