@@ -49,3 +49,13 @@ async def test_escaped_stream_name_is_no_second_name_of_its_topic(scenario):
     client = await (await (await Site.open(scenario)).connect()).produce("a b")
     refused = await refusal(client.produce(parse_topic("a b").stream, 2))
     assert refused is ServerError.NOT_ALLOWED_ERROR
+
+
+@kinesis_test()
+async def test_subscription_name_that_is_encoded_once_is_the_second_choice(scenario):
+    site, path = await Site.open(scenario), "admin/v2/persistent/public/default/t"
+    for created in ("", "/subscription/a%252Bb", "/subscription/a%2Bb"):
+        assert (await site.rest(None, "PUT", path + created))[0] == 204
+    for left in (["a+b"], []):
+        assert (await site.rest(None, "DELETE", f"{path}/subscription/a%2Bb"))[0] == 204
+        assert await site.rest(None, "GET", f"{path}/subscriptions") == (200, left)

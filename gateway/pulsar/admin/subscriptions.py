@@ -74,9 +74,9 @@ async def create_subscription(call: AdminCall) -> None:
 
 async def delete_subscription(call: AdminCall) -> None:
     """Delete a subscription. With `force`, disconnect its consumers."""
-    subscriptions, partitions = await _with_subscription(call, Operation.DELETE)
+    subscriptions, name, partitions = await _with_subscription(call, Operation.DELETE)
     for partition in partitions:
-        await subscriptions.delete(partition, call.path["subscription"], force=call.flag("force"))
+        await subscriptions.delete(partition, name, force=call.flag("force"))
 
 
 async def reset_to_id(call: AdminCall) -> None:
@@ -93,15 +93,15 @@ async def skip_messages(call: AdminCall) -> None:
     """Acknowledge a subscription's oldest messages."""
     if (count := call.number("count")) < 0:
         raise precondition_failed(f"cannot skip {count} messages: use a positive number")
-    subscriptions, partitions = await _with_subscription(call, Operation.READ)
-    await subscriptions.skip(_only_one(call, partitions), call.path["subscription"], count)
+    subscriptions, name, partitions = await _with_subscription(call, Operation.READ)
+    await subscriptions.skip(_only_one(call, partitions), name, count)
 
 
 async def clear_backlog(call: AdminCall) -> None:
     """Acknowledge all messages of a subscription."""
-    subscriptions, partitions = await _with_subscription(call, Operation.READ)
+    subscriptions, name, partitions = await _with_subscription(call, Operation.READ)
     for partition in partitions:
-        await subscriptions.skip(partition, call.path["subscription"], None)
+        await subscriptions.skip(partition, name, None)
 
 
 async def get_last_message_id(call: AdminCall) -> dict[str, int]:
@@ -222,9 +222,9 @@ async def _partition_stats(call: AdminCall, topic: LoadedTopic, partition: int) 
 
 
 async def _reset(call: AdminCall, start: MessageId | int) -> None:
-    subscriptions, partitions = await _with_subscription(call, Operation.READ)
+    subscriptions, name, partitions = await _with_subscription(call, Operation.READ)
     for partition in partitions:
-        await subscriptions.reset(partition, call.path["subscription"], start)
+        await subscriptions.reset(partition, name, start)
 
 
 async def _loaded(call: AdminCall) -> tuple[LoadedTopic, list[int]]:
@@ -248,14 +248,17 @@ async def _rights(call: AdminCall) -> SubscriptionRights:
 
 async def _with_subscription(
     call: AdminCall, operation: Operation
-) -> tuple[TopicSubscriptions, list[int]]:
-    """Require a right on the path's subscription, and return only the partitions that have it."""
+) -> tuple[TopicSubscriptions, str, list[int]]:
+    """Require a right on the path's subscription. Return its name, and the partitions with it."""
     name, rights = call.path["subscription"], await _rights(call)
     subscriptions, partitions = await _subscriptions(call)
+    if not any(name in subscriptions.names(each) for each in partitions):
+        # Scripts that were written for earlier releases encode the name only once.
+        name = call.path["subscription_decoded_once"]
     rights.require(operation, name, subscriptions.owner(name))
     if not (found := [each for each in partitions if name in subscriptions.names(each)]):
         raise not_found(f"subscription {name[:300]} of {call.topic}")
-    return subscriptions, found
+    return subscriptions, name, found
 
 
 def _only_one(call: AdminCall, partitions: list[int]) -> int:
