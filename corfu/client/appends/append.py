@@ -199,7 +199,10 @@ class Appender:
     @property
     def is_idle(self) -> bool:
         """Whether no record is queued or in flight."""
-        return not self._queue and not self._entries and not any(self._load)
+        if self._entries or self._queue:
+            return False
+        # This runs after each append, so it does not build a `PendingLoad`.
+        return self._fast_path is None or not any(self._fast_path.client.load())
 
     @property
     def appends(self) -> AppendStats:

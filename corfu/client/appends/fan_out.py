@@ -89,6 +89,8 @@ class FeatureCache:
                 self._cluster.endpoint.now() + _REPROBE_S,
                 _REPROBE_S,
             )
+        if self._threshold_s == math.inf:
+            return
         if (
             self.fan_out_pays
             and self._threshold_s
@@ -98,7 +100,7 @@ class FeatureCache:
         chains = layout.open_segment.chains
         # The segment has no chains while no unit is available.
         number = offset % max(1, len(chains))
-        if not chains or number in self._probed_chains or math.isinf(self._threshold_s):
+        if not chains or number in self._probed_chains:
             return
         if not self._probed_chains and self._cluster.leader is not None:
             self._spawn(self._probe_leader(self._cluster.leader, layout.epoch))

@@ -267,7 +267,8 @@ class FastPathAppender:
     def pump(self) -> None:
         """Build entries while the in-flight limits allow, and request their tokens."""
         client, now = self.client, self._endpoint.now()
-        oldest, bytes_target = min(self._tokens.pending, default=None), self._bytes_target()
+        pending, bytes_target = self._tokens.pending, self._bytes_target()
+        oldest = min(pending) if pending else None
         while (asked := client.pump(now, self._wall_us(), bytes_target, oldest)) is None:
             first = self._endpoint.new_request(2 * _IDS)
             client.refill(self._new_ids(_IDS), first.sequence)

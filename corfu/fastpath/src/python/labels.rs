@@ -16,12 +16,14 @@ const HEADERS_BYTES_USUAL: usize = 256;
 /// An argument that may be None.
 pub type OptionalArg<'a, 'py> = Option<&'a Bound<'py, PyAny>>;
 
-/// Converts an optional bytes argument. The outer None means that it has another type.
+/// Converts optional bytes, or a string as UTF-8. The outer None means that Python must validate
+/// the argument.
 pub fn bytes_of<'a>(given: OptionalArg<'a, '_>) -> Option<Option<&'a [u8]>> {
-    match given.filter(|given| !given.is_none()) {
-        Some(given) => Some(Some(given.cast_exact::<PyBytes>().ok()?.as_bytes())),
-        None => Some(None),
-    }
+    let Some(given) = given.filter(|given| !given.is_none()) else { return Some(None) };
+    Some(Some(match given.cast_exact::<PyBytes>() {
+        Ok(bytes) => bytes.as_bytes(),
+        Err(_) => given.cast_exact::<PyString>().ok()?.to_str().ok()?.as_bytes(),
+    }))
 }
 
 /// Converts optional seconds, or a datetime, to microseconds. The outer None means that Python must
