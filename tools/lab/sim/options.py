@@ -286,6 +286,9 @@ class Options:
 
     transact_gap_s: float = 0.05
 
+    transact_cancel_share: float = 0.0
+    """Fraction of the transactions whose call is cancelled around the time of their commit."""
+
     hash_bits: int = 64
     """The width of the hashes in conditions. With few bits, unrelated keys collide."""
 

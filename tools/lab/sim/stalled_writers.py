@@ -87,8 +87,10 @@ class StalledWriters:
             await until_available(partial(self._check_log, log, end))
 
     async def _write(self) -> None:
+        await self._append_with_stalls(await connect(self._world))
+
+    async def _append_with_stalls(self, log: LogClient) -> None:
         rng, loop = self._rng, asyncio.get_running_loop()
-        log = await connect(self._world)
         while True:
             await asyncio.sleep(rng.expovariate(1 / _APPEND_GAP_S))
             # The fault comes once the token request has left.

@@ -191,8 +191,26 @@ class TransactionWorkload:
                     elif choice < 0.4:
                         await recorded.get(table_of(log, TABLES[0]), key, timeout=TIMEOUT_S)
                     else:
-                        await recorded.transact(self._act, log, choice < 0.85, timeout=TIMEOUT_S)
+                        await self._transact(recorded, log, writes=choice < 0.85)
                 await self._pause(options.transact_gap_s)
+
+    async def _transact(self, recorded: TransactionRecorder, log: LogClient, writes: bool) -> None:
+        rng, options = self._rng, self._world.options
+        cancellation = asyncio.timeout(None)
+
+        async def act(tx: RecordedTransaction) -> None:
+            await self._act(tx, log, writes)
+            if options.transact_cancel_share and rng.random() < options.transact_cancel_share:
+                delay_s = rng.uniform(0, 4 * options.network.delay_s_min)
+                cancellation.reschedule(asyncio.get_running_loop().time() + delay_s)
+
+        try:
+            async with cancellation:
+                await recorded.transact(act, timeout=TIMEOUT_S)
+        except TimeoutError:
+            if not cancellation.expired():
+                raise
+            self._world.count("transactions cancelled")
 
     def _new_name(self) -> bytes:
         return b"r%d" % next(self._numbers)

@@ -217,9 +217,7 @@ class World:
 
         return Cluster(driver, ClientSettings(), self.rng, self.sequencers, learn)
 
-    def open_driver(
-        self, module: ModuleType | None, key: AccessKey | None = None, *, long_bursts: bool = False
-    ) -> Driver:
+    def open_socket(self, key: AccessKey | None) -> SimDatagrams:
         """Open a socket in the calling process, and append its address to `client_addresses`."""
         net, number = divmod(len(self.client_addresses), 250)
         self.client_addresses.append(Address(f"10.0.{3 + net}.{number + 1}", 7000))
@@ -227,8 +225,14 @@ class World:
             self.network.nat.clients.add(self.client_addresses[-1])
         if key is not None:
             self.key_at[self.client_addresses[-1]] = key.name
+        return self.network.endpoint(self.client_addresses[-1])
+
+    def open_driver(
+        self, module: ModuleType | None, key: AccessKey | None = None, *, long_bursts: bool = False
+    ) -> Driver:
+        """Open a socket in the calling process, and return its driver."""
         return open_endpoint(
-            self.network.endpoint(self.client_addresses[-1]),
+            self.open_socket(key),
             cluster=None,
             settings=replace(self.link_settings(), long_bursts=long_bursts),
             rng=self.rng,
