@@ -23,6 +23,8 @@ import pytest
 
 from corfu.formats.value import Value
 from corfu.keys import Role
+from corfu.runtime.driver import Driver
+from corfu.tools.lab.sim import link_auditor
 from corfu.tools.lab.sim import seed as seed_module
 from corfu.tools.lab.sim.features import draw_with_features, with_low_cost
 from corfu.tools.lab.sim.invariants import RuleBroken
@@ -51,6 +53,7 @@ def released_clients():
             file.write_text(re.sub(r"\bfrom corfu\b", f"from {PACKAGE}", file.read_text()))
         patch.syspath_prepend(folder)
         patch.setattr(seed_module, "StalledWriters", MixedStalledWriters)
+        patch.setattr(link_auditor, "Driver", Driver | released("runtime.driver").Driver)
         yield
 
 
@@ -138,6 +141,7 @@ def run_seed(seed, features=()):
         streams=True,
         streams_first=True,
         stalled_writers=2,
+        seconds=max(options.seconds, 2.0),
         transact_cancel_share=0.2,
     )
     return seed_module.simulate(seed, options)

@@ -20,7 +20,7 @@ def _released_clients():
 
 def test_seeds_with_released_clients_break_no_rule():
     counts = Counter()
-    for seed, features in enumerate([(), (), (), ["transactions"], ["transactions"]], 1):
+    for seed, features in enumerate([(), (), (), ["transactions"], ["transactions"]]):
         report = run_seed(seed, features)
         assert report.problem is None, f"seed {seed}"
         counts.update(report.faults)
@@ -36,7 +36,7 @@ def test_unit_that_passes_the_tokens_of_released_clients_is_found():
 
 def test_cancelled_commit_that_loses_its_condition_is_found():
     with plant([edit(Transaction, "_end", ("self._reads.has_changed = True", "pass"))]):
-        assert first_problem(range(40), ["transactions"])
+        assert "serializable: " in first_problem(range(40), ["transactions"])
 
 
 def first_problem(seeds, features=()):
