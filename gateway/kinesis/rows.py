@@ -27,11 +27,11 @@ TAGS_MAX = 50
 RETENTION_HOURS_MIN, RETENTION_HOURS_MAX = 24, 8760
 
 
-class ConsumerRow(Struct, frozen=True):
+class ConsumerRow(Struct, frozen=True, omit_defaults=True):
     """A consumer that is registered for enhanced fan-out. `owner` is the label of a key."""
 
     created_ms: int
-    tags: dict[str, str] = field(default_factory=dict)
+    tags: dict[str, str]
     owner: str | None = None
 
 

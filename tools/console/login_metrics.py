@@ -13,7 +13,7 @@ def login_counter(leader_counts: Mapping[str, int]) -> Metric:
     """Return the number of logins by gateway, method and result."""
     return (
         "corfu_gateway_logins_total",
-        "Logins by OAuth token or client certificate at a Kafka or Pulsar gateway.",
+        "Logins by OAuth token or client certificate at a gateway.",
         [
             ({"gateway": gateway, "method": method, "result": result}, count)
             for method in ("token", "certificate")

@@ -148,7 +148,7 @@ def test_row_has_a_stable_format_and_an_unknown_one_is_not_read():
     ) % (HASH_KEYS, HASH_KEYS)
     row = decode_row(data, 77)
     assert [(each.start, each.end) for each in row.shards] == [(3, 77), (77, None)]
-    assert row.consumers == {"c": ConsumerRow(10)}
+    assert row.consumers == {"c": ConsumerRow(10, {})}
     assert encode_row(row) == data.replace(b"-1", b"77")
     assert decode_row(data.replace(b'"format":1', b'"format":2'), 77) is None
 
