@@ -167,7 +167,7 @@ class KafkaApplication:
         configs = admin.describe_configs([orders])[orders].result(DEADLINE_S)
         found = self._read_topic("orders", "admin") + self._read_topic("ads.clicks", "ads")
         tenant, key = AdminClient(self._login("ads")), self.site.as_admin("key show ads")
-        visible = list(tenant.list_topics(timeout=DEADLINE_S).topics)
+        visible = sorted(tenant.list_topics(timeout=DEADLINE_S).topics)
         return {
             "records": [(m.topic(), m.value()) for m in found],
             "record metadata": [
@@ -245,6 +245,11 @@ class PulsarApplication:
             "record metadata": [[getattr(m, name)() for name in fields.split()] for m in parcels],
             "shape": self._admin("GET", "persistent/public/default/parcels/partitions"),
             "schemas": (schema["type"], schema["version"]),
+            # A tenant would see a subscription that has lost its owner.
+            "Pulsar subscriptions": [
+                self._admin("GET", "persistent/public/default/parcels/subscriptions", user=user)
+                for user in ("admin", "ads")
+            ],
         }
 
     def consume(self, last):
@@ -267,8 +272,8 @@ class PulsarApplication:
                 found.append(reader.read_next(WAIT_MS))
         return found
 
-    def _admin(self, method, path, body=None):
-        token, data = self.site.secret("admin"), body and json.dumps(body).encode()
+    def _admin(self, method, path, body=None, user="admin"):
+        token, data = self.site.secret(user), body and json.dumps(body).encode()
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         url = f"{self.site.pulsar_admin}/admin/v2/{path}"
         request = urllib.request.Request(url, data, headers, method=method)
@@ -284,6 +289,7 @@ class KinesisApplication:
         self.client = stack.enter_context(
             kinesis_client(site.kinesis, "admin", site.secret("admin"))
         )
+        self.site = site
 
     def create(self):
         self.client.create_stream(**VISITS, ShardCount=1)
@@ -302,7 +308,11 @@ class KinesisApplication:
 
     def read(self):
         stream = self._describe()
-        consumers = self.client.list_stream_consumers(StreamARN=stream["StreamARN"])["Consumers"]
+        with kinesis_client(self.site.kinesis, "ads", self.site.secret("ads")) as tenant:
+            listings = [
+                client.list_stream_consumers(StreamARN=stream["StreamARN"])["Consumers"]
+                for client in (self.client, tenant)
+            ]
         return {
             "records": read_shards(self.client, "visits"),
             # A closed shard is listed only as long as it may have records.
@@ -316,7 +326,7 @@ class KinesisApplication:
             ],
             "policy": stream["RetentionPeriodHours"],
             "protocol settings": self.client.list_tags_for_stream(**VISITS)["Tags"],
-            "Kinesis consumers": [each["ConsumerName"] for each in consumers],
+            "Kinesis consumers": [[each["ConsumerName"] for each in found] for found in listings],
         }
 
     def _describe(self):

@@ -39,6 +39,7 @@ def site(folder, *options):
 
 def add_tenant(cluster):
     cluster.create_key("tenant", "ads", "--own ads.*")
+    cluster.as_admin("key allow ads --read parcels --read visits")
     cluster.as_admin("key quota ads --produce 10M --partitions 5")
 
 
@@ -68,7 +69,9 @@ def run_round(applications, n, *, may_repeat=()):
     assert applications.native.delayed_jobs() == named("delayed", *rounds)
     assert [data for topic, data in seen["kafka", "records"] if topic == "orders"] == history
     assert len(seen["kafka", "records"]) == len(history) + 10 * len(rounds)
-    assert seen["kafka", "rights and quotas"][0] == ["ads.clicks"]
+    assert seen["kafka", "rights and quotas"][0] == ["ads.clicks", "parcels", "visits"]
+    assert seen["pulsar", "Pulsar subscriptions"] == [["courier"], []]
+    assert seen["kinesis", "Kinesis consumers"] == [["audit"], []]
     parcels = named("delayed a b", *rounds)
     assert seen["pulsar", "records"] == {"parcels": parcels, "scans": [True] * len(rounds)}
     assert seen["kinesis", "records"] == [(b"ada", data) for data in history]
