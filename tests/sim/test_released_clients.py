@@ -36,7 +36,7 @@ def test_unit_that_passes_the_tokens_of_released_clients_is_found():
 
 def test_cancelled_commit_that_loses_its_condition_is_found():
     with plant([edit(Transaction, "_end", ("self._reads.has_changed = True", "pass"))]):
-        assert "serializable: " in first_problem(range(40), ["transactions"])
+        assert "serializable: " in first_problem(range(19, 100), ["transactions"])
 
 
 def first_problem(seeds, features=()):

@@ -162,9 +162,13 @@ def _compare(ours, shape, where):
     if isinstance(ours, info.UnionType):
         (ours,) = (each for each in ours.types if not isinstance(each, info.NoneType))
     limits = shape.metadata.get("min"), shape.metadata.get("max")
+    if where == "StopStreamEncryption.KeyId":
+        # Terraform sends the stream's key id, which is empty here.
+        limits = 0, limits[1]
     if isinstance(ours, info.StructType):
         fields = {each.encode_name: each for each in ours.fields}
-        assert fields.keys() == shape.members.keys() - _IGNORED_FIELDS, where
+        ignored = _IGNORED_FIELDS - set(shape.required_members)
+        assert fields.keys() == shape.members.keys() - ignored, where
         required = {name for name, each in fields.items() if each.required}
         assert required - {"PartitionKey"} == set(shape.required_members), where
         for name, each in fields.items():
