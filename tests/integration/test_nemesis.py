@@ -118,7 +118,11 @@ def test_nemesis_kills_and_freezes_members_and_would_see_a_record_skipped(tmp_pa
 
     history, final = decode_history(kept.read_text().splitlines())
     last = max(each.place for each in history if isinstance(each, Handling))
-    doctored = [each for each in history if not isinstance(each, Handling) or each.place != last]
+    # Keep the delivery: only it tells the checker which cursor applies to a record without a key.
+    doctored = [
+        replace(each, done=False) if isinstance(each, Handling) and each.place == last else each
+        for each in history
+    ]
     kept.write_text("\n".join(encode_history(doctored, final)))
     checked = corfu("nemesis", "--check", str(kept))
     assert checked.returncode == 1
