@@ -45,6 +45,7 @@ from corfu import schema
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, NOTICE_ENTRIES_MAX
 from corfu.errors import WireError
 from corfu.messages import (
+    FILTER_KEYS_MAX,
     FILTER_STREAMS_MAX,
     KIND_OF,
     KINDS,
@@ -64,6 +65,8 @@ from corfu.messages import (
     Inspected,
     Message,
     ReadFiltered,
+    ReadKeyed,
+    ReadLast,
     Sealed,
 )
 from corfu.schema import BYTE_LENGTHS, field_names, is_composite, without_alias
@@ -410,6 +413,12 @@ def _check_filter(message: ReadFiltered) -> None:
         raise WireError(f"a filter of {len(message.streams)} streams")
 
 
+def _check_keyed(message: ReadKeyed) -> None:
+    _check_filter(message)
+    if len(message.keys) > FILTER_KEYS_MAX:
+        raise WireError(f"a filter of {len(message.keys)} keys")
+
+
 def _check_entries(message: Entries) -> None:
     data = State.DATA
     for _, state, _, _, entry in message.entries:
@@ -445,6 +454,8 @@ _CHECKS: dict[type[Message], Check] = {
     Filled: _check_list,
     Copy: _check_copy,
     ReadFiltered: _check_filter,
+    ReadKeyed: _check_keyed,
+    ReadLast: _check_keyed,
     Entries: _check_entries,
     Durable: _check_durable,
     Inspect: _check_inspect,

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from corfu.effects import Effect, Send
-from corfu.messages import Message, Read, ReadDelayed, ReadFiltered
+from corfu.messages import Message, Read, ReadDelayed, ReadFiltered, ReadKeyed
 from corfu.types import Address, Incarnation, RequestId
 
 Job = Callable[[float], list[Effect]]
@@ -335,9 +335,13 @@ def _reissued(requests: dict[RequestId, _Request], new: Message, now: float) -> 
 def _is_same_range(old: Message, new: Read) -> bool:
     if not isinstance(old, Read) or (old.offset, old.end) != (new.offset, new.end):
         return False
+    if type(old) is not type(new):
+        return False
+    if isinstance(old, ReadKeyed) and isinstance(new, ReadKeyed) and old.keys != new.keys:
+        return False
     if isinstance(old, ReadFiltered) and isinstance(new, ReadFiltered):
         return (old.streams, old.slots) == (new.streams, new.slots)
-    return type(old) is type(new)
+    return True
 
 
 def _notice(request: _Request, wait_s: float) -> list[Effect]:

@@ -20,6 +20,7 @@ from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
     FEATURE_HEADS,
+    FEATURE_KEYS,
     FEATURE_OPEN,
     FEATURE_PUSH,
     ArchiveUsed,
@@ -50,6 +51,8 @@ from corfu.messages import (
     Probe,
     Read,
     ReadFiltered,
+    ReadKeyed,
+    ReadLast,
     ReadRun,
     Rebuild,
     RecoverUnit,
@@ -77,6 +80,7 @@ from .handlers.copies import EntryCopier
 from .handlers.empty_offsets import find_empty
 from .handlers.fills import FillHandler
 from .handlers.full_chain import FullChainReporter
+from .handlers.last_match import LastMatchHandler
 from .handlers.loads import RecordLoader
 from .handlers.notices import NoticeHandler
 from .handlers.reads import FilteredReadHandler, ReadHandler
@@ -445,6 +449,8 @@ class StorageUnit:
             Durable: lambda message, sender, _now: self._notices.handle_durable(message, sender),
             Read: self._reads.read,
             ReadFiltered: self._filtered.read,
+            ReadKeyed: self._filtered.read,
+            ReadLast: LastMatchHandler(self._context).read,
             Fill: self._fills.fill,
             Measure: self._measure,
             UseArchive: self._use_archive,
@@ -506,7 +512,14 @@ class StorageUnit:
         return [Send(sender, used, ordered=False)]
 
     def _get_features(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
-        features = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS | FEATURE_OPEN | FEATURE_PUSH
+        features = (
+            FEATURE_FAN_OUT
+            | FEATURE_FILTERS
+            | FEATURE_HEADS
+            | FEATURE_OPEN
+            | FEATURE_PUSH
+            | FEATURE_KEYS
+        )
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]
 
     def _ping(self, message: Ping, sender: Address, _now: float) -> list[Effect]:

@@ -16,7 +16,7 @@ from corfu.link.outbox import FrameOutbox, MessageKey
 from corfu.link.peers import Peer
 from corfu.link.transfer import BodyTransfer, PendingRequest
 from corfu.link.transfer_quota import TransferQuota
-from corfu.messages import KIND_OF, Copy, Message, Read, ReadDelayed, ReadFiltered, Write
+from corfu.messages import KIND_OF, Copy, Message, Read, ReadDelayed, Write
 from corfu.types import Address, RequestId
 
 PEERS_MAX = 4096
@@ -25,7 +25,7 @@ PEERS_MAX = 4096
 DELAY_S_MAX = 30.0
 """A Read times out after this long even if its unit keeps reporting it as queued."""
 
-_READ_KINDS = {KIND_OF[Read], KIND_OF[ReadFiltered], KIND_OF[Copy]}
+_READ_KINDS = {kind for message, kind in KIND_OF.items() if issubclass(message, Read | Copy)}
 """Requests whose reply contains entries, up to 1 MiB in total."""
 
 

@@ -313,6 +313,35 @@ class ReadFiltered(Read, frozen=True):
     streams: Annotated[tuple[Annotated[StreamId, U32], ...], U16]
 
 
+FILTER_KEYS_MAX = 64
+
+
+@numbered(23, Role.READER)
+class ReadKeyed(ReadFiltered, frozen=True):
+    """Client to tail unit: a `ReadFiltered` that may also omit entries without one of these keys.
+
+    `keys` has the `key_hash` of each record key. It has no effect if it or `streams` is empty, or
+    with `READ_HEADS`.
+    """
+
+    keys: Annotated[tuple[int, ...], U16]
+
+
+UNSETTLED_MAX = 32
+"""The most EMPTY, DAMAGED and LOST offsets in the reply to a `ReadLast`."""
+
+
+@numbered(24, Role.READER)
+class ReadLast(ReadKeyed, frozen=True):
+    """Client to tail unit: search `[offset, end)` backwards for an entry that passes the filter.
+
+    The reply is one `Entries` for a non-empty suffix of the range. Offsets that it does not list
+    will never match. It lists the others as EMPTY, DAMAGED or LOST, except that its first offset
+    may be the entry, or TRIMMED (which includes evicted). Without one of these two, the client
+    continues below the reply. `bytes_max` and `wait_ms` are ignored, and `flags` must be 0.
+    """
+
+
 @numbered(10, Role.READER)
 class Copy(DataMessage, frozen=True):
     """To any unit of a chain: return the intact values at exactly these offsets (<= 1,024).

@@ -374,6 +374,9 @@ FEATURE_OPEN = 256
 FEATURE_PUSH = 1024
 """A unit accepts `READ_PUSH`."""
 
+FEATURE_KEYS = 2048
+"""A `FeaturesAre` bit: the unit accepts `ReadKeyed` and `ReadLast`."""
+
 FEATURE_TOKEN_STREAMS = 512
 """A `FeaturesAre` bit: the replica accepts token requests that name their streams."""
 

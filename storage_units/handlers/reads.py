@@ -69,8 +69,29 @@ def _follows(message: Read) -> bool:
     return message.wait_ms > 0 and message.bytes_max > PART_BYTES_MAX
 
 
+def admit_read(
+    context: UnitContext, message: Read, sender: Address
+) -> ChainPosition | list[Effect]:
+    """Return the unit's chain position for a Read, or a refusal if it may not be served.
+
+    Only the tail unit serves Reads. Its values are durable on the whole chain, so a value that
+    was read is never lost or changed.
+    """
+    refused = context.check_epoch(message, sender)
+    if refused is not None:
+        return refused
+    if not message.offset < message.end <= OFFSET_MAX:
+        return context.refuse(message, Reason.MALFORMED, sender)
+    position = context.unit_state.chain_position_of_range(message.offset, message.end)
+    if position is None:
+        return context.refuse(message, context.not_in_chain_reason(message.offset), sender)
+    if position.next is not None:
+        return context.refuse(message, Reason.WRONG_UNIT, sender)
+    return position
+
+
 class BaseReadHandler:
-    """Base of both read handlers: admission, scheduling and the parked Reads."""
+    """Base of both read handlers: scheduling and the parked Reads."""
 
     def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
         self._context = context
@@ -97,25 +118,6 @@ class BaseReadHandler:
         step = self._context.unit_state.step
         return message.end - message.offset > 1 and lag > _SCAN_OFFSETS_MIN * step
 
-    def _admit(self, message: Read, sender: Address) -> ChainPosition | list[Effect]:
-        """Return the unit's chain position for a Read, or a refusal if it may not be served.
-
-        Only the tail unit serves Reads. Its values are durable on the whole chain, so a value that
-        was read is never lost or changed.
-        """
-        context = self._context
-        refused = context.check_epoch(message, sender)
-        if refused is not None:
-            return refused
-        if not message.offset < message.end <= OFFSET_MAX:
-            return context.refuse(message, Reason.MALFORMED, sender)
-        position = context.unit_state.chain_position_of_range(message.offset, message.end)
-        if position is None:
-            return context.refuse(message, context.not_in_chain_reason(message.offset), sender)
-        if position.next is not None:
-            return context.refuse(message, Reason.WRONG_UNIT, sender)
-        return position
-
 
 class ReadHandler(BaseReadHandler):
     """Handler of Read and Copy."""
@@ -130,7 +132,7 @@ class ReadHandler(BaseReadHandler):
         self, message: Read, sender: Address, fast: FastSelector | None, now: float
     ) -> list[Effect]:
         context = self._context
-        position = self._admit(message, sender)
+        position = admit_read(self._context, message, sender)
         if isinstance(position, list):
             return position
         self.parked.drop(message.request)
@@ -174,7 +176,7 @@ class ReadHandler(BaseReadHandler):
             return []
         parked, low, high = woken
         message = part = parked.message
-        position = self._admit(message, parked.sender)
+        position = admit_read(self._context, message, parked.sender)
         if isinstance(position, list):
             # Sealed. The reader must find out where the log continues: this unit may have left.
             self.parked.drop(message.request)
@@ -332,7 +334,7 @@ class FilteredReadHandler(BaseReadHandler):
         message, sender = parked.message, parked.sender
         self.parked.drop(message.request)
         self._streams.unwatch(message.request)
-        position = self._admit(message, sender)
+        position = admit_read(self._context, message, sender)
         if isinstance(position, list):
             return position
         selection = fast and fast.select(

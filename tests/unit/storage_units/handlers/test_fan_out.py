@@ -11,6 +11,7 @@ from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
     FEATURE_HEADS,
+    FEATURE_KEYS,
     FEATURE_OPEN,
     FEATURE_PUSH,
     AlreadyWritten,
@@ -124,7 +125,12 @@ def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
     query = GetFeatures(request())
     assert Bench.fresh(1).reply(query) == FeaturesAre(
         query.request,
-        FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS | FEATURE_OPEN | FEATURE_PUSH,
+        FEATURE_FAN_OUT
+        | FEATURE_FILTERS
+        | FEATURE_HEADS
+        | FEATURE_OPEN
+        | FEATURE_PUSH
+        | FEATURE_KEYS,
     )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)
