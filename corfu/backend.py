@@ -300,6 +300,15 @@ class Backend(abc.ABC):
         (values,) = [each async for each in self.scan(offset, Offset(offset + 1), left)]
         return values[0]
 
+    async def find_last(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> Offset | None:
+        """Return the highest offset in `[start, end)` that may match, or `start` if none may.
+
+        This is only a hint, which the caller verifies with a scan. None means that there is none.
+        """
+        return None
+
     async def read_stored(self, offset: Offset, deadline: float) -> Value:
         """Like `read`, but an offset that only the archive has is TRIMMED."""
         return await self.read(offset, deadline)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Collection, Container, Iterator
 from itertools import chain, repeat
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -21,6 +21,7 @@ from corfu.formats.labels import (
     batch_indexes,
     batch_labels,
     decode_columns,
+    slot_of,
     summary_of,
 )
 from corfu.formats.record_slots import key_slots, keyless_slot
@@ -122,8 +123,9 @@ class RecordSelector:
         mapping: SlotMapping = SlotMapping.KEY,
         *,
         may_be_shaped: bool = True,
+        keys: Collection[bytes] | None = None,
     ) -> None:
-        """Select the records of these streams and slots (None: all) in `[start, end)`.
+        """Select the records of these streams, slots and keys (None: all) in `[start, end)`.
 
         Unless `may_be_shaped`, the stored slots of native records are trusted, which is faster.
         """
@@ -131,6 +133,10 @@ class RecordSelector:
         self._rehashes = self._by_key and may_be_shaped
         self._names = names
         self._slots = _ALL_SLOTS if slots is None else bytes(n in slots for n in range(SLOTS))
+        self._keys = None if keys is None else frozenset(keys)
+        if keys is not None and self._by_key:
+            # The fast path then creates objects only for the records in the slots of the keys.
+            self._slots, self._rehashes = _narrowed_slots(self._slots, keys), True
         self._start = start if isinstance(start, Position) else Position(Offset(0), 0)
         self._end = end if isinstance(end, Position) else Position(OFFSET_MAX, 0)
         self._codec = codec
@@ -185,6 +191,10 @@ class RecordSelector:
         found = native.uncompressed_stream_records(value, self._names, self._slots, self._rehashes)
         if not found:
             return []
+        if self._keys is not None:
+            if records := [each for each in found if each.key in self._keys]:
+                read.add(now, 1, len(records), _data_bytes(records))
+            return records
         read.add(now, 1, len(found), found.data_bytes)
         return list(found)
 
@@ -233,6 +243,8 @@ class RecordSelector:
 
     def _keep(self, value: Value, found: list[StreamRecord] | StreamRecords) -> None:
         offset = value.offset
+        if self._keys is not None:
+            found = [each for each in found if each.key in self._keys]
         if (indexes := value.indexes) is not None:
             found = [
                 replace(r, position=Position(offset, indexes[r.position.index])) for r in found
@@ -249,6 +261,14 @@ class RecordSelector:
                 last += records
             else:
                 self._found.append(records)
+
+
+def _narrowed_slots(slots: bytes, keys: Collection[bytes]) -> bytes:
+    """Clear the flags of the slots to which none of the keys maps."""
+    narrowed = bytearray(SLOTS)
+    for slot in map(slot_of, keys):
+        narrowed[slot] = slots[slot]
+    return bytes(narrowed)
 
 
 def _data_bytes(records: list[StreamRecord]) -> int:

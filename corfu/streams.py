@@ -270,16 +270,41 @@ class Stream:
                 return record
         raise UnwrittenError(position.offset, f"{position} is not a record of {self._name!r}")
 
+    async def last(
+        self,
+        *,
+        key: bytes | str | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> StreamRecord | None:
+        """Return the last record of this stream or of one key, or None if there is none.
+
+        The read is linearizable: it sees every append that was acknowledged before the call. The
+        result may be a tombstone, whose `data` is None. Deleted and trimmed records do not count.
+
+        Raises:
+            UnknownStreamError: The stream does not exist.
+            LostError: A lost offset may have held a later record, and `on_lost` is "raise".
+            UnavailableError: The search did not end within `timeout` seconds.
+        """
+        key, deadline = checked_bytes(key, "a key"), self._log.deadline(timeout)
+        return await self._log.scanner.last(self._name, key, on_lost, deadline)
+
     def scan(
         self,
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> AsyncGenerator[StreamRecord, None]:
-        """Iterate over this stream's records in the log range `[start, end)`. See `Log.scan`."""
-        options = ScanOptions(start, end, on_lost, timeout)
+        """Iterate over this stream's records in the log range `[start, end)`. See `Log.scan`.
+
+        With `key`, it yields only that key's records, including tombstones, and finds them through
+        an index. A str is encoded as UTF-8. An empty key does not match records without a key.
+        """
+        options = ScanOptions(start, end, on_lost, timeout, keys=_keys(key))
         return self._log.scanner.stream_records([self._name], options)
 
     def scan_batches(
@@ -287,33 +312,36 @@ class Stream:
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> AsyncGenerator[list[StreamRecord], None]:
         """Like `scan`, but yield lists of records as they arrive."""
-        options = ScanOptions(start, end, on_lost, timeout)
+        options = ScanOptions(start, end, on_lost, timeout, keys=_keys(key))
         return self._log.scanner.stream_batches([self._name], options)
 
     def follow(
         self,
         start: Place | Edge = LATEST,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         idle_timeout: float | None = None,
     ) -> AsyncGenerator[StreamRecord, None]:
-        """Iterate over this stream's records, waiting for new ones. See `Log.follow`."""
-        options = ScanOptions(start, on_lost=on_lost, follow=True, idle_timeout=idle_timeout)
+        """Iterate over this stream's or one key's records, and wait for more. See `Log.follow`."""
+        options = _follow_options(start, key, on_lost, idle_timeout)
         return self._log.scanner.stream_records([self._name], options)
 
     def follow_batches(
         self,
         start: Place | Edge = LATEST,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         idle_timeout: float | None = None,
     ) -> AsyncGenerator[list[StreamRecord], None]:
         """Like `follow`, but yield lists of records as they arrive."""
-        options = ScanOptions(start, on_lost=on_lost, follow=True, idle_timeout=idle_timeout)
+        options = _follow_options(start, key, on_lost, idle_timeout)
         return self._log.scanner.stream_batches([self._name], options)
 
     def scan_arrow(
@@ -363,6 +391,19 @@ def checked_bytes(value: bytes | str | None, what: str) -> bytes | None:
     if not isinstance(value, bytes | bytearray | memoryview):
         raise UsageError(f"{what} must be bytes, str or None, not {type(value).__name__}")
     return bytes(value)
+
+
+def _keys(key: bytes | str | None) -> tuple[bytes] | None:
+    checked = checked_bytes(key, "a key")
+    return None if checked is None else (checked,)
+
+
+def _follow_options(
+    start: Place | Edge, key: bytes | str | None, on_lost: OnLost, idle_timeout: float | None
+) -> ScanOptions:
+    return ScanOptions(
+        start, on_lost=on_lost, follow=True, idle_timeout=idle_timeout, keys=_keys(key)
+    )
 
 
 def _checked_headers(headers: GivenHeaders) -> Headers:

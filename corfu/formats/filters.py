@@ -13,6 +13,7 @@ from typing import NamedTuple
 from corfu.errors import WireError
 from corfu.formats.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, head_of, headers_of, records_at
 from corfu.formats.labels import SLOTS, only_stream_of, summary_of
+from corfu.formats.record_keys import key_hash
 from corfu.formats.value import Value
 from corfu.types import StreamId
 
@@ -28,12 +29,16 @@ class Filter(NamedTuple):
     `slots` has one bit for each 16 adjacent slots. If `whole` is set, only entries of those streams
     are needed in full, and the head is enough for others. With `lists_open`, a scan may
     yield an `OpenOffset` and continue, instead of waiting for the writer.
+
+    `keys` has the `key_hash` of each wanted key, and is empty if any record is wanted. Only indexes
+    use it: the methods here ignore it, and the reader compares the keys themselves.
     """
 
     streams: frozenset[StreamId]
     slots: int = ALL_SLOTS
     whole: frozenset[StreamId] | None = None
     lists_open: bool = False
+    keys: frozenset[int] = frozenset()
 
     def overlaps(self, other: Filter) -> bool:
         """Return True if a record could match both filters."""
@@ -79,6 +84,16 @@ def open_streams(value: Value) -> frozenset[StreamId]:
 
 _ANYTHING = Filter(frozenset())
 _NOTHING = Filter(frozenset(), 0)
+
+
+def key_filter(
+    streams: Iterable[StreamId], keys: Iterable[bytes] | None, slots: int = ALL_SLOTS
+) -> Filter:
+    """Return the filter for some keys (None: all records) of some streams.
+
+    The keys do not narrow the slots, because a gateway's producer may choose any slot for a key.
+    """
+    return Filter(frozenset(streams), slots, keys=frozenset(map(key_hash, keys or ())))
 
 
 def slot_bits(slots: Iterable[int]) -> int:

@@ -22,7 +22,7 @@ from corfu.errors import (
     UnavailableError,
     UnwrittenError,
 )
-from corfu.formats.filters import ALL_SLOTS, Filter, slot_bits
+from corfu.formats.filters import ALL_SLOTS, Filter, key_filter, slot_bits
 from corfu.formats.large import is_main
 from corfu.formats.value import Value
 from corfu.log_context import LogContext
@@ -46,6 +46,7 @@ from corfu.scans.columns import ColumnSelector
 from corfu.scans.direct import DirectDelivery
 from corfu.scans.iterators import ResumableIterator, resumable
 from corfu.scans.large_reader import join, with_joined
+from corfu.scans.last_record import LastRecordQuery, LastRecordSearch
 from corfu.scans.seek import ReadRange, seek_time
 from corfu.scans.whole_log import BatchBuilder, check_not_raw
 from corfu.stream_records import RecordSelector, StreamBatch, StreamRecord
@@ -77,6 +78,8 @@ class ScanOptions(NamedTuple):
     idle_timeout: float | None = None
     accepts_starts: bool = False
     """Whether the scan skips what its streams have deleted, as one from EARLIEST always does."""
+    keys: Collection[bytes] | None = None
+    """The wanted record keys of a scan of streams, or None for all records."""
 
     @property
     def rules(self) -> ScanRules:
@@ -152,6 +155,7 @@ class Scanner:
             options.start,
             options.end,
             follow=options.follow,
+            keys=options.keys,
             on_lost=options.on_lost,
             timeout=options.timeout,
             rules=options.rules,
@@ -171,19 +175,20 @@ class Scanner:
         *,
         follow: bool,
         slots: Collection[int] | None = None,
+        keys: Collection[bytes] | None = None,
         mapping: SlotMapping | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
         rules: ScanRules | None = None,
         deliver: _Deliver | None = None,
     ) -> AsyncGenerator[StreamBatch, None]:
-        """Scan or follow streams, or some of their slots. Each batch reports its progress."""
+        """Scan or follow streams, or some of their slots or keys. Each batch reports progress."""
         timeout_s = self.log.timeout_seconds(timeout)
         begin, stop = await self._offsets_to_read(start, end, timeout_s, follow=follow)
         wanted = dict(zip(await self.ids_of(names, timeout_s, waits=follow), names, strict=True))
         batches = self.select_streams(
             wanted, begin, stop, start, end, slots=slots, mapping=mapping, on_lost=on_lost,
-            timeout_s=timeout_s, rules=rules, deliver=deliver,
+            timeout_s=timeout_s, rules=rules, deliver=deliver, keys=keys,
         )  # fmt: skip
         async with aclosing(batches):
             async for batch in batches:
@@ -198,6 +203,7 @@ class Scanner:
         end: Place | Edge | None = OFFSET_MAX,
         *,
         slots: Collection[int] | None = None,
+        keys: Collection[bytes] | None = None,
         mapping: SlotMapping | None = None,
         on_lost: OnLost = "raise",
         timeout_s: float | None = None,
@@ -216,13 +222,14 @@ class Scanner:
         mapping = self._mapping_for(names) if mapping is None else mapping
         # Units see only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
-        only = Filter(frozenset(wanted), slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
+        only = key_filter(wanted, keys, slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
         rules = rules or ScanOptions(start, end).rules
         # A stream can get a shape at any time, and a member must not depend on hearing of it.
         may_be_shaped = slots is not None or self._backend.has_shape(names)
         selector = RecordSelector(
-            wanted, slots, start, end, self._backend.codec, mapping, may_be_shaped=may_be_shaped
-        )
+            wanted, slots, start, end, self._backend.codec, mapping,
+            may_be_shaped=may_be_shaped, keys=keys,
+        )  # fmt: skip
         if deliver is not None:
             rules = rules._replace(deliver=partial(deliver, selector))
         values = self.joined_scan(begin, stop, timeout_s, only, rules)
@@ -253,6 +260,52 @@ class Scanner:
         """Return the ids of existing streams. With `waits`, retry while the cluster is down."""
         find = partial(self._backend.stream_ids, names, create=False)
         return await self.log.ask_until_available(find, timeout_s, waits=waits)
+
+    # The last record of a stream or a key.
+
+    async def last(
+        self, name: str, key: bytes | None, on_lost: OnLost, deadline: float
+    ) -> StreamRecord | None:
+        """See `Stream.last`."""
+        check_on_lost(on_lost)
+        backend, record = self._backend, None
+        begin, stop = await backend.edges(deadline)
+        (stream,) = await backend.stream_ids((name,), deadline, create=False)
+        while True:
+            try:
+                found = await self.last_record(stream, name, key, begin, stop, deadline, on_lost)
+            except TrimmedError:
+                # The trim may have followed a new record, so None is not yet a valid result.
+                record = None
+            else:
+                record = found or record
+                if (begin if found is None else found.position.offset) >= backend.archived_until:
+                    return record
+            # Rule `history-is-no-snapshot`: a record beyond `stop` may have replaced the last one.
+            begin, stop = stop, (await backend.edges(deadline)).tail
+
+    async def last_record(
+        self,
+        stream: StreamId,
+        name: str,
+        key: bytes | None,
+        begin: Offset,
+        stop: Offset,
+        deadline: float,
+        on_lost: OnLost = "raise",
+    ) -> StreamRecord | None:
+        """Return a key's (None: the stream's) last record at the granted offsets `[begin, stop)`.
+
+        It skips what the stream's policy has deleted. If the result's offset, or else `begin`, is
+        below `Backend.archived_until` afterwards, compaction may have removed the true result in
+        favour of a record beyond `stop` (rule `history-is-no-snapshot`).
+
+        Raises:
+            TrimmedError: The range begins below the log's trim mark, and has no record above it.
+            LostError: An offset after the last readable record is lost.
+        """
+        query = LastRecordQuery(stream, name, key, on_lost)
+        return await LastRecordSearch(self, query, deadline).run(begin, stop)
 
     # Ranges.
 

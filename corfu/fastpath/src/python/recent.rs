@@ -75,7 +75,8 @@ impl<'py> FromPyObject<'_, 'py> for Filter {
         let ids = |set: Bound<'py, PyAny>| -> PyResult<Vec<u32>> {
             set.try_iter()?.map(|stream| stream?.extract()).collect()
         };
-        let (streams, slots, whole, lists_open): (_, u64, Option<_>, bool) = filter.extract()?;
+        let (streams, slots, whole, lists_open, _keys): (_, u64, Option<_>, bool, Py<PyAny>) =
+            filter.extract()?;
         Ok(Self { streams: ids(streams)?, slots, whole: whole.map(ids).transpose()?, lists_open })
     }
 }

@@ -1,0 +1,134 @@
+"""The search for the last record of a stream or a key.
+
+The search scans ranges of offsets, from the highest range to the lowest. An index only chooses
+where each range begins, so a wrong or missing hint costs time, but cannot change the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import NamedTuple, Protocol
+
+from corfu.backend import ScanRules, TombstoneCheck
+from corfu.errors import (
+    ConflictError,
+    CorfuError,
+    LostError,
+    MissedTombstoneError,
+    MissingCodecError,
+    TrimmedError,
+    UnavailableError,
+)
+from corfu.formats.filters import Filter, key_filter
+from corfu.formats.value import Value
+from corfu.log_context import LogContext
+from corfu.places import OnLost
+from corfu.stream_records import RecordSelector, StreamRecord
+from corfu.types import Offset, State, StreamId
+
+_UNHINTED_OFFSETS_MIN = 16
+"""Size of the first range if there is no hint. Each further range is twice as large."""
+
+_RULES = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
+
+
+class ValueSource(Protocol):
+    """The part of `Scanner` that the search uses."""
+
+    log: LogContext
+
+    def joined_scan(
+        self, begin: Offset, stop: Offset, timeout_s: float, only: Filter, rules: ScanRules
+    ) -> AsyncGenerator[list[Value], None]:
+        """Yield the values of a range."""
+        ...
+
+    def require_data(self, value: Value) -> None:
+        """Raise the error for a value whose records cannot be read."""
+        ...
+
+
+class LastRecordQuery(NamedTuple):
+    """The record to find. A `key` of None matches every record of the stream."""
+
+    stream: StreamId
+    name: str
+    key: bytes | None
+    on_lost: OnLost
+
+
+class LastRecordSearch:
+    """One search, which ends at a deadline."""
+
+    def __init__(self, source: ValueSource, query: LastRecordQuery, deadline: float) -> None:
+        self._source = source
+        self._log = source.log
+        self._query = query
+        self._deadline = deadline
+        self._keys = None if query.key is None else (query.key,)
+        self._only = key_filter((query.stream,), self._keys)
+
+    async def run(self, begin: Offset, stop: Offset) -> StreamRecord | None:
+        """Return the last record in `[begin, stop)`. See `Scanner.last_record`."""
+        backend, width = self._log.backend, 1
+        while begin < stop:
+            hint = await backend.find_last(self._only, begin, stop, self._deadline)
+            if hint is None:
+                hint, width = stop, max(width, _UNHINTED_OFFSETS_MIN)
+            start = Offset(max(begin, min(hint, stop - width)))
+            try:
+                result = await self._scan(start, stop)
+            except (MissedTombstoneError, TrimmedError):
+                # The stream's policy has deleted records of this range during the scan.
+                continue
+            if isinstance(result, CorfuError):
+                raise result
+            if result is not None:
+                return result
+            stop, width = start, 2 * width
+        return None
+
+    async def _scan(self, start: Offset, stop: Offset) -> StreamRecord | CorfuError | None:
+        result = None
+        lists = self._source.joined_scan(start, stop, self._time_left(), self._only, _RULES)
+        async with aclosing(lists):
+            async for values in lists:
+                result = self._last_of(values) or result
+                if values and values[-1].offset + 1 < stop:
+                    self._time_left()
+        return result
+
+    def _time_left(self) -> float:
+        """Return the seconds until the deadline. Raises UnavailableError if it has passed."""
+        self._log.check()
+        if (left := self._deadline - self._log.now()) <= 0:
+            raise UnavailableError(f"the last record of {self._query.name!r} was not found in time")
+        return left
+
+    def _last_of(self, values: list[Value]) -> StreamRecord | CorfuError | None:
+        """Return the last record, or the error of an unreadable offset that follows it.
+
+        The error is not raised yet, because a later record makes it irrelevant.
+        """
+        skipped = (State.JUNK, State.LOST) if self._query.on_lost == "skip" else (State.JUNK,)
+        try:
+            for value in reversed(values):
+                if value.state is State.DATA:
+                    if value.headers and (record := self._last_in(value)) is not None:
+                        return record
+                elif value.state not in skipped:
+                    self._source.require_data(value)
+        except (ConflictError, LostError, MissingCodecError, TrimmedError) as error:
+            return error
+        return None
+
+    def _last_in(self, value: Value) -> StreamRecord | None:
+        log, names = self._log, {self._query.stream: self._query.name}
+        selector = RecordSelector(names, None, 0, None, log.backend.codec, keys=self._keys)
+        record, is_done = None, False
+        while not is_done:
+            is_done = selector.take(value)
+            if parts := selector.batch(log.reads, log.now()).parts:
+                record = parts[-1][len(parts[-1]) - 1]
+        return record
