@@ -38,6 +38,18 @@ class Edges(NamedTuple):
     tail: Offset
 
 
+class Suffix(NamedTuple):
+    """The result of a backward search, which covers the offsets from `start` to the range's end.
+
+    Below `unread_from`, nothing matches except `value`, which is the entry at `start`. The offsets
+    from `unread_from` on need a scan, for example because one of them is a hole.
+    """
+
+    start: Offset
+    unread_from: Offset
+    value: Value | None = None
+
+
 class GroupCursors(NamedTuple):
     """A consumer group's streams, the cursor of each range of hash slots, and its members."""
 
@@ -300,10 +312,20 @@ class Backend(abc.ABC):
         (values,) = [each async for each in self.scan(offset, Offset(offset + 1), left)]
         return values[0]
 
+    def prepare_reads(self) -> None:
+        """Start the requests that precede a first filtered read, and do not wait for them."""
+        return
+
+    async def read_last(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> Suffix | None:
+        """Search granted offsets above `archived_until` backwards; None if that needs a scan."""
+        return None
+
     async def find_last(
         self, only: Filter, start: Offset, end: Offset, deadline: float
     ) -> Offset | None:
-        """Return the highest offset in `[start, end)` that may match, or `start` if none may.
+        """Return the highest offset of an archived range that may match, or else `start`.
 
         This is only a hint, which the caller verifies with a scan. None means that there is none.
         """

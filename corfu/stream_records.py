@@ -45,6 +45,9 @@ _ALL_SLOTS = b"\1" * SLOTS
 _EXPANDED_BYTES_PER_BATCH = 4 << 20
 """After expanding this many bytes of Kafka batches, deliver their records before expanding more."""
 
+_SEARCHED_KEYS_MAX = 8
+"""With more keys, decoding a Kafka batch is faster than searching it for each of them."""
+
 _LAZY_RECORDS_MIN = 32
 """Fewer records of an entry are created at once, and share a list with those of other entries."""
 
@@ -232,10 +235,13 @@ class RecordSelector:
                 self._next, self._next_index = offset, first
                 if self._expanded_bytes >= _EXPANDED_BYTES_PER_BATCH:
                     return False
-                found, size = _expand_records(
-                    value, batch, indexes, self._names[label.stream], label, by_key=self._by_key
+                expanded = expand_counted(value, batch, len(indexes))
+                self._expanded_bytes += len(expanded.data)
+                if not _may_have_key(expanded, self._keys):
+                    continue
+                found = _batch_records(
+                    value, expanded, indexes, self._names[label.stream], label, by_key=self._by_key
                 )
-                self._expanded_bytes += size
                 if self._slots != _ALL_SLOTS:
                     found = [each for each in found if self._slots[each.slot]]
                 self._keep(value, found)
@@ -327,7 +333,8 @@ def record_in_batch(value: Value, index: int) -> StreamRecord | None:
         labels = batch_labels(value.headers)
         for batch, label, indexes in batches_in(value, labels) if labels else ():
             if index in indexes:
-                found, _ = _expand_records(value, batch, indexes, "", label, by_key=True)
+                expanded = expand_counted(value, batch, len(indexes))
+                found = _batch_records(value, expanded, indexes, "", label, by_key=True)
                 return found[index - indexes.start]
     except WireError as error:
         raise ConflictError(f"offset {value.offset} holds unreadable labels: {error}") from error
@@ -357,20 +364,34 @@ def expand_counted(value: Value, batch: bytes, count: int) -> ExpandedBatch:
 def expand_fields(value: Value, batch: bytes, count: int) -> tuple[Fields, int]:
     """Return the fields of a Kafka batch's `count` records, and its size after decompression."""
     expanded = expand_counted(value, batch, count)
+    return _checked_fields(value, expanded), len(expanded.data)
+
+
+def _checked_fields(value: Value, expanded: ExpandedBatch) -> Fields:
     try:
-        return fields_of(expanded), len(expanded.data)
+        return fields_of(expanded)
     except WireError as error:
         raise ConflictError(f"offset {value.offset} holds {error}") from error
 
 
-def _expand_records(
-    value: Value, batch: bytes, indexes: range, stream: str, label: BatchLabel, *, by_key: bool
-) -> tuple[list[StreamRecord], int]:
-    """Return the records of a Kafka batch, and its size after decompression."""
-    (keys, data, headers, times_ms), size = expand_fields(value, batch, len(indexes))
+def _may_have_key(batch: ExpandedBatch, keys: Collection[bytes] | None) -> bool:
+    """Search a Kafka batch for the bytes of the keys, which is much faster than decoding it."""
+    return keys is None or len(keys) > _SEARCHED_KEYS_MAX or any(key in batch.data for key in keys)
+
+
+def _batch_records(
+    value: Value,
+    batch: ExpandedBatch,
+    indexes: range,
+    stream: str,
+    label: BatchLabel,
+    *,
+    by_key: bool,
+) -> list[StreamRecord]:
+    keys, data, headers, times_ms = _checked_fields(value, batch)
     # In Kafka, -1 means no timestamp. Producers may also send out-of-range values.
     appended, end_ms = value.timestamp_us / 1e6, TIME_RANGE_US.stop // 1000
     times = [ms / 1e3 if 0 <= ms < end_ms else appended for ms in times_ms]
     slots = key_slots(keys, repeat(keyless_slot(label))) if by_key else repeat(label.slot)
     fields = (_positions(value.offset, indexes), data, keys, headers, times, slots)
-    return list(map(StreamRecord, repeat(stream), *fields)), size
+    return list(map(StreamRecord, repeat(stream), *fields))

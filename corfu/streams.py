@@ -304,7 +304,7 @@ class Stream:
         With `key`, it yields only that key's records, including tombstones, and finds them through
         an index. A str is encoded as UTF-8. An empty key does not match records without a key.
         """
-        options = ScanOptions(start, end, on_lost, timeout, keys=_keys(key))
+        options = ScanOptions(start, end, on_lost, timeout, keys=checked_keys(key))
         return self._log.scanner.stream_records([self._name], options)
 
     def scan_batches(
@@ -317,7 +317,7 @@ class Stream:
         timeout: float | None = None,
     ) -> AsyncGenerator[list[StreamRecord], None]:
         """Like `scan`, but yield lists of records as they arrive."""
-        options = ScanOptions(start, end, on_lost, timeout, keys=_keys(key))
+        options = ScanOptions(start, end, on_lost, timeout, keys=checked_keys(key))
         return self._log.scanner.stream_batches([self._name], options)
 
     def follow(
@@ -349,22 +349,24 @@ class Stream:
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> AsyncGenerator[RecordBatch, None]:
         """Like `scan`, but yield Arrow record batches. See `Log.scan_arrow`."""
-        options = ScanOptions(start, end, on_lost, timeout)
+        options = ScanOptions(start, end, on_lost, timeout, keys=checked_keys(key))
         return self._log.scanner.arrow_batches([self._name], options)
 
     def follow_arrow(
         self,
         start: Place | Edge = LATEST,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         idle_timeout: float | None = None,
     ) -> AsyncGenerator[RecordBatch, None]:
         """Like `follow`, but yield Arrow record batches. See `Log.follow_arrow`."""
-        options = ScanOptions(start, on_lost=on_lost, follow=True, idle_timeout=idle_timeout)
+        options = _follow_options(start, key, on_lost, idle_timeout)
         return self._log.scanner.arrow_batches([self._name], options)
 
     async def to_arrow(
@@ -372,11 +374,14 @@ class Stream:
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> Table:
         """Return this stream's records as one Arrow table. See `Log.to_arrow`."""
-        return await table_of(self.scan_arrow(start, end, on_lost=on_lost, timeout=timeout))
+        return await table_of(
+            self.scan_arrow(start, end, key=key, on_lost=on_lost, timeout=timeout)
+        )
 
 
 # Argument validation.
@@ -393,7 +398,8 @@ def checked_bytes(value: bytes | str | None, what: str) -> bytes | None:
     return bytes(value)
 
 
-def _keys(key: bytes | str | None) -> tuple[bytes] | None:
+def checked_keys(key: bytes | str | None) -> tuple[bytes] | None:
+    """Return `ScanOptions.keys` for the `key` argument of a read."""
     checked = checked_bytes(key, "a key")
     return None if checked is None else (checked,)
 
@@ -402,7 +408,7 @@ def _follow_options(
     start: Place | Edge, key: bytes | str | None, on_lost: OnLost, idle_timeout: float | None
 ) -> ScanOptions:
     return ScanOptions(
-        start, on_lost=on_lost, follow=True, idle_timeout=idle_timeout, keys=_keys(key)
+        start, on_lost=on_lost, follow=True, idle_timeout=idle_timeout, keys=checked_keys(key)
     )
 
 

@@ -11,7 +11,16 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from corfu.backend import STRICT, Backend, Deletions, Edges, GroupCursors, QueueRules, ScanRules
+from corfu.backend import (
+    STRICT,
+    Backend,
+    Deletions,
+    Edges,
+    GroupCursors,
+    QueueRules,
+    ScanRules,
+    Suffix,
+)
 from corfu.client import backlog_queries, stream_policies
 from corfu.client.appends.append import Appender
 from corfu.client.appends.packing import AnyRecord, Submitted
@@ -29,6 +38,7 @@ from corfu.client.reads.filtered import FilteredReader
 from corfu.client.reads.follow import follow
 from corfu.client.reads.internal_streams import InternalEntryFilter
 from corfu.client.reads.interrupts import FollowerInterrupter
+from corfu.client.reads.last_match import read_last
 from corfu.client.reads.read import Reader
 from corfu.client.reads.tail_estimate import estimate_tail
 from corfu.client.row_locks import RowLockClient
@@ -37,7 +47,6 @@ from corfu.errors import (
     AccessError,
     TrimHeldError,
     UnavailableError,
-    UnknownStreamError,
     UsageError,
 )
 from corfu.formats.conditions import Condition
@@ -72,7 +81,7 @@ from corfu.messages import (
 )
 from corfu.stats import AppendStats
 from corfu.trim_holds import HELD_BACK
-from corfu.types import Offset, Position, State, StreamId
+from corfu.types import Offset, Position, Range, State, StreamId
 
 T = TypeVar("T")
 
@@ -198,13 +207,13 @@ class ClusterBackend(Backend):
 
     async def find_guarded(self, name: str, deadline: float) -> GuardedInfo | None:
         """See `Backend`."""
-        if name not in self.guarded and ":" in name:
+        is_internal = ":" in name
+        if name not in (self.guarded if is_internal else self.directory.known):
             await self._run(self.guarded_directory.find((name,), deadline))
-        elif name not in self.guarded:
-            with suppress(UnknownStreamError):
-                await self.stream_ids((name,), deadline, create=False)
-                if name not in self.guarded:
-                    raise UsageError(not_guarded_refusal(name))
+        if name not in self.guarded and not is_internal:
+            stream = await self._run(self.directory.find_stream(name, deadline))
+            if stream is not None and name not in self.guarded:
+                raise UsageError(not_guarded_refusal(name))
         return self.guarded.get(name)
 
     async def refresh_guarded(self, names: Sequence[str], deadline: float) -> None:
@@ -318,6 +327,16 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         from_units = partial(self.reader.read_offset, deadline=deadline)
         return await self._run(self._tiers.read(offset, from_units, deadline))
+
+    def prepare_reads(self) -> None:
+        """See `Backend`."""
+        self._filtered.prefetch_features()
+
+    async def read_last(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> Suffix | None:
+        """See `Backend`."""
+        return await self._run(read_last(self._filtered, only, Range(start, end), deadline))
 
     async def read_stored(self, offset: Offset, deadline: float) -> Value:
         """See `Backend`."""

@@ -429,7 +429,8 @@ class DirectoryClient:
             plain = tuple(name for name in names if name not in self.guarded)
             if len(plain) == len(names):
                 raise
-            await self._find(plain, deadline, doing, create=False)
+            if plain:
+                await self._find(plain, deadline, doing, create=False)
             return
         await self._learn(reply.streams, deadline)
         if create:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -22,12 +23,16 @@ from corfu.messages import (
     is_droppable,
     not_guarded_refusal,
 )
+from corfu.runtime.event_loop import retrieve_error, wait_until_done
 from corfu.types import Offset, StreamId
 
 from .directory import DirectoryClient, VersionSurvey, replica_names
 
 if TYPE_CHECKING:
     from .cluster import Cluster
+
+_VERSION_CHECK_AFTER_S = 0.05
+"""Time without a reply to the first lookup after which the leader is asked for its version."""
 
 
 class GuardedDirectory:
@@ -63,15 +68,28 @@ class GuardedDirectory:
 
     async def refresh(self, names: Sequence[str], deadline: float) -> None:
         """Like `find`, but also ask for cached names, and forget the tables that were dropped."""
-        if names and await self._leader_supports(deadline):
-            for at in range(0, len(names), NAMES_PER_MESSAGE_MAX):
-                part = tuple(names[at : at + NAMES_PER_MESSAGE_MAX])
-                cached = list(filter(None, map(self._directory.guarded.get, part)))
-                message = FindGuarded(self._cluster.endpoint.new_request(), part)
-                found = set((await self._ask(message, deadline, f"find {part[0]!r}")).streams)
-                for each in cached:
-                    if is_droppable(each) and each not in found:
-                        self._directory.forget_table(each)
+        if not names or self._directory.guarded:
+            await self._refresh(names, deadline)
+            return
+        # An old leader does not reply. Asking for its version first would cost a round trip.
+        lookup = asyncio.ensure_future(self._refresh(names, deadline))
+        lookup.add_done_callback(retrieve_error)
+        try:
+            is_done = await wait_until_done(lookup, _VERSION_CHECK_AFTER_S)
+            if is_done or await self._leader_supports(deadline):
+                await lookup
+        finally:
+            lookup.cancel()
+
+    async def _refresh(self, names: Sequence[str], deadline: float) -> None:
+        for at in range(0, len(names), NAMES_PER_MESSAGE_MAX):
+            part = tuple(names[at : at + NAMES_PER_MESSAGE_MAX])
+            cached = list(filter(None, map(self._directory.guarded.get, part)))
+            message = FindGuarded(self._cluster.endpoint.new_request(), part)
+            found = set((await self._ask(message, deadline, f"find {part[0]!r}")).streams)
+            for each in cached:
+                if is_droppable(each) and each not in found:
+                    self._directory.forget_table(each)
 
     async def drop(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
         """See `Backend.drop_table`."""

@@ -7,7 +7,7 @@ object for a record. `corfu.scans.arrow` wraps the buffers in record batches.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, repeat
 from typing import NamedTuple
 
@@ -79,7 +79,9 @@ class ColumnBuilder:
         data_bytes: The total size of the records' data.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, keys: Sequence[bytes] | None = None) -> None:
+        """With `keys`, only the records that have one of them are added."""
+        self._keys = keys
         self._rows: list[_Row] = []
         self.size = self.data_bytes = 0
 
@@ -138,7 +140,7 @@ class ColumnBuilder:
     def _add(self, span: EntrySpan, rows: Iterable[_Fields]) -> None:
         offset, append_us, first, end = span
         for index, stream, key, headers, time_us, data in rows:
-            if first <= index < end:
+            if first <= index < end and (self._keys is None or key in self._keys):
                 self._rows.append((offset, append_us, index, stream, key, headers, time_us, data))
                 self.data_bytes += len(data or b"")
                 self.size += _ROW_BYTES + len(key or b"") + len(data or b"")
@@ -197,15 +199,15 @@ class ColumnSelector:
         start: Place | Edge,
         end: Place | Edge | None,
         codec: EntryCodec,
+        keys: Collection[bytes] | None = None,
     ) -> None:
-        """Select the records of these streams (None: of the whole log) in `[start, end)`."""
+        """Select the records of these streams and keys (None: all) in `[start, end)`."""
         self._streams = streams
         self._start = start if isinstance(start, Position) else Position(Offset(0), 0)
         self._end = end if isinstance(end, Position) else Position(OFFSET_MAX, 0)
         self._codec = codec
-        self.builder: ColumnBuilder = (
-            ColumnBuilder() if codec.native is None else codec.native.ColumnBuilder()
-        )
+        builder = ColumnBuilder if codec.native is None else codec.native.ColumnBuilder
+        self.builder: ColumnBuilder = builder(None if keys is None else tuple(keys))
         self.entries = 0
         self._sparse: list[tuple[range, Sequence[int]]] = []
         """The builder's rows that come from sparse entries, each with `Value.indexes`."""

@@ -1,7 +1,8 @@
 """The search for the last record of a stream or a key.
 
-The search scans ranges of offsets, from the highest range to the lowest. An index only chooses
-where each range begins, so a wrong or missing hint costs time, but cannot change the result.
+The search examines ranges of offsets, from the highest range to the lowest. Usually an index
+supplies the entry at once. Holes, loss, the archive and old servers are left to a forward scan of
+the range. The least size of a range doubles each time, which bounds the cost of false positives.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import NamedTuple, Protocol
 
-from corfu.backend import ScanRules, TombstoneCheck
+from corfu.backend import Backend, ScanRules, Suffix, TombstoneCheck
 from corfu.errors import (
     ConflictError,
     CorfuError,
@@ -21,14 +22,15 @@ from corfu.errors import (
     UnavailableError,
 )
 from corfu.formats.filters import Filter, key_filter
+from corfu.formats.large import is_main
 from corfu.formats.value import Value
 from corfu.log_context import LogContext
 from corfu.places import OnLost
 from corfu.stream_records import RecordSelector, StreamRecord
 from corfu.types import Offset, State, StreamId
 
-_UNHINTED_OFFSETS_MIN = 16
-"""Size of the first range if there is no hint. Each further range is twice as large."""
+_UNINDEXED_OFFSETS_MIN = 16
+"""Least size of a range for which no index is available."""
 
 _RULES = ScanRules(accepts_starts=True, tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
 
@@ -58,6 +60,16 @@ class LastRecordQuery(NamedTuple):
     on_lost: OnLost
 
 
+async def find_suffix(
+    backend: Backend, only: Filter, begin: Offset, stop: Offset, deadline: float
+) -> Suffix | None:
+    """Ask the index of the units, or else that of the archive, for the last match of a range."""
+    if stop > backend.archived_until:
+        return await backend.read_last(only, max(begin, backend.archived_until), stop, deadline)
+    hint = await backend.find_last(only, begin, stop, deadline)
+    return None if hint is None else Suffix(hint, hint)
+
+
 class LastRecordSearch:
     """One search, which ends at a deadline."""
 
@@ -73,12 +85,13 @@ class LastRecordSearch:
         """Return the last record in `[begin, stop)`. See `Scanner.last_record`."""
         backend, width = self._log.backend, 1
         while begin < stop:
-            hint = await backend.find_last(self._only, begin, stop, self._deadline)
-            if hint is None:
-                hint, width = stop, max(width, _UNHINTED_OFFSETS_MIN)
-            start = Offset(max(begin, min(hint, stop - width)))
+            self._time_left()
+            suffix = await find_suffix(backend, self._only, begin, stop, self._deadline)
+            if suffix is None:
+                suffix, width = Suffix(stop, stop), max(width, _UNINDEXED_OFFSETS_MIN)
+            start = Offset(max(begin, min(suffix.start, stop - width)))
             try:
-                result = await self._scan(start, stop)
+                result = await self._examine(suffix, stop) or await self._scan(start, suffix.start)
             except (MissedTombstoneError, TrimmedError):
                 # The stream's policy has deleted records of this range during the scan.
                 continue
@@ -89,7 +102,15 @@ class LastRecordSearch:
             stop, width = start, 2 * width
         return None
 
+    async def _examine(self, suffix: Suffix, stop: Offset) -> StreamRecord | CorfuError | None:
+        start, unread_from, value = suffix
+        if value is not None and is_main(value.headers):
+            return await self._scan(start, stop)
+        return await self._scan(unread_from, stop) or self._last_of([value] if value else [])
+
     async def _scan(self, start: Offset, stop: Offset) -> StreamRecord | CorfuError | None:
+        if start >= stop:
+            return None
         result = None
         lists = self._source.joined_scan(start, stop, self._time_left(), self._only, _RULES)
         async with aclosing(lists):

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -41,6 +42,7 @@ from corfu.places import (
     offset_of,
 )
 from corfu.read_batch import Batch
+from corfu.runtime.event_loop import retrieve_error
 from corfu.scans import arrow
 from corfu.scans.columns import ColumnSelector
 from corfu.scans.direct import DirectDelivery
@@ -184,8 +186,8 @@ class Scanner:
     ) -> AsyncGenerator[StreamBatch, None]:
         """Scan or follow streams, or some of their slots or keys. Each batch reports progress."""
         timeout_s = self.log.timeout_seconds(timeout)
-        begin, stop = await self._offsets_to_read(start, end, timeout_s, follow=follow)
-        wanted = dict(zip(await self.ids_of(names, timeout_s, waits=follow), names, strict=True))
+        offsets = partial(self._offsets_to_read, start, end, timeout_s, follow=follow)
+        (begin, stop), wanted = await self._with_ids(offsets, names, timeout_s, waits=follow)
         batches = self.select_streams(
             wanted, begin, stop, start, end, slots=slots, mapping=mapping, on_lost=on_lost,
             timeout_s=timeout_s, rules=rules, deliver=deliver, keys=keys,
@@ -261,6 +263,24 @@ class Scanner:
         find = partial(self._backend.stream_ids, names, create=False)
         return await self.log.ask_until_available(find, timeout_s, waits=waits)
 
+    async def _with_ids(
+        self,
+        ask: Callable[[], Awaitable[T]],
+        names: Sequence[str],
+        timeout_s: float,
+        *,
+        waits: bool,
+    ) -> tuple[T, dict[StreamId, str]]:
+        """Return the result of `ask` and the streams by id, which share one round trip."""
+        self.log.enter()
+        lookup = asyncio.ensure_future(self.ids_of(names, timeout_s, waits=waits))
+        lookup.add_done_callback(retrieve_error)
+        self._backend.prepare_reads()
+        try:
+            return await ask(), dict(zip(await lookup, names, strict=True))
+        finally:
+            lookup.cancel()
+
     # The last record of a stream or a key.
 
     async def last(
@@ -269,8 +289,8 @@ class Scanner:
         """See `Stream.last`."""
         check_on_lost(on_lost)
         backend, record = self._backend, None
-        begin, stop = await backend.edges(deadline)
-        (stream,) = await backend.stream_ids((name,), deadline, create=False)
+        edges, left = partial(backend.edges, deadline), max(deadline - self.log.now(), 0.001)
+        (begin, stop), (stream,) = await self._with_ids(edges, (name,), left, waits=False)
         while True:
             try:
                 found = await self.last_record(stream, name, key, begin, stop, deadline, on_lost)
@@ -598,18 +618,18 @@ class Scanner:
     ) -> AsyncGenerator[RecordBatch, None]:
         start, end, follow = options.start, options.end, options.follow
         timeout_s = self.log.timeout_seconds(options.timeout)
-        begin, stop = await self._offsets_to_read(start, end, timeout_s, follow=follow)
-        wanted: dict[StreamId, str] = {}
+        offsets = partial(self._offsets_to_read, start, end, timeout_s, follow=follow)
         if names is not None:
-            ids = await self.ids_of(names, timeout_s, waits=follow)
-            wanted = dict(zip(ids, names, strict=True))
+            (begin, stop), wanted = await self._with_ids(offsets, names, timeout_s, waits=follow)
+        else:
+            (begin, stop), wanted = await offsets(), {}
         if stop is not None and begin >= stop:
             return
-        only = None if names is None else Filter(frozenset(wanted))
+        only = None if names is None else key_filter(wanted, options.keys)
         values = self.joined_scan(begin, stop, timeout_s, only, options.rules)
         batches = arrow.record_batches(
             self._data_values(values, start, options.on_lost),
-            ColumnSelector(wanted or None, start, end, self._backend.codec),
+            ColumnSelector(wanted or None, start, end, self._backend.codec, options.keys),
             wanted,
             lambda: self.log.ask_until_available(
                 self._backend.list_streams, timeout_s, waits=follow

@@ -10,6 +10,7 @@ from corfu.client.directory import checked_streams
 from corfu.log import Log
 from corfu.places import Edge, OnLost, Place, check_on_lost, checked_place
 from corfu.scans.arrow import load_pyarrow, schema
+from corfu.scans.scanner import ScanOptions
 from corfu.sync.iterators import blocking
 from corfu.sync.thread import LogThread
 from corfu.types import Position
@@ -40,6 +41,7 @@ class ArrowScan:
         streams: Iterable[str] | None,
         on_lost: OnLost,
         timeout: float | None,
+        keys: tuple[bytes] | None = None,
     ) -> None:
         """Check the arguments and fix the end. A library would report errors only as text."""
         self.schema: Schema = schema()
@@ -49,9 +51,8 @@ class ArrowScan:
         timeout_s = log.internals.timeout_seconds(timeout)
         self.end: Place = thread.call(_fixed_end(log, start, end, names, timeout_s))
         self._thread = thread
-        self._scan = partial(
-            log.scan_arrow, start, self.end, streams=names, on_lost=on_lost, timeout=timeout
-        )
+        options = ScanOptions(start, self.end, on_lost, timeout, keys=keys)
+        self._scan = partial(log.internals.scanner.arrow_batches, names, options)
 
     def __repr__(self) -> str:
         return f"<ArrowScan up to {self.end}>"

@@ -23,7 +23,7 @@ from corfu.policy_arguments import Duration
 from corfu.read_batch import Batch
 from corfu.runtime.program import print_error
 from corfu.scans.arrow import load_pyarrow
-from corfu.streams import GivenHeaders, Stream, StreamRecord
+from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_keys
 from corfu.sync.arrow import ArrowScan
 from corfu.sync.futures import SubmittedBatch
 from corfu.sync.iterators import blocking
@@ -660,52 +660,68 @@ class SyncStream:
         """See `Stream.read`."""
         return self._log._thread.call(self._stream.read(position, timeout=timeout))
 
+    def last(
+        self,
+        *,
+        key: bytes | str | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> StreamRecord | None:
+        """See `Stream.last`."""
+        return self._log._thread.call(self._stream.last(key=key, on_lost=on_lost, timeout=timeout))
+
     def scan(
         self,
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> Generator[StreamRecord, None, None]:
         """See `Stream.scan`."""
-        return self._log.scan(start, end, streams=[self.name], on_lost=on_lost, timeout=timeout)
+        return self._log._iterate(
+            self._stream.scan, start, end, key=key, on_lost=on_lost, timeout=timeout
+        )
 
     def scan_batches(
         self,
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> Generator[list[StreamRecord], None, None]:
         """See `Stream.scan_batches`."""
-        return self._log.scan_batches(
-            start, end, streams=[self.name], on_lost=on_lost, timeout=timeout
+        return self._log._iterate(
+            self._stream.scan_batches, start, end, key=key, on_lost=on_lost, timeout=timeout
         )
 
     def follow(
         self,
         start: Place | Edge = LATEST,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         idle_timeout: float | None = None,
     ) -> Generator[StreamRecord, None, None]:
         """See `Stream.follow`. LATEST is resolved at the first call of `next`."""
-        return self._log.follow(
-            start, streams=[self.name], on_lost=on_lost, idle_timeout=idle_timeout
+        return self._log._iterate(
+            self._stream.follow, start, key=key, on_lost=on_lost, idle_timeout=idle_timeout
         )
 
     def follow_batches(
         self,
         start: Place | Edge = LATEST,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         idle_timeout: float | None = None,
     ) -> Generator[list[StreamRecord], None, None]:
         """See `Stream.follow_batches`."""
-        return self._log.follow_batches(
-            start, streams=[self.name], on_lost=on_lost, idle_timeout=idle_timeout
+        return self._log._iterate(
+            self._stream.follow_batches, start, key=key, on_lost=on_lost, idle_timeout=idle_timeout
         )
 
     def scan_arrow(
@@ -713,24 +729,26 @@ class SyncStream:
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> ArrowScan:
         """See `SyncLog.scan_arrow`."""
-        return self._log.scan_arrow(
-            start, end, streams=[self.name], on_lost=on_lost, timeout=timeout
-        )
+        thread, keys = self._log._thread, checked_keys(key)
+        thread.check()
+        return ArrowScan(thread, self._log._log, start, end, [self.name], on_lost, timeout, keys)
 
     def follow_arrow(
         self,
         start: Place | Edge = LATEST,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         idle_timeout: float | None = None,
     ) -> Generator[RecordBatch, None, None]:
         """See `Stream.follow_arrow`."""
-        return self._log.follow_arrow(
-            start, streams=[self.name], on_lost=on_lost, idle_timeout=idle_timeout
+        return self._log._iterate(
+            self._stream.follow_arrow, start, key=key, on_lost=on_lost, idle_timeout=idle_timeout
         )
 
     def to_arrow(
@@ -738,11 +756,16 @@ class SyncStream:
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        key: bytes | str | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> Table:
         """See `Stream.to_arrow`."""
-        return self._log.to_arrow(start, end, streams=[self.name], on_lost=on_lost, timeout=timeout)
+        # Importing pyarrow would block the log's thread.
+        load_pyarrow()
+        return self._log._thread.call(
+            self._stream.to_arrow(start, end, key=key, on_lost=on_lost, timeout=timeout)
+        )
 
 
 class SyncGuardedStream(SyncStream):

@@ -24,7 +24,7 @@ from corfu.errors import (
     UnavailableError,
     WireError,
 )
-from corfu.formats.filters import Filter
+from corfu.formats.filters import Filter, key_filter
 from corfu.formats.labels import NO_STREAM, batch_labels
 from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value
@@ -45,6 +45,9 @@ _SEARCH_S, _TIMEOUT_S = 2.0, 5.0
 _WINDOW_COST, _WINDOW_COST_MAX = 2 << 20, 8 << 20
 """Target cost of a window, and the cost at which it is abandoned for a shorter one."""
 
+_SLOW_WINDOW_S = 0.25
+"""A stream's window that takes this long does not grow, because a server may lack its index."""
+
 _FIRST_WINDOW_OFFSETS = 32
 _LEADER_TIMEOUT_S = 1.0
 
@@ -55,17 +58,17 @@ class RecordFilter:
     def __init__(self, stream: str = "", key: str = "", text: str = "") -> None:
         """Match `key` exactly, also as hex after "0x", and find `text` in any case."""
         self.stream = stream
-        self._keys = {key.encode()} if key else set()
+        self.keys = {key.encode()} if key else set()
         if key.startswith("0x"):
             with suppress(ValueError):
-                self._keys.add(bytes.fromhex(key[2:]))
+                self.keys.add(bytes.fromhex(key[2:]))
         self._text = text.casefold()
         self._ascii = self._text.encode() if text.isascii() else None
 
     def matches(self, record: StreamRecord) -> bool:
         """Return True if a record is selected. The text may be in its value, key or headers."""
         if (self.stream and record.stream != self.stream) or (
-            self._keys and record.key not in self._keys
+            self.keys and record.key not in self.keys
         ):
             return False
         return (
@@ -149,7 +152,7 @@ class RecordSearch:
         if stream := self._only.stream:
             deadline = self._log.endpoint.now() + self._log.settings.timeout_s
             ids = await self._backend.stream_ids([stream], deadline, create=False)
-            self._unit_filter = Filter(frozenset(ids))
+            self._unit_filter = key_filter(ids, self._only.keys)
         edge = end if backwards else start
         page = RecordPage(edge, edge)
         try:
@@ -175,12 +178,13 @@ class RecordSearch:
             else:
                 high = Position(Offset(page.end.offset + offsets), 0)
                 window = RecordPage(page.end, min(end, high))
-            cost_before = self._cost
+            cost_before, began = self._cost, now()
             if not await self._read(window, count - len(page.matches), backwards=backwards):
                 offsets = max(1, offsets // 8)
                 continue
-            fitting = offsets * _WINDOW_COST // (self._cost - cost_before)
-            offsets = max(1, min(4 * offsets, fitting))
+            fitting = offsets * _WINDOW_COST // max(1, self._cost - cost_before)
+            growth = 4 if self._unit_filter is None or now() - began < _SLOW_WINDOW_S else 1
+            offsets = max(1, min(growth * offsets, fitting))
             page.start, page.end = min(page.start, window.start), max(page.end, window.end)
             page.matches = (
                 window.matches + page.matches if backwards else page.matches + window.matches
@@ -191,7 +195,8 @@ class RecordSearch:
     async def _read(self, window: RecordPage, count: int, *, backwards: bool) -> bool:
         """Fill a window, and shrink it to `count` matches. Return False if it is too costly."""
         first, last = window.start.offset, end_of(window.end)
-        self._cost += _OFFSET_COST * (last - first)
+        if self._unit_filter is None:
+            self._cost += _OFFSET_COST * (last - first)
         cost_max = self._cost + _WINDOW_COST_MAX
         found: deque[Match] = deque(maxlen=count)
         scan = self._backend.scan(first, last, _TIMEOUT_S, self._unit_filter, KEPT)
@@ -267,7 +272,8 @@ class RecordSearch:
     def _labelled_records(
         self, value: Value, names: dict[StreamId, str]
     ) -> Iterator[list[StreamRecord]]:
-        selector = RecordSelector(names, None, EARLIEST, None, self._backend.codec)
+        keys = self._only.keys or None
+        selector = RecordSelector(names, None, EARLIEST, None, self._backend.codec, keys=keys)
         is_done, counter = False, ThroughputCounter()
         while not is_done:
             is_done = selector.take(value)

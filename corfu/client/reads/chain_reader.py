@@ -29,6 +29,7 @@ from corfu.formats.token_streams import (
 )
 from corfu.formats.value import Decode, Value, data_value, stored_value
 from corfu.messages import (
+    FILTER_KEYS_MAX,
     FILTER_STREAMS_MAX,
     READ_BURST,
     READ_HEADS,
@@ -42,6 +43,7 @@ from corfu.messages import (
     NotWritten,
     Read,
     ReadFiltered,
+    ReadKeyed,
 )
 from corfu.ports import UnansweredError
 from corfu.types import JUNK_ID, Address, Offset, Range, RequestId, State, UnitId
@@ -504,9 +506,10 @@ def filtered_request(
         heads, streams = 0, frozenset()
     flags |= heads | (READ_OPEN if only.lists_open else 0)
     epoch, wait_ms = span.layout.epoch, int(wait_s * 1000)
-    return ReadFiltered(
-        request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(streams))
-    )
+    fields = request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(streams))
+    if 0 < len(only.keys) <= FILTER_KEYS_MAX:
+        return ReadKeyed(*fields, tuple(sorted(only.keys)))
+    return ReadFiltered(*fields)
 
 
 def _add_entry(found: ReadResult, entry: Entry, value_of: Callable[[Offset, bytes], Value]) -> None:

@@ -34,6 +34,7 @@ from corfu.link.long_bursts import LongBursts
 from corfu.messages import (
     FEATURE_FILTERS,
     FEATURE_HEADS,
+    FEATURE_KEYS,
     FEATURE_OPEN,
     FEATURE_PUSH,
     FILTER_STREAMS_MAX,
@@ -42,6 +43,9 @@ from corfu.messages import (
 )
 from corfu.ports import UnansweredError
 from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State, UnitId
+
+CHAINS_AHEAD_MAX = 16
+"""Number of chains from which no further segment is read along with the current one."""
 
 _FEATURES_TIMEOUT_S = 0.1
 """Timeout for a unit to report its features. Older versions do not reply."""
@@ -79,6 +83,7 @@ class FilteredReader:
         self.reader = reader
         self._spawn = spawn
         self._features: dict[UnitId, _UnitFeatures] = {}
+        self._prefetched_in = Epoch(0)
         self._bursts = LongBursts()
         self._last_density: tuple[Filter, Density] | None = None
         # `ahead_bytes` is at most half of the socket's receive buffer.
@@ -125,15 +130,18 @@ class FilteredReader:
         deadline, backoff = new_deadline(), cluster.backoff()
         last_error: Retry | None = None
         while end is None or start < end:
-            segment_scan = _SegmentScan(self, only, start, end, deliver)
+            scans = deque([_SegmentScan(self, only, start, end, deliver)])
             try:
                 try:
-                    while values := await segment_scan.next(deadline):
-                        start, last_error = segment_scan.at, None
-                        yield values
-                        deadline = new_deadline()
+                    while scans:
+                        self._read_ahead(scans, only, end)
+                        while values := await scans[0].next(deadline):
+                            start, last_error = scans[0].at, None
+                            yield values
+                            deadline = new_deadline()
+                        await _close([scans.popleft()])
                 finally:
-                    await segment_scan.close()
+                    await _close(scans)
             except TimeoutError:
                 reason = last_error or "the request is still in flight"
                 raise UnavailableError(
@@ -145,6 +153,17 @@ class FilteredReader:
                 last_error = retry
                 await self.reader.pause(retry, backoff, deadline)
 
+    def _read_ahead(self, scans: deque[_SegmentScan], only: Filter, end: Offset | None) -> None:
+        """Start the scans of the next segments, so that each does not cost a round trip."""
+        if only.whole is not None:
+            return
+        # A follow reads ahead only in the closed segments.
+        end = self.cluster.layout.open_segment.start if end is None else end
+        chains_max = min(CHAINS_AHEAD_MAX, self.cluster.settings.ahead_bytes // PART_BYTES_MAX)
+        while scans[-1].end < end and sum(each.chain_count for each in scans) < chains_max:
+            scans.append(_SegmentScan(self, only, scans[-1].end, end, None))
+            scans[-1].prefetch()
+
     def density(self, only: Filter) -> Density:
         """Return the estimate for a filter, which consecutive scans with that filter share."""
         if self._last_density is None or self._last_density[0] != only:
@@ -155,12 +174,7 @@ class FilteredReader:
         """Return the known feature flags of a chain's tail unit, querying it if necessary."""
         if not span.units:
             return 0
-        features, now = self._features.get(span.tail_unit.id), self.cluster.endpoint.now()
-        if features is None or features.epoch < span.layout.epoch:
-            features = self._features[span.tail_unit.id] = _UnitFeatures(span.layout.epoch)
-        if not features.flags & FEATURE_FILTERS and now >= features.asked_at + _FEATURES_RETRY_S:
-            features.asked_at = now
-            self._spawn(self._query_features(span, features))
+        features = self._request_features(span)
         if not features.answered.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(_FEATURES_TIMEOUT_S):
@@ -168,12 +182,36 @@ class FilteredReader:
             features.answered.set()
         return features.flags
 
+    def prefetch_features(self) -> None:
+        """Query the tail units in the background, once per epoch. That includes the handshakes."""
+        layout = self.cluster.layout
+        if self._prefetched_in < layout.epoch:
+            self._prefetched_in = layout.epoch
+            for segment in layout.segments:
+                for span in spans_of(layout, segment):
+                    if span.units:
+                        self._request_features(span)
+
+    def _request_features(self, span: ChainSpan) -> _UnitFeatures:
+        features, now = self._features.get(span.tail_unit.id), self.cluster.endpoint.now()
+        if features is None or features.epoch < span.layout.epoch:
+            features = self._features[span.tail_unit.id] = _UnitFeatures(span.layout.epoch)
+        if not features.flags & FEATURE_FILTERS and now >= features.asked_at + _FEATURES_RETRY_S:
+            features.asked_at = now
+            self._spawn(self._query_features(span, features))
+        return features
+
     async def _query_features(self, span: ChainSpan, features: _UnitFeatures) -> None:
         endpoint, budget_s = self.cluster.endpoint, self.cluster.settings.unit_budget_s
-        with suppress(UnansweredError):
-            request = GetFeatures(endpoint.new_request())
+        request = GetFeatures(endpoint.new_request())
+        try:
             reply = await endpoint.ask(span.tail_unit.address, request, budget_s)
-            features.flags = reply.features if isinstance(reply, FeaturesAre) else 0
+        except UnansweredError:
+            if not features.answered.is_set():
+                # No read has waited for this query, so the first read from the unit asks again.
+                features.asked_at = -math.inf
+            return
+        features.flags = reply.features if isinstance(reply, FeaturesAre) else 0
         features.answered.set()
 
 
@@ -208,6 +246,13 @@ def _is_running(task: asyncio.Task[None] | None) -> bool:
     return task is not None and not task.done()
 
 
+async def _close(scans: Iterable[_SegmentScan]) -> None:
+    # An event loop that shuts down has already cancelled the requests, and awaiting is not allowed
+    # then.
+    if running := [request for scan in scans for request in scan.cancel()]:
+        await asyncio.wait(running)
+
+
 class _SegmentScan:
     """Filtered scan of one segment in one layout, which merges its chains in offset order."""
 
@@ -233,8 +278,8 @@ class _SegmentScan:
         self._deliver, self._is_waiting = deliver, False
         self._delivered_until = start
         """End of the last entry that `deliver` has taken."""
-        self._end = min(edge for edge in (end, segment.end, OFFSET_MAX) if edge is not None)
-        self._granted_until = cluster.tail if self._end == OFFSET_MAX else self._end
+        self.end = min(edge for edge in (end, segment.end, OFFSET_MAX) if edge is not None)
+        self._granted_until = cluster.tail if self.end == OFFSET_MAX else self.end
         """All offsets below this are granted and must be scanned now, filling holes if needed."""
         self._chains = [
             _ChainScan(span, span.first_from(start), cluster.backoff())
@@ -268,7 +313,7 @@ class _SegmentScan:
         """
         if not self._chains:
             raise Retry(f"the layout has no chain for offset {self.at} yet")
-        while self.at < self._end:
+        while self.at < self.end:
             values = self._take()
             if self._error is None:
                 self._send_requests()
@@ -293,17 +338,26 @@ class _SegmentScan:
                     await self._changed.wait()
         return []
 
-    async def close(self) -> None:
-        """Cancel all requests in flight."""
-        # An event loop that shuts down has already cancelled them, and awaiting is not allowed
-        # then.
+    @property
+    def chain_count(self) -> int:
+        """The number of the segment's chains."""
+        return len(self._chains)
+
+    def prefetch(self) -> None:
+        """Send one small Read to each chain before `next` is called. It waits at no hole."""
+        for chain in self._chains:
+            if chain.reached < self.end:
+                read = self._read_once(chain, self.end, 0.0, is_prefetch=True)
+                chain.in_flight = self._start_task(read)
+
+    def cancel(self) -> list[asyncio.Future[Any]]:
+        """Cancel all requests in flight, and return them."""
         running: list[asyncio.Future[Any]] = [task for task in self._tasks if task.cancel()]
         for chain in self._chains:
             running += chain.pipeline.cancel() if chain.pipeline is not None else ()
             if chain.subscription is not None and chain.parked in running:
                 chain.subscription.cancel()
-        if running:
-            await asyncio.wait(running)
+        return running
 
     def reached_on(self, span: ChainSpan) -> Offset:
         """See `Subscriber`."""
@@ -360,7 +414,7 @@ class _SegmentScan:
             # The callers restart a scan after the last offset that they have seen.
             self.at = self._delivered_until
             return [Value(Offset(self.at - 1), State.DATA)]
-        reached = self._end
+        reached = self.end
         for chain in self._chains:
             reached = min(reached, chain.reached)
         if reached <= self.at:
@@ -383,7 +437,7 @@ class _SegmentScan:
         return taken
 
     def _send_requests(self) -> None:
-        follows = self._end == OFFSET_MAX
+        follows = self.end == OFFSET_MAX
         for chain in self._chains:
             if _is_running(chain.in_flight) or chain.size >= self._chain_bytes_max:
                 continue
@@ -418,7 +472,7 @@ class _SegmentScan:
         if start >= self._hole_timeout_end:
             # All offsets granted so far share one hole timeout.
             self._hole_timeout, self._hole_timeout_end = HoleTimeout(), end
-            if self._end == OFFSET_MAX:
+            if self.end == OFFSET_MAX:
                 self._start_task(self._extend_hole_timeout(chain, start))
         await self._settle_or_pass(chain, end)
 
@@ -513,12 +567,14 @@ class _SegmentScan:
         self._granted_until = max(self._granted_until, tail.tail)
         self._tail_checked_at = cluster.endpoint.now()
 
-    async def _read_once(self, chain: _ChainScan, end: Offset, wait_s: float) -> None:
+    async def _read_once(
+        self, chain: _ChainScan, end: Offset, wait_s: float, *, is_prefetch: bool = False
+    ) -> None:
         """Send one Read to a chain, and buffer the values before its first EMPTY offset."""
         span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
         bytes_max = min(chain.bytes_max, self._chain_bytes_max)
         features = chain.features = await self._filtered_reader.features(span)
-        if features & FEATURE_FILTERS and chain.pipeline is not None:
+        if features & FEATURE_FILTERS and chain.pipeline is not None and not is_prefetch:
             # Growing from a small reply in every scan would cost several round trips.
             bytes_max = min(chains.reply_limit.bytes, self._chain_bytes_max)
             found, reached = await chain.pipeline.read(asked, bytes_max, wait_s)
@@ -553,6 +609,8 @@ class _SegmentScan:
     def _filter_for_unit(self, chain: _ChainScan, start: Offset) -> Filter:
         """Return the filter for a Read from `start`, with the options that the unit supports."""
         only = self._only if chain.features & FEATURE_HEADS else self._only._replace(whole=None)
+        if only.keys and not chain.features & FEATURE_KEYS:
+            only = only._replace(keys=frozenset())
         if self._passes_here and start != chain.awaited:
             only = only._replace(lists_open=True)
         return only if chain.features & FEATURE_OPEN else only._replace(lists_open=False)
@@ -612,7 +670,7 @@ class _SegmentScan:
         return self._cluster.trim_mark if is_trimmed else Offset(0)
 
     def _mark_granted(self, granted: Offset) -> None:
-        self._granted_until = min(self._end, max(self._granted_until, Offset(granted + 1)))
+        self._granted_until = min(self.end, max(self._granted_until, Offset(granted + 1)))
 
     def _matches(self, value: Value) -> bool:
         if value.state is State.DATA:

@@ -17,7 +17,9 @@ import click
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError
+from corfu.formats.filters import key_filter
 from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
+from corfu.scans.last_record import find_suffix
 from corfu.scans.scanner import ScanOptions
 from corfu.tools.cli.clients.internal_rows import InternalRowFilter
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -69,6 +71,7 @@ class ReadOptions:
     parquet: ParquetTarget | None = None
     hides_internal: bool = False
     """Whether a read of the whole log omits the rows of internal tables."""
+    keys: tuple[bytes, ...] | None = None
 
     def scan_options(self, start: Place | Edge, end: Place | None) -> ScanOptions:
         """Return the options of the scan or follow of a range."""
@@ -80,6 +83,7 @@ class ReadOptions:
             raw=self.raw,
             follow=self.follow,
             accepts_starts=self.start is None,
+            keys=self.keys,
         )
 
 
@@ -135,7 +139,13 @@ async def _start_place(log: LogClient, options: ReadOptions) -> Place | Edge:
     if options.last is not None:
         rows = InternalRowFilter(log) if options.hides_internal else None
         return await last_place(
-            log, options.last, options.on_lost, options.streams, raw=options.raw, rows=rows
+            log,
+            options.last,
+            options.on_lost,
+            options.streams,
+            raw=options.raw,
+            rows=rows,
+            keys=options.keys,
         )
     return corfu.EARLIEST if options.start is None else options.start
 
@@ -167,13 +177,14 @@ async def last_place(
     *,
     raw: bool = False,
     rows: InternalRowFilter | None = None,
+    keys: Sequence[bytes] | None = None,
 ) -> Place | Edge:
     """Return the position of the `count`-th last record; EARLIEST if there are fewer."""
     try:
         end = await log.tail(timeout=TAIL_TIMEOUT_S)
     except UnavailableError:
         end = await log.tail(linearizable=False)
-    return await place_before(log, end, count, on_lost, streams, raw=raw, rows=rows)
+    return await place_before(log, end, count, on_lost, streams, raw=raw, rows=rows, keys=keys)
 
 
 async def place_before(
@@ -185,14 +196,17 @@ async def place_before(
     *,
     raw: bool = False,
     rows: InternalRowFilter | None = None,
+    keys: Sequence[bytes] | None = None,
 ) -> Place | Edge:
     """Return the position `count` records before `end`; EARLIEST if there are fewer."""
     place, until = end, end_of(end)
     earliest, reach = Offset(0), _BACK_OFFSETS
     while count and until > earliest:
         start = Offset(max(earliest, until - max(reach, count)))
+        if streams:
+            start = min(start, await _last_candidate(log, streams, keys, earliest, until))
         places: deque[Position] = deque(maxlen=count)
-        options = ScanOptions(start, end, on_lost, raw=raw, accepts_starts=True)
+        options = ScanOptions(start, end, on_lost, raw=raw, accepts_starts=True, keys=keys)
         try:
             async with aclosing(_scan(log, streams, options, rows)) as batches:
                 async for batch in batches:
@@ -207,6 +221,16 @@ async def place_before(
         # The records of a low-traffic stream may be far back, as may those before internal entries.
         reach *= 2 if streams or not places else 1
     return corfu.EARLIEST if count else place
+
+
+async def _last_candidate(
+    log: corfu.Log, streams: Sequence[str], keys: Sequence[bytes] | None, start: Offset, end: Offset
+) -> Offset:
+    """Return the offset down to which the indexes show no selected record, or else `end`."""
+    backend, deadline = log.internals.backend, log.internals.deadline(None)
+    only = key_filter(await backend.stream_ids(streams, deadline, create=False), keys)
+    suffix = await find_suffix(backend, only, start, end, deadline)
+    return end if suffix is None else suffix.start
 
 
 def _selected(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from corfu.tools.cli.common.arguments import (
 )
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
-from corfu.tools.cli.common.options import cluster_option, timeout_option
+from corfu.tools.cli.common.options import cluster_option, own_key_explained, timeout_option
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.completion import complete_group, complete_stream
 from corfu.types import Offset
@@ -45,6 +46,8 @@ Examples:
   corfu read --stream a --stream b   two streams, in the order of the log
   corfu read -o parquet --file F     a Parquet file for pandas, Polars or DuckDB
   corfu read --stream a --group g    the records that group g has not read yet
+  corfu read --stream orders --record-key order-7            the records of one key
+  corfu read --stream orders --record-key order-7 --last 1   its last record
 
 --from and --to take an offset (17) or a position (17.3); --to and --to-time are exclusive. Times
 are ISO 8601, in the local zone by default, or relative: -30s, -5m, -2h, -1d. They are compared with
@@ -87,6 +90,13 @@ there may be more.
     metavar="NAME",
     shell_complete=complete_group,
     help="Read as a member of this consumer group, and commit what is printed.",
+)
+@click.option(
+    "--record-key",
+    "record_keys",
+    multiple=True,
+    metavar="KEY",
+    help="Read only the records of --stream that have this key. Can be repeated.",
 )
 @click.option("--key-sep", metavar="S", help="Print the key and S before the data.")
 @range_options(PLACE, "the earliest", "the tail")
@@ -145,6 +155,7 @@ there may be more.
 def read(
     streams: tuple[str, ...],
     group: str | None,
+    record_keys: tuple[str, ...],
     key_sep: str | None,
     start: PlaceArgument | None,
     since: float | None,
@@ -165,6 +176,7 @@ def read(
     timeout: float,
 ) -> None:
     """Print records in log order, one per line."""
+    own_key_explained("to read the records of one key, use --record-key KEY")
     if follow and output == "json" and count is None:
         raise click.UsageError("-o json prints one array, which --follow never ends: use -o jsonl")
     conflicts = {
@@ -201,6 +213,7 @@ def read(
         raw,
         until,
         parquet=parquet,
+        keys=tuple(map(os.fsencode, record_keys)) or None,
         hides_internal=sys.stdout.isatty() and parquet is None and not raw,
         labelled=output in ("json", "jsonl") and template is None and not raw,
         group=None if group is None else checked_name(group, "group"),
@@ -219,6 +232,10 @@ def _check_selection(options: ReadOptions) -> None:
         raise click.UsageError("--to-time must not be earlier than --from-time")
     if sum(each is not None for each in (options.start, options.since, options.last)) > 1:
         raise click.UsageError("--from, --from-time and --last cannot be combined")
+    if options.keys and options.group is not None:
+        raise click.UsageError("--record-key cannot be combined with --group, which reads all keys")
+    if options.keys and not options.streams:
+        raise click.UsageError("--record-key needs --stream: only records of streams have keys")
     if options.raw and options.streams:
         raise click.UsageError("--raw prints the whole log, and cannot be combined with --stream")
     if options.group is not None and (

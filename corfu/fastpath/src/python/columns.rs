@@ -22,16 +22,24 @@ type Span = (i64, i64, i64, i64);
 
 /// Collects records in Arrow buffers.
 #[pyclass]
-#[derive(Default)]
 pub struct ColumnBuilder {
     columns: Columns,
+    /// The wanted record keys, or None for all records.
+    keys: Option<Vec<Vec<u8>>>,
+}
+
+impl ColumnBuilder {
+    fn wants(&self, key: Option<&[u8]>) -> bool {
+        self.keys.as_ref().is_none_or(|keys| keys.iter().any(|each| Some(&each[..]) == key))
+    }
 }
 
 #[pymethods]
 impl ColumnBuilder {
     #[new]
-    fn new() -> Self {
-        Self::default()
+    #[pyo3(signature = (keys=None))]
+    fn new(keys: Option<Vec<Vec<u8>>>) -> Self {
+        Self { columns: Columns::default(), keys }
     }
 
     fn __len__(&self) -> usize {
@@ -76,7 +84,7 @@ impl ColumnBuilder {
             if stream.replace(label.stream) != Some(label.stream) {
                 is_wanted = streams.map_or(Ok(true), |streams| streams.contains(label.stream))?;
             }
-            if !is_wanted {
+            if !is_wanted || !self.wants(label.key) {
                 continue;
             }
             let object;
@@ -113,7 +121,7 @@ impl ColumnBuilder {
             return false;
         };
         decode_records(bytes, count, first_ms, |record| {
-            if (first..end).contains(&index) {
+            if (first..end).contains(&index) && self.wants(record.key) {
                 for (name, value) in record.headers {
                     self.columns.push_header(&String::from_utf8_lossy(name), *value);
                 }

@@ -1,0 +1,117 @@
+"""The client side of `ReadLast`: asks the tail units for the last entry that passes a filter."""
+
+from __future__ import annotations
+
+import asyncio
+
+from xxhash import xxh3_64_intdigest
+
+from corfu.backend import Suffix
+from corfu.chain_span import ChainSpan, spans_of
+from corfu.client.reads.filtered import CHAINS_AHEAD_MAX, FilteredReader
+from corfu.errors import WireError
+from corfu.formats.compression import EntryCodec
+from corfu.formats.filters import Filter
+from corfu.formats.value import Value, data_value
+from corfu.layout import Layout, overlap
+from corfu.messages import (
+    FEATURE_KEYS,
+    FILTER_KEYS_MAX,
+    FILTER_STREAMS_MAX,
+    Entries,
+    Entry,
+    ReadLast,
+)
+from corfu.ports import UnansweredError
+from corfu.types import Offset, Range, State
+
+_ChainRange = tuple[ChainSpan, Range]
+
+
+async def read_last(
+    reader: FilteredReader, only: Filter, wanted: Range, deadline: float
+) -> Suffix | None:
+    """See `Backend.read_last`.
+
+    Nothing is retried here. The result ends above a chain that gives no valid reply, and the caller
+    then scans, which handles new layouts and old units, and reports errors.
+    """
+    chains = _chains_to_ask(reader.cluster.layout, wanted)
+    if not chains or len(only.streams) > FILTER_STREAMS_MAX or len(only.keys) > FILTER_KEYS_MAX:
+        return None
+    others = [asyncio.ensure_future(_ask(reader, only, *each, deadline)) for each in chains[1:]]
+    start, replies = chains[-1][1].start, []
+    try:
+        for number, (span, part) in enumerate(chains):
+            if part.end <= start:
+                break
+            reply = await (
+                others[number - 1] if number else _ask(reader, only, span, part, deadline)
+            )
+            if reply is None:
+                start = part.end
+                break
+            replies.append(reply)
+            if reply.entries and reply.entries[0].state in (State.DATA, State.TRIMMED):
+                start = max(start, reply.entries[0].offset)
+            elif reply.offset > span.first_from(part.start):
+                start = max(start, reply.offset)
+    finally:
+        for task in others:
+            task.cancel()
+    return _merged(reader.cluster.codec, replies, start, wanted.end) if start < wanted.end else None
+
+
+def _chains_to_ask(layout: Layout, wanted: Range) -> list[_ChainRange]:
+    """Return the chains of the range's last segments, newest first, with each segment's offsets."""
+    chains: list[_ChainRange] = []
+    for segment in reversed(layout.segments):
+        part = overlap(segment, wanted)
+        if part.start < part.end:
+            chains += [(span, part) for span in spans_of(layout, segment) if span.offsets(*part)]
+            # Most searches end in the open segment, so the others are not asked along with it.
+            if segment.end is None or not segment.chains or len(chains) >= CHAINS_AHEAD_MAX:
+                break
+    return chains
+
+
+async def _ask(
+    reader: FilteredReader, only: Filter, span: ChainSpan, part: Range, deadline: float
+) -> Entries | None:
+    """Return a tail unit's reply, or None if it is too old, refuses or does not answer."""
+    cluster, endpoint = reader.cluster, reader.cluster.endpoint
+    if not await reader.features(span) & FEATURE_KEYS:
+        return None
+    epoch, start = span.layout.epoch, span.first_from(part.start)
+    selection = only.slots, tuple(sorted(only.streams)), tuple(sorted(only.keys))
+    request = ReadLast(endpoint.new_request(), epoch, start, part.end, 1, 0, 0, *selection)
+    budget_s = min(cluster.settings.unit_budget_s, max(deadline - endpoint.now(), 0.001))
+    try:
+        reply = await endpoint.ask(span.tail_unit.address, request, budget_s)
+    except UnansweredError:
+        return None
+    if isinstance(reply, Entries) and reply.epoch == epoch:
+        return reply if start <= reply.offset < reply.end == part.end else None
+    return None
+
+
+def _merged(codec: EntryCodec, replies: list[Entries], start: Offset, end: Offset) -> Suffix:
+    """Combine replies that together cover `[start, end)`."""
+    value, unread_from = None, end
+    for reply in replies:
+        for entry in reply.entries:
+            if entry.offset == start and (value := _intact_value(entry, codec)):
+                continue
+            if start <= entry.offset < unread_from:
+                unread_from = entry.offset
+    return Suffix(start, unread_from, value)
+
+
+def _intact_value(entry: Entry, codec: EntryCodec) -> Value | None:
+    if entry.state is not State.DATA or xxh3_64_intdigest(entry.entry) != entry.digest:
+        return None
+    try:
+        return data_value(entry.offset, entry.entry, codec)
+    except WireError:
+        # The scan of this offset raises the error.
+        return None
