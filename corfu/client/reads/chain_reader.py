@@ -500,7 +500,10 @@ def filtered_request(
     flags: int = 0,
 ) -> ReadFiltered:
     """Return the request for a filtered Read, with `flags` and those that the filter needs."""
-    heads, streams = (0, only.streams) if only.whole is None else (READ_HEADS, only.whole)
+    heads, streams = 0, only.streams
+    # A request lists either the wanted streams or those that are needed whole.
+    if only.whole is not None and not streams:
+        heads, streams = READ_HEADS, only.whole
     if len(streams) > FILTER_STREAMS_MAX:
         # Too many streams to list in the request, so the unit filters by hash slot only.
         heads, streams = 0, frozenset()
