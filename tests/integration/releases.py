@@ -2,17 +2,22 @@
 
 import asyncio
 import contextlib
+import io
 import json
 import re
 import secrets
+import subprocess
 import sys
 import tarfile
+import zipfile
 from pathlib import Path
+
+import pytest
 
 from corfu.tools.cli.local.local_cluster import free_base_port, server_program
 from corfu.tools.cli.local.processes import Process, stop_all
 from corfu.types import Address
-from tests.integration.running import DEADLINE_S, environment, healthy_status, program_output
+from tests.integration.running import DEADLINE_S, ROOT, environment, healthy_status, program_output
 
 RELEASED = Path(__file__).parent / "released"
 
@@ -46,10 +51,31 @@ def on_free_ports(folder):
     return folder
 
 
+def checked_out(commit, folder):
+    """Extract a release's packages from git, in the layout in which they are installed."""
+    for package in (
+        "corfu",
+        "archiver",
+        "deploy",
+        "gateway",
+        "sequencer",
+        "storage_units",
+        "tools",
+    ):
+        git = ["git", "archive", "--format=zip", f"{commit}:{package}"]
+        done = subprocess.run(git, cwd=ROOT, capture_output=True, check=False)
+        if done.returncode:
+            pytest.skip(f"needs commit {commit}: git fetch --unshallow")
+        target = folder / "corfu" / package.removeprefix("corfu")
+        zipfile.ZipFile(io.BytesIO(done.stdout)).extractall(target)
+    return folder
+
+
 def old_environment(sources, folder):
-    """Unpack stored sources, and return an environment in which Python imports them."""
+    """Return an environment in which Python imports stored sources, or one of `RELEASES`."""
+    extract = checked_out if sources in RELEASES else unpacked
     found = environment(None) | {
-        "PYTHONPATH": str(unpacked(sources, folder)),
+        "PYTHONPATH": str(extract(sources, folder)),
         "PYTHONSAFEPATH": "1",
     }
     argv = sys.executable, "-c", "import corfu; print(corfu.__file__)"

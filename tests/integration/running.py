@@ -261,7 +261,7 @@ def free_shape(chains: int = 1, replicas: int = 1, spares: int = 0) -> tuple[str
 
 
 @contextlib.contextmanager
-def dev(folder: Path, *options: str) -> Iterator[Dev]:
+def dev(folder: Path, *options: str, env: dict[str, str] | None = None) -> Iterator[Dev]:
     """Run `corfu dev`, wait until it serves, and stop it at the end."""
     with (folder.parent / f"{folder.name}.out").open("w+b") as out:
         popen = subprocess.Popen(
@@ -269,7 +269,7 @@ def dev(folder: Path, *options: str) -> Iterator[Dev]:
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=subprocess.STDOUT,
-            env=environment(None),
+            env=env or environment(None),
         )
         try:
             give_up = time.monotonic() + DEADLINE_S

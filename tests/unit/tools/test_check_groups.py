@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.formats.labels import slot_of
 from corfu.sequencer.state.groups import OwnedRange, RangeTable
 from corfu.tools.check import CheckOptions, check
 from corfu.tools.lab.history.files import (
@@ -18,6 +19,7 @@ from corfu.tools.lab.history.files import (
 from corfu.tools.lab.history.summary import summary_of
 from corfu.tools.lab.history.violations import STREAM_RULES
 from corfu.tools.lab.sim.groups import check_range_change
+from corfu.tools.lab.workload.records import RECORD_KEYS
 from corfu.tools.operations import Append, Cursors, FinalLog, Handling, Join, Reset, Scan, Trim
 from corfu.types import Position
 
@@ -52,6 +54,17 @@ def scan(*offsets):
     return Scan(2, 3, "c", (0, 0), (4, 0), items, streams=("s",))
 
 
+def by_key(*offsets):
+    return replace(scan(*offsets), slot=7)
+
+
+def last(at, **changes):
+    """Return `Stream.last` for the key of slot 7, which has returned the record at `at` or None."""
+    if at is None:
+        return replace(by_key(), end=(0, 0), to_tail=True, **changes)
+    return replace(by_key(at), start=(at, 0), end=(at, 1), to_tail=True, **changes)
+
+
 DONE = [did(2, 0), did(3, 2)]
 HEIR = [did(2, 0), did(3, 2, 2, "b")]
 
@@ -60,6 +73,14 @@ CASES = [
     ("filter", [], scan(0, 3), scan(0, 2, 3)),
     ("filter", [], scan(0, 2), scan(0, 2, 3)),
     ("filter", [], scan(0, 1, 2, 3), scan(0, 2, 3)),
+    ("filter", [], by_key(2), by_key(0, 2)),
+    ("filter", [], by_key(0, 1, 2), by_key(0, 2)),
+    ("filter", [], by_key(0, 2, 3), by_key(0, 2)),
+    ("filter", [], last(0), last(2)),
+    ("filter", [], last(3), last(2)),
+    ("filter", [], last(0), last(0, invoked=0.5)),
+    ("filter", [], last(None), last(None, slot=0)),
+    ("filter", [last(2, invoked=0.1, completed=0.4)], last(0, invoked=0.5), last(0, invoked=0.3)),
     ("group-streams", [], Join(2, 3, "b", "g", ("s",)), Join(2, 3, "b", "g", ("t", "s"))),
     ("group-streams", [did(2, 0)], did(3, 1), did(3, 2)),
     ("group-streams", [], did(2, 0, slot=8), did(2, 0)),
@@ -96,6 +117,10 @@ def broken(*operations, **options):
 def test_check_distinguishes_a_bad_history_from_its_valid_neighbour(rule, both, bad, sound):
     assert broken(*both, bad) == {rule}
     assert broken(*both, sound) == set()
+
+
+def test_record_keys_of_the_workload_have_distinct_hash_slots():
+    assert len(set(map(slot_of, RECORD_KEYS))) == len(RECORD_KEYS)
 
 
 def test_cases_break_every_rule():

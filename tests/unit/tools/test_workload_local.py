@@ -49,7 +49,9 @@ async def _appended(history: list[Operation], working: asyncio.Task[None], count
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.parametrize("options", [BUSY, replace(BUSY, streams=True)], ids=["plain", "streams"])
+@pytest.mark.parametrize(
+    "options", [BUSY, replace(BUSY, streams=True, keyed_reads=True)], ids=["plain", "streams"]
+)
 async def test_workload_of_every_kind_on_an_embedded_log_is_sound(tmp_path, options):
     history: list[Operation] = []
     workload = _workload(await corfu.local(tmp_path / "log"), history, options)

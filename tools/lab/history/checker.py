@@ -59,6 +59,7 @@ from .ordering import (
     check_scans_to_tail,
     check_trims,
     is_value,
+    required_scan_ends,
 )
 from .transactions import check_transactions
 from .violations import FINAL, Violation, Violations
@@ -193,11 +194,13 @@ class _Checker:
         """Check that every scan returned exactly the records between its bounds."""
         scans = [(i, each) for i, each in enumerate(self._history) if isinstance(each, Scan)]
         places = sorted(self._observations.record_at) if scans else []
+        ends = required_scan_ends(self._history)
         for index, scan in scans:
             returned = [place for place, _ in scan.items]
-            expected = places[bisect_left(places, scan.start) : bisect_left(places, scan.end)]
             if scan.streams:
-                expected = self._check_filter(index, scan)
+                expected = self._check_filter(index, scan, max(scan.end, (ends.get(index, 0), 0)))
+            else:
+                expected = places[bisect_left(places, scan.start) : bisect_left(places, scan.end)]
             if returned == expected:
                 continue
             if not _is_increasing(returned):
@@ -206,19 +209,18 @@ class _Checker:
                 self._add("scan", "records lie outside the scan's bounds", index)
             self._check_missing(index, scan, returned, expected)
 
-    def _check_filter(self, index: int, scan: Scan) -> list[Place]:
-        """Check that a scan returned only its streams, and return the positions it should have."""
-        low, high = (bisect_left(self.streamed, (edge,)) for edge in (scan.start, scan.end))
-        within, returned = self.streamed[low:high], dict(scan.items)
-        for each in within:
-            if each.stream not in scan.streams and each.place in returned:
-                self._add(
-                    "filter",
-                    f"{returned[each.place]} belongs to another stream",
-                    index,
-                    each.append,
-                )
-        return [each.place for each in within if each.stream in scan.streams]
+    def _check_filter(self, index: int, scan: Scan, end: Place) -> list[Place]:
+        """Check that a scan has only its streams and key. Return the positions it should have."""
+        low, high = (bisect_left(self.streamed, (edge,)) for edge in (scan.start, end))
+        expected, returned = [], dict(scan.items)
+        for each in self.streamed[low:high]:
+            if each.stream in scan.streams and scan.slot in (None, each.slot):
+                expected.append(each.place)
+            elif each.place in returned:
+                other = "key" if each.stream in scan.streams else "stream"
+                finding = f"{returned[each.place]} belongs to another {other}"
+                self._add("filter", finding, index, each.append)
+        return expected
 
     def _check_missing(
         self, index: int, scan: Scan, returned: list[Place], expected: list[Place]

@@ -169,6 +169,8 @@ def encode_operation(operation: Operation) -> str:
     if isinstance(operation, Scan):
         fields |= msgspec.to_builtins(replace(operation, items=()))
         fields["items"] = [[offset, index, key] for (offset, index), key in operation.items]
+        if operation.slot is None:
+            del fields["slot"]
     else:
         fields |= msgspec.to_builtins(operation)
     if isinstance(operation, Append | Scan):
@@ -204,9 +206,10 @@ def _decode(fields: dict[str, Any], known: dict[tuple[int, int, str], Item]) -> 
                 bool(fields.get("to_tail")),
                 tuple(map(str, fields.get("streams", ()))),
             )
-            return Scan(
-                invoked, completed, client, start, end, items, cached, followed, to_tail, streams
-            )
+            if (slot := _number(fields.get("slot"))) is not None and not streams:
+                raise HistoryFormatError("a scan with a slot must also have streams")
+            options = cached, followed, to_tail, streams, slot
+            return Scan(invoked, completed, client, start, end, items, *options)
         case "tail":
             tail = _number(fields["offset"])
             return Tail(invoked, completed, client, tail, bool(fields["confirmed"]))

@@ -99,6 +99,8 @@ class Scan:
         to_tail: Whether the scan ran to completion, up to the tail at its invocation. `end` is then
             just after the last record returned.
         streams: The streams requested, or () for all records.
+        slot: For a read by key, the key's hash slot, which no other key of the history may have.
+            `Stream.last` is recorded as a scan from the record that it returned to the tail.
     """
 
     invoked: float
@@ -111,6 +113,7 @@ class Scan:
     followed: bool = False
     to_tail: bool = False
     streams: tuple[str, ...] = ()
+    slot: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,6 +123,25 @@ def check_scans_to_tail(
         )
 
 
+def required_scan_ends(history: Sequence[Operation]) -> dict[int, int]:
+    """Return the offset that each read by key to the tail must have reached, by its index.
+
+    The records of a filtered read do not show how far it has read. It is linearizable if it covers
+    every offset at which any record was observed before it began.
+    """
+    begins = [
+        (each.invoked, 0, index)
+        for index, each in enumerate(history)
+        if isinstance(each, Scan) and each.to_tail and each.slot is not None
+    ]
+    ends = [
+        (each.completed, _highest_record(each) + 1, index)
+        for index, each in enumerate(history if begins else ())
+        if each.completed is not None
+    ]
+    return {index: end for _, index, end, _ in _sweep(ends, begins)}
+
+
 def _highest_record(operation: Operation) -> int:
     """Return the highest offset at which the operation observed a record, or -1."""
     match operation:

@@ -35,7 +35,7 @@ FINAL = -1
 
 
 STREAM_RULES = {
-    "filter": "a filtered reader gets exactly those records that belong to its streams",
+    "filter": "a filtered reader gets exactly those records that belong to its streams and key",
     **GROUP_RULES,
 }
 
@@ -131,6 +131,7 @@ def _describe_call(operation: Operation) -> str:
         case Scan(start=start, end=end, items=items):
             bounds = f"[{start[0]}.{start[1]}, {end[0]}.{end[1]})"
             bounds += f" in {', '.join(operation.streams)}" if operation.streams else ""
+            bounds += "" if operation.slot is None else f", slot {operation.slot}"
             return f"scan of {bounds} -> {len(items)} records"
         case Tail(offset=offset, confirmed=confirmed):
             return f"{'tail' if confirmed else 'cheap tail'} -> {offset}"

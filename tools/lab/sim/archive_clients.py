@@ -37,6 +37,7 @@ KEYS = (None, b"k0", b"k1", b"k2", b"k3", b"long key " * 5)
 _TIMEOUT_S = 4.0
 _LARGE_SHARE = 0.06
 _NULL_SHARE = 0.15
+_KEYED_SHARE = 0.6
 
 
 class Writer:
@@ -131,15 +132,21 @@ class Reader:
                         await self._read(log, written)
                         continue
                     start = None if written is None or rng.random() < 0.5 else written.position
-                    await self.scan(log, self._any_streams(), start, pause_share=0.02)
+                    streams, key = self._any_filter()
+                    if streams and key and rng.random() < 0.5:
+                        await self._last(log, streams[0], key)
+                    else:
+                        await self.scan(log, streams, start, key=key, pause_share=0.02)
 
     async def follow(self) -> None:
         """Follow until cancelled, and continue after each deleted or lost range."""
-        streams, start = self._any_streams(), None
+        (streams, key), start = self._any_filter(), None
         pause_share = self._rng.choice((0.0, 0.03))
         async with await open_log(self._world) as log:
             while True:
-                scan = await self.scan(log, streams, start, pause_share=pause_share, follows=True)
+                scan = await self.scan(
+                    log, streams, start, key=key, pause_share=pause_share, follows=True
+                )
                 start = resume_position(scan)
 
     def _fresh_since(self, log: LogClient) -> float:
@@ -150,8 +157,14 @@ class Reader:
         known = [each for each in self._model.written.values() if each.position is not None]
         return self._rng.choice(known) if known else None
 
-    def _any_streams(self) -> tuple[str, ...] | None:
-        return tuple(self._rng.sample(STREAMS, self._rng.randint(0, len(STREAMS)))) or None
+    def _any_filter(self) -> tuple[tuple[str, ...] | None, bytes | None]:
+        """Draw some streams, or one stream and a key."""
+        rng = self._rng
+        if self._world.options.keyed_reads and rng.random() < _KEYED_SHARE:
+            if (written := self._any_record()) is not None and written.key:
+                return (written.stream,), written.key
+            return (rng.choice(STREAMS),), rng.choice(KEYS)
+        return tuple(rng.sample(STREAMS, rng.randint(0, len(STREAMS)))) or None, None
 
     async def scan(
         self,
@@ -159,6 +172,7 @@ class Reader:
         streams: tuple[str, ...] | None,
         start: Position | None,
         *,
+        key: bytes | None = None,
         pause_share: float = 0.0,
         follows: bool = False,
     ) -> Scan:
@@ -166,13 +180,17 @@ class Reader:
         loop, model = self._world.loop, self._model
         # Starting again after each lost offset of a chain would take too long.
         skips_lost = model.has_losses and self._rng.random() < 0.5
-        model.scans.append(scan := Scan(streams, start, loop.now, skips_lost))
+        model.scans.append(scan := Scan(streams, start, loop.now, skips_lost, key))
         began = self._fresh_since(log) if streams is None else loop.now
-        read = log.follow if follows else log.scan
+        on_lost: OnLost = "skip" if skips_lost else "raise"
         records: AsyncGenerator[Record | StreamRecord, None]
-        records = read(
-            start or EARLIEST, streams=streams, on_lost="skip" if skips_lost else "raise"
-        )
+        if streams and key:
+            stream = log.stream(streams[0])
+            read_key = stream.follow if follows else stream.scan
+            records = read_key(start or EARLIEST, key=key, on_lost=on_lost)
+        else:
+            read = log.follow if follows else log.scan
+            records = read(start or EARLIEST, streams=streams, on_lost=on_lost)
         try:
             async with aclosing(records):
                 async for record in records:
@@ -190,6 +208,21 @@ class Reader:
             return scan
         scan.ended = loop.now
         return scan
+
+    async def _last(self, log: LogClient, stream: str, key: bytes) -> None:
+        """Read a key's last record, and add it to the model as a scan from there to the tail."""
+        scan = Scan((stream,), None, self._world.loop.now, key=key)
+        try:
+            record = await log.stream(stream).last(key=key)
+        except LostError as error:
+            self._model.check_loss(error.offset, scan.streams)
+            return
+        except UnavailableError:
+            return
+        scan.ended = self._world.loop.now
+        if record is not None and (written := self._model.observe(record, scan.began)):
+            scan.start, scan.delivered = record.position, [(scan.ended, written)]
+        self._model.scans.append(scan)
 
     async def _read(self, log: LogClient, written: Written) -> None:
         model, position, began = self._model, written.position, self._fresh_since(log)

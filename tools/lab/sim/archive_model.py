@@ -46,6 +46,7 @@ class Scan:
     Attributes:
         streams: The streams that it reads; None for the whole log.
         start: Where it starts; None for EARLIEST.
+        key: The record key that it reads; None for all records.
         ended: When it reached the tail or raised `error`; None if it ended for another reason.
     """
 
@@ -53,6 +54,7 @@ class Scan:
     start: Position | None
     began: float
     skips_lost: bool = False
+    key: bytes | None = None
     delivered: list[tuple[float, Written]] = field(default_factory=list)
     first_at: float | None = None
     """When it delivered its first record, which may be another workload's."""
@@ -60,7 +62,8 @@ class Scan:
     error: TrimmedError | LostError | None = None
 
     def __str__(self) -> str:
-        return f"the scan of {self.streams} from {self.start} at {self.began:.3f} s"
+        key = "" if self.key is None else f", key {self.key!r},"
+        return f"the scan of {self.streams}{key} from {self.start} at {self.began:.3f} s"
 
 
 class ArchiveModel:
@@ -167,6 +170,7 @@ class ArchiveModel:
                 for position, written in placed
                 if position >= (scan.start or BEGINNING)
                 and (scan.streams is None or written.stream in scan.streams)
+                and scan.key in (None, written.key)
                 and (
                     not scan.skips_lost
                     or written in delivered

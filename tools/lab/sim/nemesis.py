@@ -6,10 +6,12 @@ import asyncio
 import random
 from collections.abc import Coroutine
 from dataclasses import dataclass
+from functools import partial
 
 from .address_faults import AddressFaults
 from .bit_rot import BitRot
 from .faults import FaultFunction
+from .indexes import INDEX_FAULT, inject_index_fault
 from .load_faults import LoadFaults
 from .machine_faults import MachineFaults
 from .maintenance_faults import MaintenanceFaults
@@ -61,6 +63,7 @@ class Nemesis:
             **NetworkFaults(world).kinds(),
             **LoadFaults(world).kinds(),
             "rot": self._rot,
+            INDEX_FAULT: partial(inject_index_fault, world),
             **(extra_faults or {}),
         }
 

@@ -271,6 +271,12 @@ class Options:
     streams_first: bool = True
     """Whether streams are created before the first fault. The first one needs every replica."""
 
+    keyed_reads: bool = False
+    """Whether streams are also read by key, and some transactors read only single rows."""
+
+    key_hash_bits: int = 64
+    """The width of the key hashes in indexes and filters. With few bits, unrelated keys collide."""
+
     members: int = 0
     """Number of concurrent consumer group members, divided among one or two `groups`."""
 
@@ -435,6 +441,7 @@ class Options:
             visits=self.visits,
             to_tail_share=0.2,
             streams=self.streams,
+            keyed_reads=self.keyed_reads,
         )
 
 

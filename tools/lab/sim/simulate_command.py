@@ -28,6 +28,7 @@ from corfu.tools.cli.local.processes import interrupts_deferred, pool_initialize
 
 from .draw import with_some_address_faults, with_some_stalled_writers
 from .features import draw_features, draw_with_features, draws_backup, with_backup, with_low_cost
+from .indexes import with_some_keyed_reads
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
 from .seed import SeedReport
@@ -105,6 +106,9 @@ class SeedChoices:
 
     def drawn(self, seed: int) -> Options:
         """Return a seed's options before the mode and the overrides are applied."""
+        return with_some_keyed_reads(self._drawn_workloads(seed), seed)
+
+    def _drawn_workloads(self, seed: int) -> Options:
         options = draw_with_features(seed, self.features_of(seed))
         if not self.features_of(seed):
             return with_some_stalled_writers(with_some_address_faults(options, seed), seed)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import random
 from collections import Counter
 from collections.abc import Iterator
@@ -45,7 +46,9 @@ GROUP = "processors"
 TIMEOUT_S = 3.0
 
 _KEYS = ("k0", "k1", "k2", "k3")
+_ABSENT_KEYS = tuple(f"absent{number}" for number in range(14))
 _MEMBERS, _CALLS_AFTER_HEALING = 2, 8
+_ROW_READER_SHARE = 0.7
 _UNCONDITIONAL = b"plain"
 _POLL_S, _WATCH_S_MAX = 0.2, 20.0
 
@@ -111,6 +114,8 @@ class TransactionWorkload:
         self._watcher = ClientProcesses(world, "watcher")
         self._watched: dict[str, str] = {}
         self._short_lived: list[str] = []
+        self._deleted: list[str] = []
+        self._row_readers: set[LogClient] = set()
         self._is_ending = False
 
     async def prepare(self) -> None:
@@ -175,24 +180,59 @@ class TransactionWorkload:
 
     async def _run_client(self) -> None:
         rng, options = self._rng, self._world.options
-        async with await connect(self._world, ordered=rng.random() < 0.3) as log:
-            recorded, versions = self._recorded(log), _VersionWriter(log, rng)
-            while not self._is_ending:
-                choice, key = rng.random(), rng.choice(_KEYS)
-                with suppress(AppendError, UnavailableError):
-                    if options.archivers and rng.random() < options.transact_gap_s / 2:
-                        # Compaction may pass the call's tail before the call reads up to it.
-                        self._clients.pause_caller(options.network.delay_s_min, 1.5)
-                        await recorded.read_tables([table_of(log, name) for name in TABLES])
-                    elif choice < 0.2:
-                        await self._append_input(log, key)
-                    elif choice < 0.35:
-                        await versions.append(self._new_name(), key)
-                    elif choice < 0.4:
-                        await recorded.get(table_of(log, TABLES[0]), key, timeout=TIMEOUT_S)
-                    else:
-                        await self._transact(recorded, log, writes=choice < 0.85)
-                await self._pause(options.transact_gap_s)
+        while not self._is_ending:
+            # A new connection reads with empty caches.
+            calls = rng.choice((3, 20, math.inf)) if options.keyed_reads else math.inf
+            async with await connect(self._world, ordered=rng.random() < 0.3) as log:
+                self._draw_row_reader(log)
+                recorded, versions = self._recorded(log), _VersionWriter(log, rng)
+                while not self._is_ending and (calls := calls - 1) >= 0:
+                    with suppress(AppendError, UnavailableError):
+                        await self._call(log, recorded, versions)
+                    await self._pause(options.transact_gap_s)
+
+    def _draw_row_reader(self, log: LogClient) -> None:
+        """Decide whether a new connection reads only single rows, and so never loads a table."""
+        if self._world.options.keyed_reads and self._rng.random() < _ROW_READER_SHARE:
+            self._row_readers.add(log)
+
+    async def _call(
+        self, log: LogClient, recorded: TransactionRecorder, versions: _VersionWriter
+    ) -> None:
+        """Make one random call. Raises AppendError or UnavailableError."""
+        rng, options = self._rng, self._world.options
+        choice, key = rng.random(), rng.choice(_KEYS)
+        if options.archivers and rng.random() < options.transact_gap_s / 2:
+            # Compaction may pass the call's tail before the call reads up to it.
+            self._clients.pause_caller(options.network.delay_s_min, 1.5)
+            if log in self._row_readers:
+                await self._transact(recorded, log, writes=False)
+            else:
+                await recorded.read_tables([table_of(log, name) for name in TABLES])
+        elif choice < 0.2:
+            await self._append_input(log, key)
+        elif choice < 0.35:
+            append = versions.append_after_last if log in self._row_readers else versions.append
+            await append(self._new_name(), key)
+        elif choice < 0.4:
+            await recorded.get(table_of(log, TABLES[0]), key, timeout=TIMEOUT_S)
+        elif choice < 0.55 and options.keyed_reads:
+            await self._get_concurrently(recorded, log)
+        else:
+            await self._transact(recorded, log, writes=choice < 0.85)
+
+    async def _get_concurrently(self, recorded: TransactionRecorder, log: LogClient) -> None:
+        """Read rows in overlapping calls, which share the connection's cache."""
+        rng, table = self._rng, table_of(log, self._rng.choice(TABLES))
+
+        async def get(key: str) -> None:
+            await asyncio.sleep(rng.expovariate(1 / self._world.options.network.delay_s_max))
+            with suppress(UnavailableError):
+                await recorded.get(table, key, timeout=TIMEOUT_S)
+                self._world.count("row reads")
+
+        keys = *_KEYS, *self._short_lived[:1], *self._deleted[-2:]
+        await asyncio.gather(*map(get, rng.choices(keys, k=3)))
 
     async def _transact(self, recorded: TransactionRecorder, log: LogClient, writes: bool) -> None:
         rng, options = self._rng, self._world.options
@@ -231,9 +271,15 @@ class TransactionWorkload:
     async def _act(self, tx: RecordedTransaction, log: LogClient, writes: bool) -> None:
         """Read and write random rows."""
         rng = self._rng
+        if log in self._row_readers and rng.random() < 0.1:
+            # After so many rows of one table, the client may scan it instead of looking rows up.
+            keys = [*_KEYS, *_ABSENT_KEYS, *self._short_lived, *self._deleted[-2:]]
+            for key in rng.sample(keys, len(keys)):
+                await tx.get(table_of(log, TABLES[0]), key)
         for _ in range(rng.choice((0, 1, 1, 2, 3))):
             table = table_of(log, rng.choice(TABLES))
-            await (tx.items(table) if rng.random() < 0.15 else tx.get(table, rng.choice(_KEYS)))
+            reads_all = rng.random() < 0.15 and log not in self._row_readers
+            await (tx.items(table) if reads_all else tx.get(table, rng.choice(_KEYS)))
             if rng.random() < 0.3:
                 await asyncio.sleep(rng.expovariate(100))
         for _ in range(rng.choice((1, 1, 2)) if writes else 0):
@@ -242,12 +288,14 @@ class TransactionWorkload:
         if writes and self._world.options.archivers and rng.random() < 0.5:
             # These keys are never written again, so a reader that misses a tombstone stays wrong.
             if len(self._short_lived) > 2:
-                tx.put(table_of(log, TABLES[0]), self._short_lived.pop(0), None)
+                self._deleted.append(self._short_lived.pop(0))
+                tx.put(table_of(log, TABLES[0]), self._deleted[-1], None)
             self._short_lived.append(key := self._new_name().decode())
             tx.put(table_of(log, TABLES[0]), key, key)
 
     async def _run_member(self) -> None:
         log = await connect(self._world)
+        self._draw_row_reader(log)
 
         async def handle(tx: RecordedTransaction, record: StreamRecord) -> None:
             tx.tx.append(OUTPUTS, record.data, key=record.key, headers={"of": INPUTS})
@@ -310,3 +358,14 @@ class _VersionWriter:
         await asyncio.sleep(rng.expovariate(30))
         data = name + b" after " + self._last.get(own, b"")
         await stream.append(data, key=own, unchanged_since=tail, timeout=TIMEOUT_S)
+
+    async def append_after_last(self, name: bytes, key: str) -> None:
+        """Like `append`, but read only the key's last record, however old it is."""
+        stream = self._log.stream(GUARDED, guarded=True)
+        last = await stream.last(key=key, on_lost="skip", timeout=TIMEOUT_S)
+        previous, since = b"", 0
+        if last is not None:
+            previous, since = (last.data or b"").split()[0], last.position.offset + 1
+        await asyncio.sleep(self._rng.expovariate(30))
+        data = name + b" after " + previous
+        await stream.append(data, key=key, unchanged_since=since, timeout=TIMEOUT_S)

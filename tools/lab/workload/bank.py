@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -31,6 +32,9 @@ _TIMEOUT_S = 10.0
 _THINK_S = 0.005
 """Mean pause between the reads of a transfer, which provokes conflicts."""
 
+_CALLS_PER_CONNECTION = (3, 30, 300)
+"""A client reconnects after one of these numbers of calls, and so reads with empty caches."""
+
 
 class WrongTotalError(Exception):
     """A transaction has read balances whose sum is not `TOTAL`."""
@@ -52,8 +56,15 @@ class BankOptions:
 class Bank:
     """One client's recorded transactions on the accounts."""
 
-    def __init__(self, log: Log, recorder: Recorder, client: str, prefix: str) -> None:
-        self.recorded = TransactionRecorder(log, recorder, client, AUDIT_STREAM, prefix)
+    def __init__(
+        self,
+        log: Log,
+        recorder: Recorder,
+        client: str,
+        prefix: str,
+        numbers: Iterator[int] | None = None,
+    ) -> None:
+        self.recorded = TransactionRecorder(log, recorder, client, AUDIT_STREAM, prefix, numbers)
         self._log = log
         self._prefix = prefix
         # Trims before this run removed only rows of other runs. The checker finds any other loss.
@@ -144,29 +155,37 @@ class BankWorkload:
 
     async def run(self) -> None:
         """Run transactions until `end` is called. Raises WrongTotalError."""
-        log = None
-        while log is None and not self._stopping:
-            with suppress(UnavailableError):
+        numbers = itertools.count(1)
+        while not self._stopping:
+            try:
                 log = await self._open_log()
-        if log is None:
-            return
-        async with log:
-            bank = Bank(log, self._recorder, self._name, self._options.prefix)
-            while not self._stopping:
-                # The history has the outcome of a call that fails.
-                with suppress(AppendError, UnavailableError):
-                    await self._step(bank)
-                await asyncio.sleep(self._rng.expovariate(1 / self._options.gap_s))
+            except UnavailableError:
+                continue
+            async with log:
+                await self._use(
+                    Bank(log, self._recorder, self._name, self._options.prefix, numbers)
+                )
 
     def end(self) -> None:
         """Make `run` return after the transaction in progress."""
         self._stopping = True
 
-    async def _step(self, bank: Bank) -> None:
+    async def _use(self, bank: Bank) -> None:
+        """Make the calls of one connection. Only some connections load the whole tables."""
+        reads_total = self._rng.random() < 0.5
+        for _ in range(self._rng.choice(_CALLS_PER_CONNECTION)):
+            if self._stopping:
+                return
+            # The history has the outcome of a call that fails.
+            with suppress(AppendError, UnavailableError):
+                await self._step(bank, reads_total=reads_total)
+            await asyncio.sleep(self._rng.expovariate(1 / self._options.gap_s))
+
+    async def _step(self, bank: Bank, *, reads_total: bool) -> None:
         choice = self._rng.random()
         if choice < 0.8:
             await bank.transfer(self._rng)
-        elif choice < 0.9:
+        elif choice < 0.85 or not reads_total:
             await bank.read_balance(self._rng)
         else:
             await bank.check_total()

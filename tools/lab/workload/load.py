@@ -83,7 +83,9 @@ class Clients:
         names = [f"{self.prefix}{number}" for number in range(1, self.count + 1)]
         ordered = tuple(names[1::2])
         far = tuple(name for at, name in enumerate(names) if at % 4 > 1)
-        options = replace(self.options, streams=True) if self.members else self.options
+        options = self.options
+        if self.members:
+            options = replace(options, streams=True, keyed_reads=True)
         if self.bank_clients or not self.trims:
             options = replace(options, trim_clients=0.0)
         return Settings(options, ordered, far, self.compression, self.dictionaries)

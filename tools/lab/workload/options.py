@@ -50,3 +50,6 @@ class WorkloadOptions:
 
     streams: bool = False
     """Whether most records belong to `STREAMS`, which are read with and without a filter."""
+
+    keyed_reads: bool = False
+    """Whether those streams are also read by key."""

@@ -17,7 +17,7 @@ gives the order of all commits, including those of clients that were killed:
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import TypeVar
 
 from msgspec import msgpack
@@ -79,24 +79,31 @@ class TransactionRecorder:
     """Runs and records the transactions of one client."""
 
     def __init__(
-        self, log: Log, recorder: Recorder, client: str, audit: str, key_prefix: str = ""
+        self,
+        log: Log,
+        recorder: Recorder,
+        client: str,
+        audit: str,
+        key_prefix: str = "",
+        numbers: Iterator[int] | None = None,
     ) -> None:
         """Create a recorder.
 
         Args:
             log: The client's connection.
             recorder: Provides the timestamps, and saves the operations.
-            client: A name that no other `TransactionRecorder` of the history has.
+            client: A name that no other client of the history has.
             audit: The name of the history's audit stream.
             key_prefix: The prefix of the history's keys and client names. Other rows and audit
                 records belong to other histories, and are ignored.
+            numbers: The numbers of the transactions, which all recorders of one client share.
         """
         self._log = log
         self._recorder = recorder
         self._client = client
         self._audit = audit
         self._key_prefix = key_prefix
-        self._numbers = itertools.count(1)
+        self._numbers = numbers or itertools.count(1)
 
     async def transact(
         self, function: Callable[..., Awaitable[T]], *args: object, timeout: float | None = None

@@ -49,11 +49,13 @@ class FollowRecorder:
         start: Offset,
         invoked: float | None = None,
         streams: tuple[str, ...] = (),
+        slot: int | None = None,
     ) -> None:
         """Start at offset `start`. `invoked` is when the follow began, by default now."""
         self._recorder = recorder
         self._client = client
         self._streams = streams
+        self._slot = slot
         # All parts share this time: a later part may contain records fetched much earlier.
         self._invoked = recorder.now() if invoked is None else invoked
         self._begin: Place = (start, 0)
@@ -85,6 +87,7 @@ class FollowRecorder:
                 cached=True,
                 followed=True,
                 streams=self._streams,
+                slot=self._slot,
             )
         )
         self._begin, self._items = self.reached, []

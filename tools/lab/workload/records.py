@@ -37,8 +37,11 @@ def _padding(key: str, length: int) -> bytes:
 
 STREAMS = ("busy", "steady", "quiet")
 _STREAM_DRAWS = ("busy",) * 9 + ("steady",) * 3 + ("quiet",) + ("",) * 3
-_KEYS = 12
-"""Number of record keys. It is small, so that records with the same key are close together."""
+RECORD_KEYS = tuple(b"key-%d" % number for number in range(12))
+"""The record keys. They are few, so that records with the same key are close together.
+
+Their hash slots must differ, because a history identifies a key by its slot.
+"""
 
 
 class Labels(NamedTuple):
@@ -55,7 +58,7 @@ def labels_of(name: str) -> Labels:
     stream, key, headers, time, *_ = xxhash.xxh3_64_digest(name.encode())
     return Labels(
         _STREAM_DRAWS[stream % len(_STREAM_DRAWS)],
-        b"key-%d" % (key % _KEYS) if key >= 24 else None,
+        RECORD_KEYS[key % len(RECORD_KEYS)] if key >= 24 else None,
         (("name", name.encode()), ("name", None))[: headers % 3],
         float(time) if time % 2 else None,
     )

@@ -14,6 +14,7 @@ from corfu.errors import UnavailableError
 from corfu.log import Log
 from corfu.types import Offset, Position
 
+from .keyed_reads import KeyedReader
 from .options import WorkloadOptions
 from .recorded_log import RecordedLog
 from .recorder import Recorder
@@ -67,6 +68,10 @@ class Workload:
             loop.create_task(self._follow_loop(recorded, streams), name=f"{self._name}.follow")
             for streams in ([(), recorded.random_streams()] if self._options.streams else [()])
         ]
+        if self._options.streams and self._options.keyed_reads:
+            keyed = KeyedReader(self._name, log, self._recorder, self._rng, self._known)
+            tasks.append(loop.create_task(self._keyed_read_loop(keyed), name=f"{self._name}.keys"))
+            followers.append(loop.create_task(keyed.follow(), name=f"{self._name}.follow"))
         await self._stopping.wait()
         await asyncio.gather(*tasks)
         if self._options.catch_up_s and self._known:
@@ -136,6 +141,11 @@ class Workload:
             if not self._options.first and self._rng.random() < share:
                 step = recorded.scan_all
             await self._run_operation(step)
+
+    async def _keyed_read_loop(self, reader: KeyedReader) -> None:
+        while not self._stopping.is_set():
+            await asyncio.sleep(self._rng.expovariate(1 / (2 * self._options.read_gap_s)))
+            await self._run_operation(self._rng.choice((reader.scan, reader.last)))
 
     async def _run_operation(self, step: Step) -> None:
         """Run one operation, and sometimes cancel it while it is in progress."""

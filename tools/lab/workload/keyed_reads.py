@@ -1,0 +1,114 @@
+"""Reads streams by random keys, and records the results for the history checker."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+
+from corfu.errors import TrimmedError, UnavailableError
+from corfu.formats.labels import slot_of
+from corfu.log import Log
+from corfu.streams import Stream, StreamRecord
+from corfu.tools.lab.history.operations import Place, Scan
+from corfu.types import Offset, Position
+
+from .recorder import FollowRecorder, Recorder
+from .records import RECORD_KEYS, STREAMS, TIMEOUT_S, create_streams, name_of
+
+_RECENT_RECORDS = 1000
+"""A scan starts at one of the client's last records, so that the history grows linearly."""
+
+
+class KeyedReader:
+    """One client's recorded calls of `Stream.scan`, `follow` and `last` with a key."""
+
+    def __init__(
+        self, name: str, log: Log, recorder: Recorder, rng: random.Random, known: Sequence[Position]
+    ) -> None:
+        """Wrap an open log. See `RecordedLog` for the arguments."""
+        self._name = name
+        self._log = log
+        self._recorder = recorder
+        self._rng = rng
+        self._known = known
+
+    async def scan(self) -> None:
+        """Scan a key from a random position to the tail."""
+        stream, key = self._random_key()
+        start = self._rng.choice(self._known[-_RECENT_RECORDS:] or [Position(Offset(0), 0)])
+        records: list[StreamRecord] = []
+        invoked, to_tail = self._recorder.now(), False
+        try:
+            with suppress(UnavailableError):
+                await create_streams(self._log)
+                async for record in stream.scan(start, key=key, on_lost="skip", timeout=TIMEOUT_S):
+                    records.append(record)  # noqa: PERF401 - an error must not discard them.
+                to_tail = True
+        except TrimmedError as error:
+            self._recorder.save_trimmed(self._name, invoked, error)
+        self._save(invoked, stream, key, _place(start), records, to_tail=to_tail)
+
+    async def last(self) -> None:
+        """Read the last record of a key."""
+        (stream, key), invoked = self._random_key(), self._recorder.now()
+        with suppress(UnavailableError):
+            await create_streams(self._log)
+            record = await stream.last(key=key, on_lost="skip", timeout=TIMEOUT_S)
+            start, records = ((0, 0), []) if record is None else (_place(record.position), [record])
+            self._save(invoked, stream, key, start, records, to_tail=True)
+
+    async def follow(self) -> None:
+        """Follow a key until cancelled, and continue after each trim and outage."""
+        (stream, key), start = self._random_key(), Offset(0)
+        while True:
+            followed = FollowRecorder(
+                self._recorder, self._name, start, None, (stream.name,), slot_of(key)
+            )
+            try:
+                with suppress(UnavailableError):
+                    await create_streams(self._log)
+                    async with aclosing(stream.follow(start, key=key, on_lost="skip")) as records:
+                        async for record in records:
+                            followed.add(record)
+                            start = record.position.offset
+            except TrimmedError as error:
+                followed.trimmed(error)
+                start = error.trim_mark
+            finally:
+                followed.end()
+
+    def _random_key(self) -> tuple[Stream, bytes]:
+        """Draw a stream and a key. The first stream, which has the most records, is preferred."""
+        name = self._rng.choice((STREAMS[0], STREAMS[0], *STREAMS))
+        return self._log.stream(name), self._rng.choice(RECORD_KEYS)
+
+    def _save(
+        self,
+        invoked: float,
+        stream: Stream,
+        key: bytes,
+        start: Place,
+        records: list[StreamRecord],
+        *,
+        to_tail: bool,
+    ) -> None:
+        last = records[-1].position if records else None
+        self._recorder.save(
+            Scan(
+                invoked,
+                self._recorder.now(),
+                self._name,
+                start,
+                start if last is None else (last.offset, last.index + 1),
+                tuple((_place(each.position), name_of(each)) for each in records),
+                cached=True,
+                to_tail=to_tail,
+                streams=(stream.name,),
+                slot=slot_of(key),
+            )
+        )
+
+
+def _place(position: Position) -> Place:
+    return position.offset, position.index
