@@ -7,7 +7,7 @@ stays deleted. A `RebuildPlan` names whatever else may return or be missing.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -21,7 +21,7 @@ from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ArchiveStatus, PolicyOwner, StoredFile
 from corfu.types import ClusterId, Offset, Range, StreamId
 
-from .catalog import FOOTERS_IN_FLIGHT_MAX, FileReader
+from .catalog import REQUESTS_IN_FLIGHT_MAX, FileReader
 from .file_selection import Candidate, describe_file, matching, without_replaced
 from .follower import request_deadline
 from .manifest import (
@@ -162,9 +162,10 @@ class ManifestRebuild:
             name for each in self._archivers for name in self._names(each, DATA, status.number)
         }
         has_cutoffs = fingerprint is not None and fingerprint.has_cutoffs
+        guarded = await self._log.guarded.list_all(request_deadline(self._log))
         return RebuildPlan(
             status=status,
-            manifest=_next_manifest(view, files),
+            manifest=_next_manifest(view, files, {each.id for each in guarded}),
             copied=self._absent(files),
             unlisted=sorted(names - {file.name for file in files}),
             is_verified=is_verified,
@@ -235,9 +236,9 @@ class ManifestRebuild:
             raise UsageError(f"{problems[0]}. Restore that file or move it away, and try again")
 
         found: list[Candidate] = []
-        for at in range(0, len(names), FOOTERS_IN_FLIGHT_MAX):
+        for at in range(0, len(names), REQUESTS_IN_FLIGHT_MAX):
             self._progress(f"reading footers: {at:,} of {len(names):,}")
-            reads = map(describe, names[at : at + FOOTERS_IN_FLIGHT_MAX])
+            reads = map(describe, names[at : at + REQUESTS_IN_FLIGHT_MAX])
             for result in await asyncio.gather(*reads, return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
@@ -282,18 +283,22 @@ def _sorted(files: Iterable[DataFile]) -> tuple[DataFile, ...]:
     return tuple(sorted(files, key=lambda file: (file.start, file.name)))
 
 
-def _next_manifest(view: ArchiveView, files: Sequence[DataFile]) -> Manifest:
+def _next_manifest(
+    view: ArchiveView, files: Sequence[DataFile], guarded: Container[StreamId]
+) -> Manifest:
     """Return a manifest that assumes the most that compaction can have removed.
 
-    Readers that may have missed a tombstone then load their tables again.
+    Readers that may have missed a tombstone then load their tables again, and conditions on the
+    `guarded` streams that may have missed one fail.
     """
     status, compactions = view.status, dict(view.manifest.compactions)
     for stream, state in view.states.items():
-        if state.policy.compacts or stream in compactions:
+        # An earlier policy may have compacted it.
+        has_changed = state.version > 1
+        if state.policy.compacts or stream in compactions or (has_changed and stream in guarded):
             mark = status.trim_mark
             compactions[stream] = CompactionProgress(Offset(0), mark, 0, mark, status.number)
-        elif state.version > 1:
-            # An earlier policy may have compacted it.
+        elif has_changed:
             compactions[stream] = CompactionProgress(passed=status.trim_mark)
     # After a trim of everything, a lower end makes the next cut store the starts of partitions.
     end = status.archived

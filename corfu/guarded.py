@@ -4,18 +4,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import aclosing
 from datetime import datetime
 from functools import partial
 from typing import NoReturn
 
-from corfu.backend import Backend
+from corfu.backend import KEPT, STRICT, Backend, ScanRules, TombstoneCheck
 from corfu.client.appends.large_limits import check_large
 from corfu.client.appends.packing import EntrySize
 from corfu.errors import (
     ChangedError,
     LogStateError,
+    MissedTombstoneError,
     NotAppendedError,
     TooLargeError,
     UnavailableError,
@@ -25,11 +26,16 @@ from corfu.formats.conditions import Condition, ReadKeys, written_keys
 from corfu.formats.labels import NewRecord
 from corfu.log_internals import LogInternals
 from corfu.messages import GuardedInfo, GuardedKind
-from corfu.places import checked_offset
+from corfu.places import EARLIEST, checked_offset
 from corfu.policy_arguments import Duration
+from corfu.stream_records import StreamBatch
 from corfu.streams import GivenHeaders, Stream
 from corfu.table_reader import checked_kind
 from corfu.types import Offset, Position
+
+_Batches = AsyncGenerator[StreamBatch, None]
+
+_ALL_TOMBSTONES = ScanRules(tombstones=TombstoneCheck.ALL)
 
 
 class GuardedStream(Stream):
@@ -61,11 +67,12 @@ class GuardedStream(Stream):
 
         With `unchanged_since`, the record is appended only if the stream has no record of its key
         from that offset on; without a key, no record at all. Pass the tail up to which you have
-        read, or one more than the offset of the key's last record. See also `Stream.append`.
+        read or, if the key has a record, one more than the offset of its last one. The offsets
+        since then may be archived. See also `Stream.append`.
 
         Raises:
-            ChangedError: The condition does not hold, or the offsets that it covers were trimmed,
-                evicted or lost. Nothing was appended: read again, and decide again.
+            ChangedError: The condition does not hold, or a record that breaks it may have been
+                deleted or lost. Nothing was appended: read again, and decide again.
             UsageError: `unchanged_since` is above the tail.
         """
         record = self.record(data, key=key, headers=headers, time=time, delay=delay)
@@ -125,28 +132,53 @@ async def _check_stream(
     until: Offset,
     deadline: float,
 ) -> Offset:
-    """See `CheckLog`. Compaction may have changed the archive, so only the units count."""
-    backend, first = log.backend, max(start, stream.start)
-    if first >= until:
-        return until
-    why = f"the offsets since {start} are no longer on the storage units"
-    batches = log.scanner.select_streams(
-        {stream.id: stream.name}, first, until, timeout_s=max(deadline - log.now(), 0.001)
-    )
+    """See `CheckLog`, and rule `deleted-change-conflicts`.
+
+    Compaction may have removed a record of the range for a later one of its key, beyond `until`.
+    The leader then refuses the new snapshot too, so a later check covers that record.
+    """
+    first = max(start, stream.start)
+
+    def scan(begin: Offset, end: Offset, rules: ScanRules) -> _Batches:
+        return log.scanner.select_streams(
+            {stream.id: stream.name}, begin, end, EARLIEST if rules.accepts_starts else begin,
+            keys=keys, rules=rules, on_lost="skip" if rules.accepts_starts else "raise",
+            timeout_s=max(deadline - log.now(), 0.001),
+        )  # fmt: skip
+
     try:
-        async with aclosing(batches):
-            while first >= backend.archived_until and (batch := await anext(batches, None)):
-                for record in batch.records:
-                    if keys is None or record.key in keys:
-                        what = "" if keys is None else f"the key {record.key!r:.60} of "
-                        raise ChangedError(
-                            f"{what}stream {stream.name} has changed at {record.position}"
-                        )
-    except LogStateError as error:
-        raise ChangedError(f"stream {stream.name} may have changed: {error}") from error
-    if first < backend.archived_until:
-        raise ChangedError(f"stream {stream.name} may have changed: {why}")
+        try:
+            await _require_no_record(scan(first, until, _ALL_TOMBSTONES), keys)
+        except MissedTombstoneError:
+            if keys is None:
+                raise
+            await _require_no_record(scan(first, until, STRICT), keys)
+            # A tombstone outlives all earlier records of its key (rule `tombstone-goes-last`). If
+            # one of those still exists after the scan, the scan has missed no tombstone of the key.
+            if not await _has_all_keys(scan(stream.start, first, KEPT), keys):
+                raise
+    except (LogStateError, MissedTombstoneError) as error:
+        raise ChangedError(
+            f"stream {stream.name} may have changed: {error}. Read it again, and pass the tail up "
+            "to which you have read as unchanged_since"
+        ) from error
     return until
+
+
+async def _require_no_record(batches: _Batches, keys: ReadKeys) -> None:
+    async with aclosing(batches):
+        async for batch in batches:
+            for record in batch.records:
+                what = "" if keys is None else f"the key {record.key!r:.60} of "
+                raise ChangedError(f"{what}stream {record.stream} has changed at {record.position}")
+
+
+async def _has_all_keys(batches: _Batches, keys: Collection[bytes]) -> bool:
+    missing = set(keys)
+    async with aclosing(batches):
+        while missing and (batch := await anext(batches, None)):
+            missing.difference_update(record.key for record in batch.records)
+    return not missing
 
 
 async def open_guarded(

@@ -139,8 +139,8 @@ BUGS = (
                 "_check_stream",
                 ("timeout_s=max(deadline - log.now(), 0.001)", "timeout_s=0.005"),
                 (
-                    "except LogState",
-                    "except UnavailableError:\n        planted()\n    except LogState",
+                    "except (LogState",
+                    "except UnavailableError:\n        planted()\n    except (LogState",
                 ),
             ),
         ),
