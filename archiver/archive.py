@@ -36,12 +36,14 @@ from .file_readers import BackgroundReader, QueryReader
 from .follower import StateFollower, request_deadline
 from .inventory import Inventory
 from .kafka_offsets import CheckpointReader
+from .key_indexer import KeyIndexer
+from .key_indexes import KeyIndexCache, KeyIndexReader
 from .maintenance import Maintenance, pending_run
 from .manifest import number_in
 from .partition_reads import PartitionReader
 from .problems import Problems
 from .publisher import OutdatedError, Publisher
-from .reads import read_page, seek
+from .reads import read, seek
 from .rebuild_handler import ManifestRebuildHandler
 from .settings import ArchiverSettings
 from .store import BadFileError, FileError, StoreError
@@ -77,11 +79,20 @@ class Archive:
         self._problems = problems
         self._settings = settings
         self.caches = Caches(settings)
-        self.catalog = Catalog(QueryReader(copies.store), self.caches, copies.on_damage)
+        self.key_cache = KeyIndexCache(settings.key_index_bytes)
+        query_reader = QueryReader(copies.store)
+        self.catalog = Catalog(query_reader, self.caches, copies.on_damage)
+        self._key_indexes = KeyIndexReader(query_reader, self.key_cache, problems.warn)
         self._background_reader = BackgroundReader(copies.store)
         background = Catalog(self._background_reader, self.caches, copies.on_damage)
         self.indexer = Indexer(background, settings.summary_bytes)
-        self.publisher = Publisher(log, follower, copies, own, settings.inline_summary_bytes)
+        self._key_indexer = KeyIndexer(
+            self.key_cache, background, codec, copies, follower,
+            now=log.endpoint.now, own=own, warn=problems.warn,
+        )  # fmt: skip
+        self.publisher = Publisher(
+            log, follower, copies, own, settings.inline_summary_bytes, self._key_indexer.index_new
+        )
         self._rebuilds = ManifestRebuildHandler(log, follower, copies, own)
         self.is_worker = False
         self._usage_checkpoints = CheckpointReader(log, codec, problems.warn)
@@ -135,9 +146,8 @@ class Archive:
         catalog, codec = self.catalog, self._codec
         match query:
             case ReadArchive():
-                return await read_page(
-                    catalog, codec, view, query, max(1, min(query.bytes_max, page_bytes))
-                )
+                bytes_max = max(1, min(query.bytes_max, page_bytes))
+                return await read(catalog, self._key_indexes, codec, view, query, bytes_max)
             case SeekArchive():
                 return await seek(catalog, view, query)
             case ReadPartition():
@@ -168,7 +178,8 @@ class Archive:
         is_dry_run = trial is not None or query.trial_retention is not None
         if is_dry_run and (failure := inventory.failure_of(trial.stream if trial else None)):
             raise failure
-        return usage
+        index_bytes, unindexed = self.key_cache.totals(view.manifest.files)
+        return replace(usage, key_index_bytes=index_bytes, unindexed_files=unindexed)
 
     # The tasks of every archiver.
 
@@ -212,6 +223,17 @@ class Archive:
             return self._settings.heartbeat_s
 
         await self._repeat("outlines", step)
+
+    async def index_keys(self) -> None:
+        """Load the key indexes and build the missing ones, until cancelled."""
+
+        async def step() -> float:
+            if (view := self._follower.latest) is None:
+                return self._settings.heartbeat_s / 20
+            pause_s = await self._key_indexer.step(view, is_worker=self.is_worker)
+            return self._settings.heartbeat_s if pause_s is None else pause_s
+
+        await self._repeat("key index", step)
 
     async def scrub(self) -> None:
         """Verify all files periodically, until cancelled."""

@@ -6,9 +6,19 @@ import asyncio
 import heapq
 import itertools
 from bisect import bisect_left
-from collections import OrderedDict
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections import OrderedDict, deque
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Generic, Protocol, TypeVar
 
 from msgspec import Struct
@@ -24,11 +34,11 @@ from .data_file import (
     decode_footer,
     decode_summary,
 )
-from .manifest import DataFile, PartitionKey
+from .manifest import DataFile, Manifest, PartitionKey
 from .outline import Outline
 from .pacer import Pacer
 from .settings import ArchiverSettings
-from .store import BadFileError, FileError
+from .store import BadFileError, FileError, StoreError
 from .transfer_size import TransferSize
 
 K = TypeVar("K")
@@ -37,7 +47,7 @@ V = TypeVar("V")
 READ_BYTES = 4 << 20
 """Adjacent blocks are read together, up to this size. An object store has a high latency."""
 
-_FOOTER_COST = 12
+FOOTER_COST = 12
 """The memory of a decoded footer, in multiples of its stored size."""
 
 _BEGINNING = Offset(0)
@@ -49,7 +59,16 @@ Wants = Callable[[Contents], bool]
 Needs = Callable[[DataFile, Outline], bool]
 """Returns True if a file may have a wanted row. Other files are not opened."""
 
-FOOTERS_IN_FLIGHT_MAX = 32
+RowSelection = Mapping[int, Collection[Offset] | None]
+"""The offsets of a file's wanted rows, by the number of their block. None stands for all rows."""
+
+REQUESTS_IN_FLIGHT_MAX = 32
+
+_PREFETCH_S = 0.15
+"""A prefetch starts no further requests after this long."""
+
+_UNKNOWN_FILES_MAX = 16
+"""A prefetch reads at most this many footers of files whose summaries are not in memory."""
 
 
 class FileReader(Protocol):
@@ -61,30 +80,45 @@ class FileReader(Protocol):
 
 
 class _WantedBlock(Struct, gc=False):
-    """The block `wanted[number]` of a file, and its key in the cache."""
+    """The block `wanted[number]` of a file, its key in the cache, and its wanted offsets."""
 
     file: DataFile
     wanted: Sequence[DataBlock]
     number: int
     key: tuple[str, int]
+    offsets: Collection[Offset] | None
+
+    @property
+    def block(self) -> DataBlock:
+        return self.wanted[self.number]
 
 
-class _LruCache(Generic[K, V]):
+class LruCache(Generic[K, V]):
+    """A cache that drops its least recently used items beyond a size in bytes."""
+
     def __init__(self, bytes_max: int) -> None:
         self._items: OrderedDict[K, tuple[V, int]] = OrderedDict()
         self._bytes, self._bytes_max = 0, bytes_max
 
     def get(self, key: K) -> V | None:
+        """Return an item, or None."""
         if (item := self._items.get(key)) is None:
             return None
         self._items.move_to_end(key)
         return item[0]
 
     def drop(self, key: K) -> None:
+        """Remove an item, if it exists."""
         if (item := self._items.pop(key, None)) is not None:
             self._bytes -= item[1]
 
+    def clear(self) -> None:
+        """Remove all items."""
+        self._items.clear()
+        self._bytes = 0
+
     def put(self, key: K, value: V, size: int) -> None:
+        """Add or replace an item that takes `size` bytes."""
         self.drop(key)
         self._bytes += size
         self._items[key] = value, size
@@ -103,15 +137,20 @@ class Caches:
 
     def __init__(self, settings: ArchiverSettings) -> None:
         self.settings = settings
-        self.summaries = _LruCache[str, Contents](settings.summary_bytes // 2)
-        self.footers = _LruCache[str, list[DataBlock]](settings.cache_bytes // 2)
-        self.blocks = _LruCache[tuple[str, int], bytes | BlockRows](settings.cache_bytes)
+        self.summaries = LruCache[str, Contents](settings.summary_bytes // 2)
+        self.footers = LruCache[str, list[DataBlock]](settings.cache_bytes // 2)
+        self.blocks = LruCache[tuple[str, int], bytes | BlockRows](settings.cache_bytes)
         self.outlines: dict[str, Outline] = {}
         self.bytes_read = 0
-        self.measured = _LruCache[tuple[str, StreamId], dict[PartitionKey, PartitionBytes]](
+        self.measured = LruCache[tuple[str, StreamId], dict[PartitionKey, PartitionBytes]](
             settings.cache_bytes
         )
         """The sizes of a topic's partitions in each file whose footer lacks them."""
+        self.stream_files = LruCache[tuple[StreamId, ...], list[DataFile]](
+            settings.cache_bytes // 8
+        )
+        self.stream_files_number = 0
+        """The number of the manifest from which `stream_files` has the files of some streams."""
 
     def keep_only(self, files: Iterable[DataFile]) -> None:
         """Forget the outlines of all other files, and those that the manifest has."""
@@ -139,6 +178,17 @@ class Catalog:
     def may_affect(self, file: DataFile, stream: StreamId) -> bool:
         """Return False if it is known that a stream's readers do not need a file."""
         return (outline := self.known_outline(file)) is None or outline.affects([stream])
+
+    def files_of(self, manifest: Manifest, streams: tuple[StreamId, ...]) -> list[DataFile]:
+        """Return the files of a manifest that may affect a reader of these streams."""
+        caches, known = self._caches, self.known_outline
+        if caches.stream_files_number != manifest.number:
+            caches.stream_files_number = manifest.number
+            caches.stream_files.clear()
+        if (files := caches.stream_files.get(streams)) is None:
+            files = [f for f in manifest.files if (own := known(f)) is None or own.affects(streams)]
+            caches.stream_files.put(streams, files, 300 + 40 * len(streams) + 8 * len(files))
+        return files
 
     async def outline(self, file: DataFile) -> Outline:
         """Return a file's outline. It comes from the footer if the manifest has none."""
@@ -190,12 +240,12 @@ class Catalog:
             length = file.stored.size - file.footer_at
             with self._reporting_damage():
                 found = decode_footer(file, await self._get(file, file.footer_at, length))
-            self._footers.put(file.name, found, _FOOTER_COST * length)
+            self._footers.put(file.name, found, FOOTER_COST * length)
         return found
 
     async def _load(self, item: _WantedBlock, ahead_bytes: int) -> BlockRows:
         """Verify and cache the rows of a block, reading the following ones ahead."""
-        file, block = item.file, item.wanted[item.number]
+        file, block = item.file, item.block
         with self._reporting_damage():
             data = self._blocks.get(item.key)
             if not isinstance(data, bytes):
@@ -248,11 +298,13 @@ class Catalog:
         *,
         needs: Needs | None = None,
         ahead_bytes: int = READ_BYTES,
+        selections: Mapping[str, RowSelection] | None = None,
     ) -> AsyncGenerator[RowRun, None]:
         """Yield the rows in `[start, end)` of the wanted blocks, in log order.
 
         A file or block is read only when the scan reaches its first offset. A short scan must limit
         `ahead_bytes`, or many of them would evict each other's blocks before they are used.
+        `selections` restricts some files, by name, to some of their rows.
         """
         numbers, pacer = itertools.count(), Pacer()
         heap: list[tuple[Offset, int, DataFile | _WantedBlock | RowRun]] = [
@@ -265,15 +317,16 @@ class Catalog:
             item, size, items = heapq.heappop(heap)[2], 0, 1
             if isinstance(item, DataFile):
                 is_needed = needs is None or needs(item, await self.outline(item))
-                wanted = await self._wanted_blocks(item, wants, start, end) if is_needed else []
-                for number, block in enumerate(wanted):
-                    found = _WantedBlock(item, wanted, number, (item.name, block.position))
-                    heapq.heappush(heap, (block.contents.first, next(numbers), found))
-                items += len(wanted)
+                selection = selections.get(item.name) if selections else None
+                if is_needed:
+                    for found in await self._wanted_blocks(item, wants, start, end, selection):
+                        heapq.heappush(heap, (found.block.contents.first, next(numbers), found))
+                        items += 1
             else:
                 if isinstance(item, _WantedBlock):
                     if not isinstance(rows := self._blocks.get(item.key), BlockRows):
                         rows = await self._load(item, ahead_bytes)
+                    rows = rows if item.offsets is None else rows.only(item.offsets)
                     first, last = bisect_left(rows.offsets, start), bisect_left(rows.offsets, end)
                 else:
                     # Take the rows up to the next item. One is due even if that has its offset.
@@ -288,15 +341,90 @@ class Catalog:
                 await asyncio.sleep(0)
 
     async def _wanted_blocks(
-        self, file: DataFile, wants: Wants, start: Offset, end: Offset
-    ) -> list[DataBlock]:
-        if not wants(await self.summary(file)):
+        self, file: DataFile, wants: Wants, start: Offset, end: Offset, rows: RowSelection | None
+    ) -> list[_WantedBlock]:
+        if rows is None and not wants(await self.summary(file)):
             return []
-        return [
-            block
-            for block in await self.blocks(file)
-            if (each := block.contents).first < end and start <= each.last and wants(each)
+        blocks = await self.blocks(file)
+        numbers = [
+            n
+            for n in (range(len(blocks)) if rows is None else sorted(rows))
+            if (each := blocks[n].contents).first < end and start <= each.last and wants(each)
         ]
+        wanted = [blocks[n] for n in numbers]
+        return [
+            _WantedBlock(
+                file, wanted, at, (file.name, blocks[n].position), rows[n] if rows else None
+            )
+            for at, n in enumerate(numbers)
+        ]
+
+    # Prefetching. Without it, a read of a few rows in many files would wait for each in turn.
+
+    def sparse_files(
+        self, files: Iterable[DataFile], streams: Collection[StreamId], bytes_max: int
+    ) -> list[DataFile]:
+        """Return the first files, as far as their records of some streams fit in `bytes_max`."""
+        found, size = [], 0
+        for file in itertools.islice(files, REQUESTS_IN_FLIGHT_MAX):
+            if (summary := self._known_summary(file)) is None:
+                size += 1 + bytes_max // _UNKNOWN_FILES_MAX
+            else:
+                size += sum(each.size for each in map(summary.streams.get, streams) if each)
+            if size > bytes_max:
+                break
+            found.append(file)
+        return found
+
+    async def prefetch(
+        self,
+        files: Sequence[DataFile],
+        wants: Wants,
+        start: Offset,
+        end: Offset,
+        selections: Mapping[str, RowSelection],
+    ) -> None:
+        """Read the first footers and blocks that `runs` will need, concurrently. It never fails."""
+        cache_bytes, blocks = self._caches.settings.cache_bytes, list[_WantedBlock]()
+        footers = [
+            (file.stored.size - file.footer_at, partial(self.blocks, file))
+            for file in files
+            if self._footers.get(file.name) is None
+        ]
+        await self._read_concurrently(footers, cache_bytes // (8 * FOOTER_COST))
+        for file in files:
+            if self._footers.get(file.name) is None or len(blocks) >= REQUESTS_IN_FLIGHT_MAX:
+                break
+            blocks += await self._wanted_blocks(file, wants, start, end, selections.get(file.name))
+        blocks.sort(key=lambda each: each.block.contents.first)
+        loads = [
+            (each.block.length, partial(self._load, each, 0))
+            for each in blocks[:REQUESTS_IN_FLIGHT_MAX]
+            if self._blocks.get(each.key) is None
+        ]
+        await self._read_concurrently(loads, cache_bytes // 16)
+
+    async def _read_concurrently(
+        self, reads: Sequence[tuple[int, Callable[[], Awaitable[object]]]], bytes_max: int
+    ) -> None:
+        """Run reads of given sizes, up to `bytes_max`, in batches that suit the link's speed."""
+
+        async def run(read: Callable[[], Awaitable[object]]) -> None:
+            # The scan repeats a failed read when it needs the data, and reports the error then.
+            with suppress(StoreError):
+                await read()
+
+        now, waiting = asyncio.get_running_loop().time, deque(reads)
+        until = now() + _PREFETCH_S
+        while len(waiting) > 1 and bytes_max > 0 and (began := now()) < until:
+            batch, size = [], 0
+            while waiting and size < max(1, min(bytes_max, self._transfer.size)):
+                length, read = waiting.popleft()
+                batch.append(run(read))
+                size += length
+            await asyncio.gather(*batch)
+            self._transfer.record(size, now() - began)
+            bytes_max -= size
 
 
 def _batches(files: Sequence[DataFile]) -> Iterator[Sequence[DataFile]]:
@@ -304,6 +432,6 @@ def _batches(files: Sequence[DataFile]) -> Iterator[Sequence[DataFile]]:
     first = size = 0
     for end, file in enumerate(files, 1):
         size += file.stored.size - file.footer_at
-        if end in (first + FOOTERS_IN_FLIGHT_MAX, len(files)) or size >= READ_BYTES // 2:
+        if end in (first + REQUESTS_IN_FLIGHT_MAX, len(files)) or size >= READ_BYTES // 2:
             yield files[first:end]
             first, size = end, 0

@@ -19,7 +19,7 @@ from corfu.messages import CopyArchiveFiles, ReadArchiveFile, StoredFile
 from corfu.ports import UnansweredError
 from corfu.types import Address, ClusterId, Incarnation
 
-from .manifest import Manifest, check_digest, number_in
+from .manifest import DATA, Manifest, check_digest, key_index_name, number_in
 from .store import ArchiveStore, BadFileError, StoreError
 from .transfer_size import TransferSize
 from .view import ArchiveView
@@ -227,13 +227,21 @@ class Copies:
     async def delete_garbage(self, view: ArchiveView) -> None:
         """Delete the files that no later manifest can list (rule `garbage-by-number`)."""
         listed = {file.name for file in files_of(view)}
-        sizes = await self._known_sizes()
-        for name in [name for name in sizes if name not in listed]:
+        kept = listed | {key_index_name(file.name) for file in view.manifest.files}
+        garbage = [name for name in await self._known_sizes() if name not in kept]
+        if self.is_shared:
+            # Another archiver may have built an index since the last listing.
+            garbage = [key_index_name(name) for name in garbage if name.endswith(DATA)] + garbage
+        for name in dict.fromkeys(garbage):
             number = number_in(name, self.cluster)
             if number is not None and number <= view.manifest.number:
-                await self.store.delete(name)
-                (await self._known_sizes()).pop(name, None)
+                await self.delete(name)
         self._damaged &= listed
+
+    async def delete(self, name: str) -> None:
+        """Delete a file, if it exists."""
+        await self.store.delete(name)
+        (await self._known_sizes()).pop(name, None)
 
     async def scrub(self, current: Callable[[], Awaitable[ArchiveView]]) -> None:
         """Verify each file once, at a limited rate. An object store is only listed."""

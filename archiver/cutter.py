@@ -156,10 +156,19 @@ class Cutter:
             is_uncounted=is_uncounted,
             partition_starts={key: first for key, first in starts.items() if first},
             is_topic=None if state is None else partial(_has_generation, state),
+            defers_index=self._has_backlog(status),
         )
         await self._publisher.publish(edit)
         self._drop_below(end)
         return True
+
+    def _has_backlog(self, status: ArchiveStatus) -> bool:
+        """Return True if the next file is due already, and this one is not for an operator's run.
+
+        Indexing must not delay the eviction, or the disks of the units could fill up.
+        """
+        is_behind = status.closed_until - self._end >= self._end - self._start
+        return is_behind and status.run.until <= self._start
 
     async def _counted_end(
         self, state: GatewayState | None, counted: Offset, status: ArchiveStatus

@@ -11,9 +11,11 @@ from __future__ import annotations
 import asyncio
 import io
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from copy import copy
+from itertools import accumulate
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -227,6 +229,17 @@ class BlockRows:
             at += ROW_HEAD.size + details_bytes + entry_bytes
             self.offsets.append(offset)
             self.bounds.append(at)
+
+    def only(self, offsets: Collection[Offset]) -> BlockRows:
+        """Return a block with only the rows at these offsets, each of which must have a row."""
+        if len(offsets) == len(self.offsets):
+            return self
+        own, bounds = copy(self), self.bounds
+        own.offsets = sorted(offsets)
+        numbers = [bisect_left(self.offsets, offset) for offset in own.offsets]
+        rows = [self.data[bounds[number] : bounds[number + 1]] for number in numbers]
+        own.data, own.bounds = b"".join(rows), list(accumulate(map(len, rows), initial=0))
+        return own
 
 
 class RowRun(Struct, frozen=True, gc=False):

@@ -50,6 +50,7 @@ from corfu.formats.labels import (
     encode_headers,
     summary_of,
 )
+from corfu.formats.large import is_main
 from corfu.formats.origins import BatchOrigin, encode_origins, origins_of, thin_origins
 from corfu.formats.value import Value
 from corfu.gateway.kafka.state.partitions import native_slices, time_ms_of
@@ -126,6 +127,33 @@ def _weights(row: Row, headers: bytes, codec: EntryCodec) -> dict[StreamId, int]
     for stream, count in runs:
         weights[stream] += 1 + RECORD_LENGTH_BYTES * count + sum(islice(lengths, count))
     return weights
+
+
+def keys_by_stream(row: Row, codec: EntryCodec) -> dict[StreamId, set[bytes]]:
+    """Return the keys of the records that native readers get. Raises UnreadableError."""
+    headers = head_of_row(row)[1]
+    if headers is None or is_main(headers):
+        raise UnreadableError(f"the keys of offset {row.offset} are unknown")
+    found: dict[StreamId, set[bytes]] = {}
+    try:
+        for stream, keys in _key_runs(row, headers, codec) if headers else ():
+            found.setdefault(stream, set()).update([key for key in keys if key is not None])
+    except WireError as error:
+        raise UnreadableError(f"offset {row.offset} holds unreadable labels: {error}") from error
+    return found
+
+
+def _key_runs(
+    row: Row, headers: bytes, codec: EntryCodec
+) -> list[tuple[StreamId, Sequence[bytes | None]]]:
+    summary, packed = summary_of(headers), codec.columns(headers)
+    if summary.runs is None or isinstance(packed, MissingCodec) or batch_labels(headers):
+        return [
+            (each.stream, each.keys) for each in OpenEntry(row, codec).groups() if each.is_native
+        ]
+    # The labels of native records suffice, so their data is not decompressed.
+    keys, end = decode_columns(summary, packed, sum(count for _, count in summary.runs)).keys, 0
+    return [(stream, keys[end : (end := end + count)]) for stream, count in summary.runs]
 
 
 def _decoded(row: Row, codec: EntryCodec) -> Value:

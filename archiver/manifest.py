@@ -22,11 +22,11 @@ from .store import BadFileError
 PartitionKey = tuple[int, int]
 """A Kafka topic's generation, and a partition number."""
 
-DATA, MANIFEST = "data", "manifest"
+DATA, MANIFEST, KEY_INDEX = "data", "manifest", "keys"
 
 _HEAD = struct.Struct("<8sH")
 _MAGIC, _VERSION = b"CORFUMAN", 1
-_NAME = re.compile(r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest)")
+_NAME = re.compile(r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest|keys)")
 
 
 class DataFile(Struct, frozen=True, gc=False):
@@ -149,6 +149,11 @@ def stored_file(cluster: ClusterId, number: int, kind: str, data: bytes) -> Stor
 
 def _name(cluster: ClusterId, number: int, digest: int, kind: str) -> str:
     return f"{cluster.hex()}-{number:012}-{digest:016x}.{kind}"
+
+
+def key_index_name(data_file: str) -> str:
+    """Return the name of a data file's key index. No manifest lists it."""
+    return data_file.removesuffix(DATA) + KEY_INDEX
 
 
 def digest_in(name: str) -> int:

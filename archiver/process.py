@@ -200,6 +200,7 @@ class ArchiverProcess:
             "disk_free_bytes": self._disk.free_bytes(),
             "archive_bytes_read": 0 if archive is None else archive.caches.bytes_read,
             "archive_bytes_written": 0 if archive is None else archive.publisher.bytes_written,
+            "archive_unindexed_reads": 0 if archive is None else archive.key_cache.scanned_files,
         }
 
     async def _send_heartbeats(self) -> None:
@@ -230,6 +231,7 @@ class ArchiverProcess:
             self.archive = self._open_archive(status.config.store)
             self._spawn(self.archive.keep_files(self._has_changed))
             self._spawn(self.archive.read_outlines())
+            self._spawn(self.archive.index_keys())
             self._spawn(self.archive.scrub())
         is_worker = bool(reply.archivers) and reply.archivers[0].id == self.identity.id
         if is_worker != self.archive.is_worker:

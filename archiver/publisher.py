@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from msgspec import Struct, field
@@ -62,6 +62,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         finished_run: The operator's request that this step completes.
         abandoned: The abandoned files that this step deals with.
         outlines: Outlines for the files that have none, by name.
+        defers_index: Whether the key indexes of the new files are left to the background.
     """
 
     added: Sequence[NewFile] = ()
@@ -79,6 +80,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     finished_run: int = 0
     abandoned: tuple[str, ...] = ()
     outlines: Mapping[str, Outline] = field(default_factory=dict)
+    defers_index: bool = False
 
     def apply(self, view: ArchiveView, added: Sequence[DataFile]) -> Manifest:
         """Return the next manifest. Raises OutdatedError if the step no longer fits."""
@@ -137,7 +139,9 @@ class Publisher:
         copies: Copies,
         own: Callable[[], Address],
         inline_summary_bytes: int,
+        index_keys: Callable[[DataFile, bytes], Awaitable[None]],
     ) -> None:
+        self._index_keys = index_keys
         self._log = log
         self._follower = follower
         self._copies = copies
@@ -165,6 +169,9 @@ class Publisher:
             Manifest.decode(own, await copies.store.get(own.name, 0, own.size))
             files = [*(file.stored for file in added), own]
             await copies.replicate(files, self._own(), copies_min, frees_space=frees_space)
+            if not edit.defers_index:
+                for new, file in zip(edit.added, added, strict=True):
+                    await self._index_keys(file, new.data)
             commit = ManifestCommit(
                 number, own, manifest.end, edit.is_uncounted, edit.based_on, edit.finished_run,
                 edit.abandoned,

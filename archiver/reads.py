@@ -1,12 +1,15 @@
-"""Answers native readers: pages of entries, and searches by time."""
+"""Answers native readers: pages of entries, and searches by time or for the last match."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from functools import cache, partial
 
+from msgspec.structs import replace
+
+from corfu.formats.archive_filter import ArchiveFilter
 from corfu.formats.archive_results import EntryPage, FoundOffset, StartPassed
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import EntryCodec
@@ -14,9 +17,11 @@ from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, ReadArchive, SeekArchive
 from corfu.types import Offset, StreamId
 
-from .catalog import Catalog
+from .catalog import REQUESTS_IN_FLIGHT_MAX, Catalog
 from .data_file import Contents
 from .entries import head_of_row
+from .indexed_reads import IndexedRead, PagePlan
+from .key_indexes import KeyIndexReader
 from .manifest import DataFile
 from .outline import Outline
 from .store import StoreError
@@ -43,16 +48,44 @@ def page_timer() -> Callable[[], bool]:
     return lambda: now() >= max(until, first_row_at() + _ROWS_S_MIN)
 
 
-async def read_page(
-    catalog: Catalog, codec: EntryCodec, view: ArchiveView, query: ReadArchive, bytes_max: int
-) -> EntryPage | StartPassed:
-    """Return the next page of a scan."""
+async def read(
+    catalog: Catalog,
+    indexes: KeyIndexReader,
+    codec: EntryCodec,
+    view: ArchiveView,
+    query: ReadArchive,
+    bytes_max: int,
+) -> EntryPage | StartPassed | FoundOffset:
+    """Answer a `ReadArchive` with a page of about `bytes_max`, or with the last match."""
+    only, end = ArchiveFilter.decode(query.streams or ()), min(query.end, view.status.archived)
+    if query.streams is not None:
+        query = replace(query, streams=tuple(only.streams))
+    lookups = IndexedRead(catalog, indexes, view, only, query.start, end)
+    if only.finds_last and only.streams:
+        return FoundOffset(await lookups.find_last(_files_for(catalog, view, query)))
     if (passed := _passed_start(view, query)) is not None:
         return passed
-    streams = None if query.streams is None else (*query.streams, UNKNOWN_STREAM)
-    end = min(query.end, view.status.archived)
     if query.start >= end:
         raise StoreError(f"offset {query.start} is not archived")
+    plan = await lookups.plan_page(_files_for(catalog, view, query))
+    return await read_page(catalog, codec, view, query, plan, bytes_max)
+
+
+def _files_for(catalog: Catalog, view: ArchiveView, query: ReadArchive) -> Sequence[DataFile]:
+    return catalog.files_of(view.manifest, query.streams) if query.streams else view.manifest.files
+
+
+async def read_page(
+    catalog: Catalog,
+    codec: EntryCodec,
+    view: ArchiveView,
+    query: ReadArchive,
+    plan: PagePlan,
+    bytes_max: int,
+) -> EntryPage:
+    """Return the next page of a scan."""
+    streams = None if query.streams is None else (*query.streams, UNKNOWN_STREAM)
+    files, selections, end = plan
 
     def wants(contents: Contents) -> bool:
         if streams is None:
@@ -65,8 +98,13 @@ async def read_page(
         parts.append(Row(query.start, NO_DETAILS, b"").encode())
     size, last, is_late = 0, -1, page_timer()
     # A read of no stream asks for all lost offsets.
-    files, needs = view.manifest.files, partial(view.needs, query.streams or streams)
-    runs = catalog.runs(files, wants, query.start, end, needs=needs, ahead_bytes=bytes_max)
+    needs = partial(view.needs, query.streams or streams)
+    if query.streams:
+        first_files = _files_to_prefetch(catalog, view, query, plan, bytes_max)
+        await catalog.prefetch(first_files, wants, query.start, end, selections)
+    runs = catalog.runs(
+        files, wants, query.start, end, needs=needs, ahead_bytes=bytes_max, selections=selections
+    )
     async with aclosing(runs):
         try:
             async for run in runs:
@@ -103,6 +141,18 @@ async def read_page(
     )
 
 
+def _files_to_prefetch(
+    catalog: Catalog, view: ArchiveView, query: ReadArchive, plan: PagePlan, bytes_max: int
+) -> list[DataFile]:
+    """Return the files of which a page is likely to need only a few rows each."""
+    streams = query.streams or ()
+    start = max(query.start, min(map(view.start_of, streams)))
+    files = (file for file in plan.files if file.start < plan.end and start < file.end)
+    if plan.selections:
+        return [file for file in files if file.name in plan.selections][:REQUESTS_IN_FLIGHT_MAX]
+    return catalog.sparse_files(files, streams, bytes_max)
+
+
 def _concerns(view: ArchiveView, query: ReadArchive, row: Row) -> bool:
     """Return False for the row of an abandoned file that had no kept record for this reader."""
     if (lost := row.details.lost_streams) is None:
@@ -122,7 +172,7 @@ async def _is_within_loss(
         return False
     start, streams = query.start, query.streams or None
     runs = catalog.runs(
-        [file for file in view.manifest.files if file.start < start and end < file.end],
+        [f for f in _files_for(catalog, view, query) if f.start < start and end < f.end],
         lambda contents: UNKNOWN_STREAM in contents.streams,
         end,
         needs=lambda file, outline: outline.has_unknown and view.needs(streams, file, outline),

@@ -40,6 +40,9 @@ class ArchiverSettings(Struct, frozen=True, kw_only=True):
     summary_bytes: int = 64 << 20
     """The memory for the index of streams. The cache of file summaries takes half as much."""
 
+    key_index_bytes: int = 64 << 20
+    """The size of the cache of key indexes. Half of it is for the newest files' Bloom filters."""
+
     inline_summary_bytes: int = 400
     """The manifest includes the summary of a file if it is at most this long."""
 

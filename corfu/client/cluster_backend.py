@@ -332,6 +332,14 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         self._filtered.prefetch_features()
 
+    async def find_last(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> Offset | None:
+        """See `Backend`. Only the archive gives hints, because units answer `read_last`."""
+        if end > self.cluster.archived_until:
+            return None
+        return await self._run(self._tiers.find_last(only, start, end, deadline))
+
     async def read_last(
         self, only: Filter, start: Offset, end: Offset, deadline: float
     ) -> Suffix | None:
@@ -421,8 +429,7 @@ class ClusterBackend(Backend):
         until_closed = self._followers.follow if end is None else self._until_closed
         if only is not None and only.whole is not None:
             return until_closed(self._tiers.scan_units(start, end, units))
-        streams = None if only is None else only.streams or None
-        return until_closed(self._tiers.scan(start, end, units, timeout_s, streams, rules))
+        return until_closed(self._tiers.scan(start, end, units, timeout_s, only, rules))
 
     def _scan_units(
         self,

@@ -96,7 +96,8 @@ class ArchiveUsage(_Result, frozen=True, tag=6):
     """The size of the archive. `dead_bytes` are deleted, but still in files.
 
     `partitions` has the generation, number and size of each Kafka partition, for its records below
-    the log offset `end`.
+    the log offset `end`. `unindexed_files` counts the data files that lack a key index. It is None,
+    like `key_index_bytes`, if the archiver is of an earlier version.
     """
 
     files: int
@@ -105,6 +106,8 @@ class ArchiveUsage(_Result, frozen=True, tag=6):
     streams: tuple[StreamUsage, ...]
     end: Offset = Offset(0)
     partitions: tuple[tuple[int, int, int], ...] = ()
+    key_index_bytes: int | None = None
+    unindexed_files: int | None = None
 
 
 class FileChunk(_Result, frozen=True, tag=7):

@@ -533,7 +533,8 @@ class ReadArchive(ArchiveQuery, frozen=True):
     """Client to archiver: return about `bytes_max` of the entries in `[start, end)`.
 
     With `streams`, entries that have none of them are omitted. The read fails if one of the streams
-    starts above `start`, unless its `StreamState.start_revision` is at most `accepted`.
+    starts above `start`, unless its `StreamState.start_revision` is at most `accepted`. `streams`
+    may also select keys, or ask for the last match: see `corfu.formats.archive_filter`.
     """
 
     start: Offset

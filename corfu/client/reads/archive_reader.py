@@ -24,13 +24,15 @@ from corfu.errors import (
     UnavailableError,
     WireError,
 )
+from corfu.formats.archive_filter import ArchiveFilter
 from corfu.formats.archive_results import ArchiveResult, EntryPage, FoundOffset, StartPassed
 from corfu.formats.archived_entry import decode_rows
+from corfu.formats.filters import Filter
 from corfu.formats.value import Value
 from corfu.messages import EVERY_START, ReadArchive, SeekArchive
 from corfu.runtime.event_loop import retrieve_error
 from corfu.runtime.loggers import LOG
-from corfu.types import Offset, State, StreamId
+from corfu.types import Offset, State
 
 T = TypeVar("T")
 
@@ -107,6 +109,30 @@ class ArchiveReader:
         )
         return end if found.offset is None else Offset(found.offset)
 
+    async def find_last(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> Offset | None:
+        """See `Backend.find_last`. The range must be archived."""
+        if not only.streams or end <= self.cluster.trim_mark:
+            return None
+        listed = ArchiveFilter(only.streams, only.keys, finds_last=True).encode()
+        try:
+            result = await self.archive.query(
+                lambda request, burst: ReadArchive(
+                    request, burst, start, end, 1, EVERY_START, listed
+                ),
+                deadline,
+                "find the last record in the archive",
+                waits_for_files=False,
+            )
+        except ArchiveFileError:
+            # The caller's scan reports the file if it needs it.
+            return None
+        if not isinstance(result, FoundOffset):
+            # An archiver of an earlier version has sent a page.
+            return None
+        return start if result.offset is None else Offset(result.offset)
+
     async def scan_units(self, start: Offset, end: Offset | None, units: ScanUnits) -> Values:
         """Scan only the units. Evicted offsets are TRIMMED (rule `counters-read-units`)."""
         while end is None or start < end:
@@ -128,11 +154,11 @@ class ArchiveReader:
         end: Offset | None,
         units: ScanUnits,
         timeout_s: float,
-        streams: frozenset[StreamId] | None,
+        only: Filter | None,
         rules: ScanRules,
     ) -> Values:
         """Scan the archive and the units. See `Backend.scan`."""
-        return _Scan(self, start, end, timeout_s, streams, rules).run(units)
+        return _Scan(self, start, end, timeout_s, only, rules).run(units)
 
     def decode(self, page: EntryPage) -> Iterator[list[Value]]:
         """Yield a page's values, in lists of a bounded size."""
@@ -162,14 +188,16 @@ class _Scan:
         start: Offset,
         end: Offset | None,
         timeout_s: float,
-        streams: frozenset[StreamId] | None,
+        only: Filter | None,
         rules: ScanRules,
     ) -> None:
         self._reader = reader
         self._cluster = reader.cluster
         self._at, self._end = start, end
         self._timeout_s = timeout_s
-        self._streams = streams
+        self._listed = (
+            ArchiveFilter(only.streams, only.keys).encode() if only and only.streams else None
+        )
         self._rules = rules
         self._accepted = EVERY_START if rules.accepts_starts else 0
         self._page_bytes = _FIRST_PAGE_BYTES
@@ -259,8 +287,7 @@ class _Scan:
         return until if self._end is None else min(until, self._end)
 
     async def _fetch(self, start: Offset, end: Offset) -> ArchiveResult:
-        listed = None if self._streams is None else tuple(sorted(self._streams))
-        size, accepted = self._page_bytes, self._accepted
+        size, accepted, listed = self._page_bytes, self._accepted, self._listed
         self._page_bytes = min(2 * size, _PAGE_BYTES_MAX)
         return await self._retry(
             lambda deadline: self._reader.archive.query(
@@ -284,6 +311,8 @@ class _Scan:
             raise TrimmedError(self._at, result.start, name)
         if not isinstance(result, EntryPage) or result.reached <= self._at:
             raise UnavailableError(f"an archiver sent an invalid page for offset {self._at}")
+        # Callers compare their end with this offset, to learn whether compaction has passed it.
+        self._reader.archive.prefer_archive_below(result.compacted_until)
         if self._rules.tombstones is not TombstoneCheck.NONE:
             if self._harmless_drop is None:
                 self._harmless_drop = result.dropped_in

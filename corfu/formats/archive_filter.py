@@ -1,0 +1,55 @@
+"""The streams and keys of a `ReadArchive`, as they are encoded in its field `streams`. No I/O.
+
+Stream ids have 32 bits, so higher numbers can carry the other parts of the filter. An archiver of
+an earlier version takes those for streams without records, and returns the whole streams. Clients
+therefore need no round trip to learn an archiver's version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from corfu.types import StreamId
+
+KEY_HASH_MASK = 2**32 - 1
+"""The archive uses only these bits of a `key_hash`."""
+
+LOOKUPS_MAX = 1024
+"""With more pairs of a stream and a key, the keys are ignored."""
+
+_FINDS_LAST, _KEY = 1 << 32, 2 << 32
+
+
+class ArchiveFilter(NamedTuple):
+    """The entries that a reader wants.
+
+    Attributes:
+        streams: The ids of the streams.
+        keys: The hashes of the record keys; empty for any key.
+        finds_last: Whether the result is only the highest offset that may match.
+    """
+
+    streams: Collection[StreamId]
+    keys: Collection[int] = ()
+    finds_last: bool = False
+
+    def encode(self) -> tuple[StreamId, ...]:
+        """Return the value of `ReadArchive.streams`."""
+        numbers = {*self.streams, *(_KEY | key & KEY_HASH_MASK for key in self._limited().keys)}
+        if self.finds_last:
+            numbers.add(_FINDS_LAST)
+        return tuple(map(StreamId, sorted(numbers)))
+
+    @staticmethod
+    def decode(numbers: Sequence[StreamId]) -> ArchiveFilter:
+        """Decode the value of `ReadArchive.streams`. Unknown numbers are ignored."""
+        return ArchiveFilter(
+            [each for each in numbers if each < _FINDS_LAST],
+            [each & KEY_HASH_MASK for each in numbers if each & ~KEY_HASH_MASK == _KEY],
+            _FINDS_LAST in numbers,
+        )._limited()
+
+    def _limited(self) -> ArchiveFilter:
+        lookups = len(self.streams) * len(self.keys)
+        return self if 0 < lookups <= LOOKUPS_MAX else self._replace(keys=())
