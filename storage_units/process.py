@@ -49,7 +49,9 @@ from .storage.identity import (
     read_identity,
     write_identity,
 )
+from .storage.index_writer import IndexWriter
 from .storage.offline import OfflineStore
+from .storage.posting_file import POSTINGS_PREFIX
 from .storage.recovery import create_journal, recover_store
 from .unit import StorageUnit
 from .waiting import PowerLossHandler, WaitingCore
@@ -206,6 +208,7 @@ class UnitProcess:
         self._indexing = False
         self._registrar: asyncio.Task[None] | None = None
         self._housekeeping: asyncio.Task[None] | None = None
+        self._index_writing: asyncio.Task[None] | None = None
         self._identity: UnitIdentity | None = None
         self._core: StorageUnit | None = None
         self._power_loss: PowerLossHandler | None = None
@@ -276,6 +279,7 @@ class UnitProcess:
             native=self._native,
         )
         core.free_bytes = self._disk.free_bytes()
+        core.stream_index.open(self._disk, identity.earlier)
         core.wait_for_rules(waits=not self.key_manager.is_current)
         if self._native is not None:
             self._enable_fast_commits(core, self._native, synced=synced)
@@ -391,7 +395,9 @@ class UnitProcess:
         if self.serves and self.identity.sync is SyncMode.OS:
             # Only a fully synced folder may be started after a reboot.
             for name in self._disk.names():
-                self._disk.sync(name)
+                # A posting file can be rebuilt, and the disk thread may just be renaming it.
+                if not name.startswith(POSTINGS_PREFIX):
+                    self._disk.sync(name)
             self._disk.sync_folder()
             write_identity(self._disk, replace(self.identity, clean=True), self._version)
 
@@ -420,8 +426,7 @@ class UnitProcess:
             self._key_manager.close()
         if self._registrar is not None:
             self._registrar.cancel()
-        if self._housekeeping is not None:
-            self._housekeeping.cancel()
+        self._stop_housekeeping()
 
     def _handle_fatal(self, error: Exception) -> None:
         self._stop_tasks()
@@ -430,8 +435,14 @@ class UnitProcess:
 
     # Housekeeping.
 
+    def _stop_housekeeping(self) -> None:
+        for task in (self._housekeeping, self._index_writing):
+            if task is not None:
+                task.cancel()
+
     async def _run_housekeeping(self) -> None:
         core, settings = self.core, self._settings
+        index_writer = IndexWriter(core.stream_index, core, self._worker, self.driver)
         while True:
             free_bytes = self._disk.free_bytes()
             if free_bytes != core.free_bytes or not core.disk_bytes:
@@ -443,6 +454,8 @@ class UnitProcess:
                 serial, operations = work
                 self._indexing = True
                 self._worker.background(operations, partial(self._on_index_written, serial))
+            if (self._index_writing is None or self._index_writing.done()) and index_writer.poll():
+                self._index_writing = self._spawn(index_writer.run(), "stream index")
             if effects or self._indexing:
                 await self.driver.sleep(settings.housekeeping_s)
             elif core.idle and core.free_bytes >= _HEADROOM_FILES * settings.journal_file_bytes:
@@ -539,8 +552,7 @@ class UnitProcess:
         )
         self._stopped = True
         self.key_manager.close()
-        if self._housekeeping is not None:
-            self._housekeeping.cancel()
+        self._stop_housekeeping()
         await self._drain()
         # Replacing the identity file is atomic, and from then on the bound survives any crash. A
         # folder that was used in this boot must not be mistaken for one from an earlier boot.

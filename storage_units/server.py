@@ -192,6 +192,14 @@ def _add_start(command: argparse.ArgumentParser) -> None:
         "in MB/s (default: %(default)g)",
     )
     command.add_argument(
+        "--index-cache-mb",
+        type=_mebibytes,
+        default=UnitSettings().index_cache_bytes_max >> 20,
+        metavar="MB",
+        help="set the size of the cache of the index by stream and key, in MiB "
+        "(default: %(default)s)",
+    )
+    command.add_argument(
         "--parallel-persist",
         action=argparse.BooleanOptionalAction,
         default=UnitSettings().parallel_persist,
@@ -220,9 +228,16 @@ def _settings(options: argparse.Namespace, bound: Address) -> UnitSettings:
         machine=options.machine,
         link=link_settings(bound, options.datagram_bytes),
         parallel_persist=options.parallel_persist,
+        index_cache_bytes_max=options.index_cache_mb << 20,
         scrub_bytes_s=rate,
         scrub_asked_bytes_s=max(rate, UnitSettings().scrub_asked_bytes_s),
     )
+
+
+def _mebibytes(text: str) -> int:
+    if not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"invalid size {text!r}: expected a whole number of MiB")
+    return int(text)
 
 
 def _rate(text: str) -> float:

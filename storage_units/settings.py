@@ -28,6 +28,18 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     cache_bytes_max: int = 64 << 20
     """Size of the cache of the newest entries, which serves tailing readers."""
 
+    index_cache_bytes_max: int = 32 << 20
+    """Size of the cache of the stream index's pages."""
+
+    index_buffer_bytes_max: int = 64 << 20
+    """Limit on the stream index's postings in memory. Dropped ones are rebuilt from the journal."""
+
+    index_flush_offsets: int = 8192
+    """Number of closed offsets whose buffered postings are written to a file at the latest."""
+
+    index_bytes_s: float = 128e6
+    """Rate of rebuilding and merging the stream index while entries arrive, in bytes per second."""
+
     backlog_bytes_max: int = 64 << 20
     """Limit on admitted entries that are not yet durable. Further Writes and Forwards get BUSY."""
 
@@ -142,6 +154,16 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
             raise ValueError(
                 f"turn_us is {self.turn_us}, queued_max {self.queued_max} and "
                 f"loads_max {self.loads_max}: each must be at least 1"
+            )
+        if min(self.index_cache_bytes_max, self.index_buffer_bytes_max) < 0:
+            raise ValueError(
+                f"index_cache_bytes_max is {self.index_cache_bytes_max} and index_buffer_bytes_max "
+                f"{self.index_buffer_bytes_max}: neither may be negative"
+            )
+        if not (self.index_flush_offsets > 0 and self.index_bytes_s > 0):
+            raise ValueError(
+                f"index_flush_offsets is {self.index_flush_offsets} and index_bytes_s "
+                f"{self.index_bytes_s}: each must be positive"
             )
         if self.names_loaded_max < HELD_MAX:
             raise ValueError(

@@ -80,7 +80,7 @@ from .handlers.copies import EntryCopier
 from .handlers.empty_offsets import find_empty
 from .handlers.fills import FillHandler
 from .handlers.full_chain import FullChainReporter
-from .handlers.last_match import LastMatchHandler
+from .handlers.last_match import read_last
 from .handlers.loads import RecordLoader
 from .handlers.notices import NoticeHandler
 from .handlers.reads import FilteredReadHandler, ReadHandler
@@ -96,6 +96,7 @@ from .settings import UnitSettings
 from .storage import memory
 from .storage.index import min_entry_bytes
 from .storage.store import Store
+from .storage.stream_index import PostingIndex
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler
@@ -142,7 +143,8 @@ class StorageUnit:
             WorkLimits(settings.turn_us, settings.queued_max, settings.loads_max)
         )
         loads = RecordLoader(store, scheduler)
-        context = UnitContext(store.unit_state, store, scheduler, loads, settings, log)
+        index = self.stream_index = PostingIndex(store, settings, log, native)
+        context = UnitContext(store.unit_state, store, index, scheduler, loads, settings, log)
         self._context = context
         self._store = store
         self._loads = loads
@@ -250,6 +252,7 @@ class StorageUnit:
             "disk_bytes": self.disk_bytes,
             "disk_free_bytes": self.free_bytes,
             "journal_bytes": files * self._context.settings.journal_file_bytes,
+            **self.stream_index.counts(),
             "reads_queued": self._scheduler.queued,
             "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "reads_delayed": self._scheduler.reads_delayed,
@@ -450,7 +453,7 @@ class StorageUnit:
             Read: self._reads.read,
             ReadFiltered: self._filtered.read,
             ReadKeyed: self._filtered.read,
-            ReadLast: LastMatchHandler(self._context).read,
+            ReadLast: partial(read_last, self._context),
             Fill: self._fills.fill,
             Measure: self._measure,
             UseArchive: self._use_archive,

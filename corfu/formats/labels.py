@@ -596,6 +596,23 @@ def decode_columns(summary: Summary, columns: bytes, count: int) -> Columns:
     return Columns(runs, slots, keys, headers, times, nulls)
 
 
+def decode_runs_and_keys(
+    summary: Summary, columns: bytes
+) -> tuple[tuple[tuple[StreamId, int], ...], Sequence[bytes | None] | None]:
+    """Like `decode_columns`, but decode only the runs and the keys.
+
+    The keys are empty if no record has one, and None if they are inside Kafka batches.
+    """
+    found = _by_number(columns)
+    runs = _runs(found.get(_Column.RUNS, b"")) if summary.runs is None else summary.runs
+    if not runs:
+        raise WireError("labels of an entry that name no stream")
+    if _Column.BATCHES in found:
+        return runs, None
+    count = sum(records for _, records in runs)
+    return runs, _values(found[_Column.KEYS], count) if _Column.KEYS in found else ()
+
+
 def has_batch_column(headers: bytes) -> bool:
     """Return True if `batch_labels` may find batches. This neither copies nor validates columns."""
     at = int.from_bytes(headers[2:4]) + 1

@@ -30,6 +30,7 @@ from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.records import frozen_record
 from corfu.storage_units.storage.state import UnitState
 from corfu.storage_units.storage.store import Store
+from corfu.storage_units.storage.stream_index import PostingIndex
 from corfu.types import Address, EntryId, Offset, State
 
 from .loads import RecordLoader
@@ -48,6 +49,7 @@ class UnitContext(Struct):
 
     unit_state: UnitState
     store: Store
+    stream_index: PostingIndex
     scheduler: Scheduler
     loads: RecordLoader
     settings: UnitSettings

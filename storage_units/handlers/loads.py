@@ -14,14 +14,14 @@ from msgspec import Struct, field
 from corfu.effects import Effect, Fetch
 from corfu.journal.format import DamagedRecordError, journal_name
 from corfu.scheduler import Job, Scheduler, Suspended, WorkKind
+from corfu.storage_units.storage.extents import extents_of
 from corfu.storage_units.storage.index import (
     JUNK_NAME,
-    SERIAL_AT,
     STATE_MASK,
     EntryName,
     StoredEntry,
-    cell_location,
 )
+from corfu.storage_units.storage.index_search import IndexSearch
 from corfu.storage_units.storage.records import RecordKind
 from corfu.storage_units.storage.store import Store
 from corfu.types import Digest, EntryId, Offset, State
@@ -34,12 +34,6 @@ OnBytes = Callable[[Sequence[bytes | None], float], list[Effect]]
 
 FileRange = tuple[str, int, int, bool]
 """File name, position, length, and whether to bypass the page cache."""
-
-_GAP_BYTES_MAX = 4096
-"""A gap of up to this size between two records is read too: that is cheaper than two reads."""
-
-_FETCH_BYTES_MAX = 2 << 20
-"""Most bytes in one read. It exceeds the largest record, so every record can be read."""
 
 _STEP_RECORDS = 128
 """Most records verified in one step."""
@@ -62,15 +56,6 @@ class _Load(Struct):
     then: Job
     data: list[bytes | None]
     missing: int
-
-
-class _Extent(Struct):
-    """One range of a journal file, and its records as (position, cell, offset)."""
-
-    serial: int
-    start: int
-    end: int
-    records: list[tuple[int, int, Offset]]
 
 
 class _Verification(Struct):
@@ -115,7 +100,7 @@ class RecordLoader:
             keep_names: Cache the ids and digests that were read.
             fresh: Returns True for the serial of a file that must be read past the page cache.
         """
-        extents = self._extents(offsets)
+        extents = extents_of(self._store.index, offsets)
         records = [
             (offset, cell, number, position - extent.start)
             for number, extent in enumerate(extents)
@@ -141,6 +126,15 @@ class RecordLoader:
             return then(data, now)
 
         return self._fetch(_Load(work, done, data, len(ranges)), ranges)
+
+    def read_pages(self, search: IndexSearch, then: Job) -> list[Effect]:
+        """Read the pages that a lookup in the stream index has missed; then call `then`."""
+
+        def add(pages: Sequence[bytes | None], now: float) -> list[Effect]:
+            search.add_pages(pages)
+            return then(now)
+
+        return self.read_ranges([(*extent, False) for extent in search.extents()], add)
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
         """Handle the result of one `Fetch`; `data` is None if the read failed."""
@@ -195,27 +189,3 @@ class RecordLoader:
         load.entries[offset] = StoredEntry(name, bytes(body))
         if load.keep_names:
             self._store.memory.remember(offset, name)
-
-    def _extents(self, offsets: Iterable[Offset]) -> list[_Extent]:
-        located: list[tuple[int, int, int, int, Offset]] = []
-        for offset in offsets:
-            cell = self._store.index.get(offset)
-            assert cell
-            location = cell_location(cell)
-            located.append((cell >> SERIAL_AT, location.position, location.length, cell, offset))
-        located.sort()
-        extents: list[_Extent] = []
-        for serial, position, length, cell, offset in located:
-            end = position + length
-            last = extents[-1] if extents else None
-            if (
-                last is not None
-                and last.serial == serial
-                and position - last.end <= _GAP_BYTES_MAX
-                and end - last.start <= _FETCH_BYTES_MAX
-            ):
-                last.records.append((position, cell, offset))
-                last.end = max(last.end, end)
-            else:
-                extents.append(_Extent(serial, position, end, [(position, cell, offset)]))
-        return extents

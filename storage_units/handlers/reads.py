@@ -26,9 +26,11 @@ from corfu.messages import (
     Entry,
     Read,
     ReadFiltered,
+    ReadKeyed,
     Reason,
 )
 from corfu.scheduler import WorkKind
+from corfu.storage_units.storage.index_search import Candidates, IndexSearch
 from corfu.storage_units.storage.parked_reads import ParkedRead, ParkedReads
 from corfu.storage_units.storage.state import ChainPosition
 from corfu.timers import Timers
@@ -67,6 +69,15 @@ def _credit_after(parked: ParkedRead, size: int, now: float) -> int:
 def _follows(message: Read) -> bool:
     """Return True if a Read follows the log: it receives one part for each new value."""
     return message.wait_ms > 0 and message.bytes_max > PART_BYTES_MAX
+
+
+def filter_of(message: ReadFiltered) -> Filter:
+    """Return the filter of a request. It has keys only if it has streams."""
+    streams, lists_open = frozenset(message.streams), bool(message.flags & READ_OPEN)
+    if message.flags & READ_HEADS:
+        return Filter(frozenset(), message.slots, streams, lists_open)
+    keys = message.keys if streams and isinstance(message, ReadKeyed) else ()
+    return Filter(streams, message.slots, None, lists_open, frozenset(keys))
 
 
 def admit_read(
@@ -285,7 +296,7 @@ class ReadHandler(BaseReadHandler):
 
 
 class FilteredReadHandler(BaseReadHandler):
-    """Handler of ReadFiltered. A parked one sleeps until `RecentStreams` wakes it."""
+    """Handler of ReadFiltered and ReadKeyed. `RecentStreams` wakes the parked ones."""
 
     def __init__(
         self, context: UnitContext, parked: ParkedReads, timers: Timers, tokens: TokenQuerier
@@ -304,14 +315,9 @@ class FilteredReadHandler(BaseReadHandler):
         if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN | READ_PUSH):
             return self._context.refuse(message, Reason.MALFORMED, sender)
         until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
-        only = Filter(frozenset(message.streams), message.slots)
-        if message.flags & READ_HEADS:
-            only = Filter(frozenset(), only.slots, whole=only.streams)
-        if message.flags & READ_OPEN:
-            only = only._replace(lists_open=True)
         pushes = bool(message.flags & READ_PUSH) and message.end == OFFSET_MAX
         parked = ParkedRead(message, sender, until, pushes=pushes)
-        return self._serve(parked, only, self.fast_selector, now)
+        return self._serve(parked, filter_of(message), self.fast_selector, now)
 
     def wake(self) -> None:
         """Wake the parked Reads whose filter matches an entry just stored."""
@@ -328,17 +334,29 @@ class FilteredReadHandler(BaseReadHandler):
         return self._serve(woken[0], only, self.fast_selector, now)
 
     def _serve(
-        self, parked: ParkedRead, only: Filter, fast: FastSelector | None, now: float
+        self,
+        parked: ParkedRead,
+        only: Filter,
+        fast: FastSelector | None,
+        now: float,
+        search: IndexSearch | None = None,
     ) -> list[Effect]:
-        """Answer a Read, or park it while there is nothing to report."""
+        """Answer or park a Read. `search` has the index pages that were read for it."""
         message, sender = parked.message, parked.sender
         self.parked.drop(message.request)
         self._streams.unwatch(message.request)
         position = admit_read(self._context, message, sender)
         if isinstance(position, list):
             return position
+        indexed = None
+        if self._needs_index(position, message, only):
+            search = search or IndexSearch(self._context.stream_index, only)
+            indexed = self._indexed(position, message, search, HELD_MAX if fast else LISTED_MAX)
+            if search.missing:
+                again = partial(self._serve, parked, only, fast, search=search)
+                return self._context.loads.read_pages(search, again)
         selection = fast and fast.select(
-            message, *self._fast_candidates(position, message, only), only
+            message, *(indexed or self._fast_candidates(position, message, only)), only
         )
         may_push = position.first(message.offset) >= self._streams.start
         if (
@@ -348,7 +366,19 @@ class FilteredReadHandler(BaseReadHandler):
         ):
             fallback = partial(self._serve, parked, only, None)
             return fast.answer(message, selection, sender, now, fallback)
-        offsets, end = self._candidates(position, message, only)
+        candidates = indexed or self._candidates(position, message, only)
+        return self._answer_or_park(parked, position, only, candidates, now)
+
+    def _answer_or_park(
+        self,
+        parked: ParkedRead,
+        position: ChainPosition,
+        only: Filter,
+        candidates: Candidates,
+        now: float,
+    ) -> list[Effect]:
+        """Answer a Read in Python, or park it while there is nothing to report."""
+        message, sender, (offsets, end) = parked.message, parked.sender, candidates
         listed_open: list[Entry] = []
         if only.lists_open and not offsets:
             listed_open, end = self._list_open(position, message, only, offsets, end)
@@ -375,6 +405,7 @@ class FilteredReadHandler(BaseReadHandler):
         )
         open_offsets = tuple(each for each in listed_open if each.offset < found.end)
         found = replace(found, match_after_hole=match_after_hole, open_offsets=open_offsets)
+        may_push = position.first(message.offset) >= self._streams.start
         if may_push and self._park_rest(parked, only, found, now):
             message = replace(message, end=found.end)
         return queries + self._selector.answer(message, found, sender)
@@ -428,6 +459,34 @@ class FilteredReadHandler(BaseReadHandler):
             and len(self.parked) < context.settings.parked_max
         )
 
+    @property
+    def _recent_search_max(self) -> int:
+        most = self._context.settings.read_offsets_max * _RECENT_SEARCH_FACTOR
+        return most if self.fast_selector else min(most, _PYTHON_SEARCH_MAX)
+
+    def _needs_index(self, position: ChainPosition, message: Read, only: Filter) -> bool:
+        """Return True if the stream index serves a Read better than `RecentStreams` does."""
+        context, start = self._context, position.first(message.offset)
+        if not only.streams:
+            return False
+        if only.keys or start < self._streams.start:
+            return True
+        span = min(message.end, context.store.index.end) - start
+        is_long = span > position.step * self._recent_search_max
+        return start < context.stream_index.buffer.start and (
+            is_long or bool(context.unit_state.lost)
+        )
+
+    def _indexed(
+        self, position: ChainPosition, message: Read, search: IndexSearch, most: int
+    ) -> Candidates | None:
+        """Return candidates from the stream index, or None if it cannot pass the first offset."""
+        start = max(message.offset, self._context.unit_state.trim_mark)
+        offsets = position.offsets(start, message.end)
+        found, end = search.forward(offsets, most)
+        self._context.scheduler.charge(search.cost_us)
+        return (found, end) if end > offsets.start else None
+
     def _fast_candidates(
         self, position: ChainPosition, message: Read, only: Filter
     ) -> tuple[Sequence[int], Offset]:
@@ -447,10 +506,7 @@ class FilteredReadHandler(BaseReadHandler):
     ) -> tuple[list[Offset], Offset]:
         """Return up to `most` recent offsets that match a filter, and the end of the search."""
         context = self._context
-        search_max = context.settings.read_offsets_max * _RECENT_SEARCH_FACTOR
-        if self.fast_selector is None:
-            search_max = min(search_max, _PYTHON_SEARCH_MAX)
-        stop = min(message.end, start + position.step * search_max)
+        stop = min(message.end, start + position.step * self._recent_search_max)
         end = self._streams.passable_until(context.store.index, only, start, stop, position.step)
         context.scheduler.charge((end - start) / position.step / (64 if self.fast_selector else 2))
         offsets = self._streams.matching(only, start, end, most)
@@ -485,7 +541,7 @@ class FilteredReadHandler(BaseReadHandler):
     def _older_candidates(
         self, position: ChainPosition, message: Read, only: Filter, start: Offset
     ) -> tuple[list[Offset], Offset]:
-        """Return candidates among older entries, whose streams are known only once read."""
+        """Return candidates among unindexed entries, whose streams are known only once read."""
         context = self._context
         offsets: list[Offset] = []
         room = min(message.bytes_max, ENTRY_BYTES_MAX)

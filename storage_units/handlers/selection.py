@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect, Send, SendEncoded
-from corfu.formats.filters import Filter, streams_in
+from corfu.formats.filters import Filter
 from corfu.formats.stop_entry import stop_entry
 from corfu.journal.format import RECORD_HEADER_BYTES, Location, journal_name
 from corfu.messages import READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
@@ -61,12 +61,6 @@ class Selection(Struct, frozen=True):
     """Offset of a matching entry beyond `end`; see `ReadFiltered`."""
     open_offsets: tuple[Entry, ...] = ()
     """The EMPTY offsets below `end` to list with their streams; see `READ_OPEN`."""
-
-
-def _matches(entry: Entry, only: Filter) -> bool:
-    if entry.state is State.DATA:
-        return only.overlaps(streams_in(entry.entry))
-    return entry.state is not State.JUNK
 
 
 def _strip_if_unneeded(entry: Entry, only: Filter) -> Entry:
@@ -260,7 +254,7 @@ class Selector:
             listed = [
                 _strip_if_unneeded(each, found.only)
                 for each in listed
-                if _matches(each, found.only)
+                if self._matches(each, found.only)
             ]
         if found.open_offsets:
             listed = sorted([*listed, *found.open_offsets])
@@ -288,6 +282,11 @@ class Selector:
             Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered, burst)
             for first, last, group in parts
         ]
+
+    def _matches(self, entry: Entry, only: Filter) -> bool:
+        if entry.state is State.DATA:
+            return self._context.stream_index.passes(only, entry.entry)
+        return entry.state is not State.JUNK
 
     def _entry(
         self,

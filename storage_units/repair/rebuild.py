@@ -60,6 +60,8 @@ class RebuildHandler:
             return []
         context.scheduler.charge(2 * INSPECT_OFFSET_US * len(message.items))
         store.raise_marks(message.trim_mark, message.closed_until)
+        # Inserting old offsets into the buffer is slow, so they are indexed once they are verified.
+        context.stream_index.buffer.drop_below(message.items[-1].offset + 1 if message.items else 0)
         unnamed = [item.offset for item in message.items if self._needs_disk_read(item)]
         if unnamed:
             return self._load_first(message, unnamed, sender, copied)
@@ -72,6 +74,7 @@ class RebuildHandler:
             if wrong:
                 context.log(f"a rebuild left {len(wrong)} offsets wrong, the first {wrong[0]}")
                 return self._refuse(message, Reason.DAMAGED, sender)
+            self._allow_indexing(message)
             done = RebuildDone(message.request, unit_state.unit, unit_state.incarnation, copied)
             return [Send(sender, done)]
         assert unit_state.layout is not None
@@ -94,6 +97,15 @@ class RebuildHandler:
             reserve=False,
             replace=True,
         )
+
+    def _allow_indexing(self, message: Rebuild) -> None:
+        """Have verified offsets indexed now, because the unit will join their chain as its tail."""
+        layout, listed = self._context.unit_state.layout, [item.offset for item in message.items]
+        if layout is not None and listed and listed[0] >= layout.segments[0].start:
+            step = max(1, len(layout.segment_of(listed[0]).chains))
+            offsets = range(listed[0], listed[0] + step * len(listed), step)
+            if list(offsets) == listed:
+                self._context.stream_index.add_final(offsets)
 
     def _refuse(self, message: Rebuild, reason: Reason, sender: Address) -> list[Effect]:
         sealed = self._context.unit_state.sealed

@@ -140,6 +140,7 @@ class Scrubber:
         self._indexes = deque(sorted(files.indexed))
         self._index_rewrites = {serial: FileContents() for serial in files.without_index()}
         self._opened.clear()
+        self._context.stream_index.start_scrub()
 
     def _end(self, now: float) -> list[Effect]:
         for serial, contents in self._index_rewrites.items():

@@ -10,8 +10,10 @@ from .confirmations import Confirmation, Confirmations, EarlyNotices
 from .entry_cache import EntryCache
 from .index import OffsetIndex
 from .parked_reads import ParkedRead, ParkedReads
+from .postings import PostingBuffer, merge_postings
 from .recent_streams import RecentStreams
 from .tentative import ConfirmTo, TentativeEntries, TentativeEntry
+from .terms import has_term
 
 __all__ = [
     "ConfirmTo",
@@ -22,7 +24,10 @@ __all__ = [
     "OffsetIndex",
     "ParkedRead",
     "ParkedReads",
+    "PostingBuffer",
     "RecentStreams",
     "TentativeEntries",
     "TentativeEntry",
+    "has_term",
+    "merge_postings",
 ]

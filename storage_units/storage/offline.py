@@ -28,6 +28,7 @@ from corfu.types import JUNK_ID, Digest, EntryId, Epoch, Offset, Range, State
 from .identity import UnitIdentity
 from .index import STATE_MASK, TENTATIVE, cell_location
 from .index_file import index_serial
+from .posting_file import POSTINGS_PREFIX
 from .records import seal_record
 from .recovery import recover_store
 
@@ -129,7 +130,7 @@ def _repair_names(disk: Disk) -> None:
     """
     for name in reversed(disk.names()):
         own = journal_serial(name) or spare_number(name)
-        if index_serial(name) is not None:
+        if index_serial(name) is not None or name.startswith(POSTINGS_PREFIX):
             disk.remove(name)
         elif own is not None and (serial := _serial_in_header(disk, name)) not in (0, own):
             is_newer = serial > (journal_serial(name) or 0)

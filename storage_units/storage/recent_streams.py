@@ -15,6 +15,8 @@ from corfu.formats.filters import Filter, streams_in
 from corfu.types import Offset, RequestId, StreamId
 
 from .index import OffsetIndex
+from .postings import PostingBuffer
+from .terms import filter_terms
 
 _UNKNOWN_STREAMS = 2**32
 """Key of the entries whose header does not list their streams."""
@@ -52,9 +54,16 @@ class RecentStreams:
         self._by_offset: list[tuple[Offset, RequestId]] = []
         self._woken: set[RequestId] = set()
         self._tokens: dict[Offset, list[StreamId]] = {}
+        self._postings: PostingBuffer | None = None
+
+    def attach(self, postings: PostingBuffer) -> None:
+        """Pass each entry to the stream index's buffer too, and wake readers by record key."""
+        self._postings = postings
 
     def put(self, offset: Offset, entry: bytes) -> None:
         """Index an entry that is being stored, evicting the lowest offsets if necessary."""
+        if self._postings is not None:
+            self._postings.put(offset, entry)
         streams, slots = streams_in(entry)[:2]
         if not slots or offset < self.start:
             return
@@ -139,8 +148,15 @@ class RecentStreams:
         for offset in self._offsets_of(_ANY_STREAM, start, end):
             keys, slots = self._entries[offset]
             for key in keys:
-                readers = self._by_key.get(key, {})
-                self._woken.update(request for request in readers if readers[request] & slots)
+                for request, wanted in self._by_key.get(key, {}).items():
+                    if wanted & slots and self._may_have_key(self._watches[request][0], offset):
+                        self._woken.add(request)
+
+    def _may_have_key(self, only: Filter, offset: Offset) -> bool:
+        postings = self._postings
+        if not only.keys or postings is None or offset < postings.start:
+            return True
+        return postings.last(filter_terms(only), offset, offset + 1) is not None
 
     def take_woken(self) -> list[RequestId]:
         """Return the requests that were woken since the last call, in ascending order."""

@@ -161,7 +161,8 @@ impl Read {
         let (streams, whole) =
             if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
         let read = Self::of_parts(message.head, read)?;
-        Some((read, Filter { streams, slots, whole, lists_open }, pushes && read.end == OFFSET_MAX))
+        let only = Filter { streams, slots, whole, lists_open, keys: Vec::new() };
+        Some((read, only, pushes && read.end == OFFSET_MAX))
     }
 
     fn of_parts(head: &Head, body: &[u8; 16]) -> Option<Self> {

@@ -19,6 +19,7 @@ mod labels;
 mod objects;
 mod panics;
 mod parked;
+mod postings;
 mod ready;
 mod recent;
 mod records;
@@ -115,6 +116,9 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<parked::ParkedReads>()?;
     module.add_class::<recent::EntryCache>()?;
     module.add_class::<recent::RecentStreams>()?;
+    module.add_class::<postings::PostingBuffer>()?;
+    module.add_function(wrap_pyfunction!(postings::merge_postings, module)?)?;
+    module.add_function(wrap_pyfunction!(postings::has_term, module)?)?;
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;

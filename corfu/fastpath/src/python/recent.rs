@@ -8,6 +8,7 @@ use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyFrozenSet, PyType};
 
 use super::index::OffsetIndex;
+use super::postings::PostingBuffer;
 use crate::link::frame::Request;
 use crate::shared::Shared;
 use crate::unit::recent::{self, EntryName, StoredEntry};
@@ -75,9 +76,16 @@ impl<'py> FromPyObject<'_, 'py> for Filter {
         let ids = |set: Bound<'py, PyAny>| -> PyResult<Vec<u32>> {
             set.try_iter()?.map(|stream| stream?.extract()).collect()
         };
-        let (streams, slots, whole, lists_open, _keys): (_, u64, Option<_>, bool, Py<PyAny>) =
-            filter.extract()?;
-        Ok(Self { streams: ids(streams)?, slots, whole: whole.map(ids).transpose()?, lists_open })
+        let (streams, slots, whole, lists_open, keys): (
+            _,
+            u64,
+            Option<_>,
+            bool,
+            Bound<'py, PyAny>,
+        ) = filter.extract()?;
+        let keys = keys.try_iter()?.map(|key| key?.extract()).collect::<PyResult<_>>()?;
+        let (streams, whole) = (ids(streams)?, whole.map(ids).transpose()?);
+        Ok(Self { streams, slots, whole, lists_open, keys })
     }
 }
 
@@ -99,6 +107,10 @@ impl RecentStreams {
 
     fn put(&self, offset: u64, entry: &[u8]) {
         self.0.with(|streams| streams.put(offset, entry));
+    }
+
+    fn attach(&self, postings: &PostingBuffer) {
+        self.0.with(|streams| streams.postings = Some(postings.0.clone()));
     }
 
     fn matching(&self, only: Filter, start: u64, end: u64, most: usize) -> Vec<u64> {
@@ -147,6 +159,7 @@ impl RecentStreams {
             only.slots,
             whole,
             only.lists_open,
+            PyFrozenSet::new(py, only.keys)?,
         ))
     }
 

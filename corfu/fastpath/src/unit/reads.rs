@@ -128,6 +128,7 @@ impl Found {
     ) -> Option<Self> {
         let start = chain_position.first(read.offset);
         if read.offset < chain_position.readable_from
+            || !only.keys.is_empty()
             || start < store.streams.with(|streams| streams.start)
         {
             return None;

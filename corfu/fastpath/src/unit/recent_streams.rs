@@ -4,7 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::link::frame::{Fields, Request};
+use crate::shared::Shared;
 use crate::unit::index::OffsetIndex;
+use crate::unit::postings::PostingBuffer;
+use crate::unit::terms::{filter_terms, has_term};
 
 /// The index key for entries whose summary does not list their streams.
 const UNLISTED: u64 = 1 << 32;
@@ -18,9 +21,9 @@ const FORGET_SHARE: usize = 64;
 /// The most open offsets whose streams are kept. Beyond that, all are forgotten.
 const TOKENS_MAX: usize = 4096;
 
-const ENTRY_HEAD_BYTES: usize = 20;
-const SUMMARY_BYTES: usize = 12;
-const RUN_BYTES: usize = 8;
+pub(super) const ENTRY_HEAD_BYTES: usize = 20;
+pub(super) const SUMMARY_BYTES: usize = 12;
+pub(super) const RUN_BYTES: usize = 8;
 const RUNS_MAX: usize = 64;
 
 /// Records up to this total size are never omitted from an entry.
@@ -40,15 +43,18 @@ pub struct Filter {
     pub whole: Option<Vec<u32>>,
     /// Whether a reply may list an open offset that matches, and continue after it.
     pub lists_open: bool,
+    /// The hashes of the wanted record keys of `streams`. An empty list matches any record.
+    pub keys: Vec<u64>,
 }
 
 impl Filter {
-    /// Returns true if an entry may have a wanted record: `Filter.overlaps` in `corfu/formats/filters.py`.
+    /// Returns true if an entry may have a wanted record: `PostingIndex.passes` in Python.
     pub fn passes(&self, entry: &[u8]) -> bool {
         Self::of_entry(entry).map_or(self.slots != 0, |own| {
             let any_stream = self.streams.is_empty() || own.streams.is_empty();
             self.slots & own.slots != 0
                 && (any_stream || own.streams.iter().any(|stream| self.streams.contains(stream)))
+                && (self.keys.is_empty() || has_term(entry, &filter_terms(self)))
         })
     }
 
@@ -68,7 +74,7 @@ impl Filter {
     }
 
     /// Returns the streams and slots in an entry's summary, or None if it cannot be decoded.
-    fn of_entry(entry: &[u8]) -> Option<Self> {
+    pub(super) fn of_entry(entry: &[u8]) -> Option<Self> {
         let (head, rest) = entry.split_at_checked(ENTRY_HEAD_BYTES)?;
         if head[0] != 1 || rest.is_empty() {
             return None;
@@ -113,6 +119,8 @@ impl Filter {
 pub struct RecentStreams {
     /// The index is complete at and above this offset.
     pub start: u64,
+    /// The buffer of the stream index, which also receives each entry.
+    pub postings: Option<Shared<PostingBuffer>>,
     keys_max: usize,
     /// Pairs of offset and slots.
     entries: VecDeque<(u64, u64)>,
@@ -136,6 +144,9 @@ impl RecentStreams {
 
     /// Indexes an entry that is being stored. The lowest offsets are evicted first.
     pub fn put(&mut self, offset: u64, entry: &[u8]) {
+        if let Some(postings) = &self.postings {
+            postings.with(|postings| postings.put(offset, entry));
+        }
         let anything = Filter { streams: Vec::new(), slots: u64::MAX, ..Filter::default() };
         let summary = Filter::of_entry(entry).unwrap_or(anything);
         if summary.slots == 0 || offset < self.start {
@@ -240,9 +251,20 @@ impl RecentStreams {
         for &(offset, key) in later.take_while(|each| each.0 < end) {
             let slots = self.slots_of(offset);
             let readers = self.by_key.range((key, least)..(key + 1, least));
-            let concerned = readers.filter(|(_, wanted)| *wanted & slots != 0);
-            self.woken.extend(concerned.map(|((_, request), _)| *request));
+            for ((_, request), wanted) in readers {
+                if wanted & slots != 0 && self.may_have_key(&self.watches[request].0, offset) {
+                    self.woken.insert(*request);
+                }
+            }
         }
+    }
+
+    fn may_have_key(&self, only: &Filter, offset: u64) -> bool {
+        let Some(postings) = self.postings.as_ref().filter(|_| !only.keys.is_empty()) else {
+            return true;
+        };
+        let terms = filter_terms(only);
+        postings.with(|all| offset < all.start || all.last(&terms, offset, offset + 1).is_some())
     }
 
     /// Returns the filter of a registered request.

@@ -17,7 +17,10 @@ use super::tail::{RECORD_HEADER_BYTES, Record};
 use crate::link::data_messages::Read;
 
 /// A gap of up to this size between two records is read too: that is cheaper than two reads.
-const GAP_BYTES_MAX: u64 = 4096;
+const GAP_BYTES_MAX: u64 = 32 << 10;
+
+/// A reply ends once its extents have this many bytes, including their gaps.
+const READ_BYTES_MAX: u64 = 4 << 20;
 
 /// Most bytes in one extent. It exceeds the largest record.
 const EXTENT_BYTES_MAX: u64 = 2 << 20;
@@ -69,6 +72,8 @@ pub struct Selection {
     selected: Vec<Selected>,
     /// The place of the last selected record that is in a file.
     previous: Option<Place>,
+    /// The total length of the extents.
+    read_bytes: u64,
 }
 
 /// Returns by how much the length of `previous` is too large, given a record that follows it.
@@ -86,8 +91,16 @@ impl Selection {
     pub fn new(store: &Store, offsets: impl Iterator<Item = u64>, limits: Limits) -> Option<Self> {
         let Limits { end, bytes_max, empty_from, filter } = limits;
         let (extents, selected) = (Vec::new(), Vec::new());
-        let mut selection =
-            Self { end, size: 0, durable: true, extents, filter, selected, previous: None };
+        let mut selection = Self {
+            end,
+            size: 0,
+            durable: true,
+            extents,
+            filter,
+            selected,
+            previous: None,
+            read_bytes: 0,
+        };
         store.index.with(|index| {
             store.memory.with(|memory| {
                 for offset in offsets {
@@ -158,16 +171,21 @@ impl Selection {
 
     /// Extends a nearby extent to cover a record, or adds one; None if there are too many.
     fn extent_for(&mut self, record: Place) -> Option<usize> {
+        if self.read_bytes >= READ_BYTES_MAX {
+            return None;
+        }
         for (number, extent) in self.extents.iter_mut().enumerate().rev() {
             let position = extent.position.min(record.position);
             let end = (extent.position + extent.length).max(record.position + record.length);
             let most = EXTENT_BYTES_MAX.min(extent.length + record.length + GAP_BYTES_MAX);
             if extent.serial == record.serial && end - position <= most {
+                self.read_bytes += end - position - extent.length;
                 (extent.position, extent.length) = (position, end - position);
                 return Some(number);
             }
         }
         (self.extents.len() < EXTENTS_MAX).then(|| {
+            self.read_bytes += record.length;
             self.extents.push(record);
             self.extents.len() - 1
         })

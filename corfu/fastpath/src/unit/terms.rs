@@ -1,0 +1,158 @@
+//! The terms under which the stream index lists an entry. Mirrors `storage_units/storage/terms.py`,
+//! which defines them.
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+
+use twox_hash::XxHash3_64;
+use zstd_safe::DCtx;
+
+use super::recent_streams::{ENTRY_HEAD_BYTES, Filter, RUN_BYTES, SUMMARY_BYTES};
+use crate::entry::ENTRY_BYTES_MAX;
+use crate::link::frame::Fields;
+
+const UNKNOWN_STREAMS: u64 = 0;
+const UNKNOWN_KEYS: u64 = 1 << 32;
+const STREAM: u64 = 2 << 32;
+const KEY: u64 = 1 << 39;
+const MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
+const KEY_TERMS_MAX: usize = 256;
+
+const CODEC_NONE: u8 = 0;
+const CODEC_ZSTD: u8 = 1;
+const CODEC_LZ4: u8 = 2;
+const COLUMN_RUNS: u8 = 1;
+const COLUMN_KEYS: u8 = 3;
+const COLUMN_BATCHES: u8 = 7;
+const NULL: u32 = u32::MAX;
+
+thread_local! {
+    static ZSTD: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
+}
+
+fn key_term(stream: u32, hash: u64) -> u64 {
+    KEY | (hash ^ u64::from(stream)).wrapping_mul(MULTIPLIER) >> 25
+}
+
+/// Returns the terms of which an entry needs one to match a filter that names streams, ascending.
+pub fn filter_terms(only: &Filter) -> Vec<u64> {
+    let mut terms = vec![UNKNOWN_STREAMS];
+    for &stream in &only.streams {
+        if (1..=KEY_TERMS_MAX).contains(&(only.streams.len() * only.keys.len())) {
+            terms.push(UNKNOWN_KEYS | u64::from(stream));
+            terms.extend(only.keys.iter().map(|hash| key_term(stream, *hash)));
+        } else {
+            terms.push(STREAM | u64::from(stream));
+        }
+    }
+    terms.sort_unstable();
+    terms
+}
+
+/// Returns true if an entry has one of these ascending terms.
+pub fn has_term(entry: &[u8], terms: &[u64]) -> bool {
+    let mut found = false;
+    entry_terms(entry, |term| found |= terms.binary_search(&term).is_ok());
+    found
+}
+
+/// Calls `add` at least once with each term of an entry. Accepts malformed entries.
+pub fn entry_terms(entry: &[u8], mut add: impl FnMut(u64)) {
+    let Some(summary) = Filter::of_entry(entry) else { return add(UNKNOWN_STREAMS) };
+    if summary.slots == 0 || add_decoded(entry, &mut add).is_some() {
+        return;
+    }
+    if summary.streams.is_empty() {
+        add(UNKNOWN_STREAMS);
+    }
+    for stream in summary.streams.into_iter().map(u64::from) {
+        add(STREAM | stream);
+        add(UNKNOWN_KEYS | stream);
+    }
+}
+
+/// Adds the terms of an entry with a valid summary, or none if its columns cannot be decoded.
+fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
+    let end = ENTRY_HEAD_BYTES + usize::from(Fields(&entry[4..]).u16());
+    let headers = &entry[ENTRY_HEAD_BYTES..end.min(entry.len())];
+    let data = decompress(&headers[usize::from(Fields(&headers[2..]).u16())..])?;
+    let columns = Columns::decode(&data)?;
+    let listed = &headers[SUMMARY_BYTES..][..RUN_BYTES * usize::from(headers[1])];
+    let runs = if listed.is_empty() { columns.runs } else { listed };
+    let (runs, []) = runs.as_chunks::<RUN_BYTES>() else { return None };
+    let runs = runs.iter().map(|run| (Fields(run).u32(), Fields(&run[4..]).u32() as usize));
+    if runs.len() == 0 || runs.clone().any(|(_, records)| records == 0) {
+        return None;
+    }
+    let count: usize = runs.clone().map(|(_, records)| records).sum();
+    let (lengths, mut keys) = match columns.keys {
+        Some(column) if !columns.has_batches => column.split_at_checked(4 * count)?,
+        _ => Default::default(),
+    };
+    let mut lengths = lengths.as_chunks().0.iter().map(|length| u32::from_be_bytes(*length));
+    let total: u64 = lengths.clone().filter(|length| *length != NULL).map(u64::from).sum();
+    if total != keys.len() as u64 {
+        return None;
+    }
+    for (stream, records) in runs {
+        add(STREAM | u64::from(stream));
+        if columns.has_batches {
+            add(UNKNOWN_KEYS | u64::from(stream));
+        }
+        for length in lengths.by_ref().take(records).filter(|length| *length != NULL) {
+            let (key, rest) = keys.split_at(length as usize);
+            add(key_term(stream, XxHash3_64::oneshot(key)));
+            keys = rest;
+        }
+    }
+    Some(())
+}
+
+/// Returns the columns that follow a codec byte.
+fn decompress(packed: &[u8]) -> Option<Cow<'_, [u8]>> {
+    let (&codec, rest) = packed.split_first()?;
+    if codec == CODEC_NONE {
+        return Some(rest.into());
+    }
+    let (size, data) = rest.split_first_chunk()?;
+    let size = u32::from_be_bytes(*size) as usize;
+    if !(1..=ENTRY_BYTES_MAX).contains(&size) {
+        return None;
+    }
+    let mut columns = vec![0; size];
+    let written = match codec {
+        CODEC_ZSTD => ZSTD.with_borrow_mut(|zstd| zstd.decompress(&mut columns[..], data)).ok()?,
+        CODEC_LZ4 => lz4_flex::block::decompress_into(data, &mut columns).ok()?,
+        _ => return None,
+    };
+    (written == size).then_some(columns.into())
+}
+
+/// The label columns that determine an entry's terms.
+#[derive(Default)]
+struct Columns<'a> {
+    runs: &'a [u8],
+    keys: Option<&'a [u8]>,
+    has_batches: bool,
+}
+
+impl<'a> Columns<'a> {
+    fn decode(mut data: &'a [u8]) -> Option<Self> {
+        let (mut columns, mut seen) = (Self::default(), [false; 256]);
+        while let Some((&number, rest)) = data.split_first() {
+            let (length, rest) = rest.split_first_chunk()?;
+            let (column, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+            if std::mem::replace(&mut seen[usize::from(number)], true) {
+                return None;
+            }
+            match number {
+                COLUMN_RUNS => columns.runs = column,
+                COLUMN_KEYS => columns.keys = Some(column),
+                COLUMN_BATCHES => columns.has_batches = true,
+                _ => {}
+            }
+            data = rest;
+        }
+        Some(columns)
+    }
+}

@@ -1,0 +1,84 @@
+"""The terms under which the stream index lists an entry.
+
+A term is a 40-bit number. An entry has one for each of its streams, and one for each pair of stream
+and record key. Two further kinds mark entries whose streams or keys cannot be decoded. They are the
+lowest terms, so a file's first posting shows whether it has any. Terms are stored, and must never
+change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+
+from corfu.errors import WireError
+from corfu.formats.compression import Compression, EntryCodec, MissingCodec
+from corfu.formats.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, headers_of
+from corfu.formats.filters import Filter, streams_in
+from corfu.formats.labels import decode_runs_and_keys, summary_of
+from corfu.formats.record_keys import key_hash
+
+_UNKNOWN_STREAMS = 0
+_UNKNOWN_KEYS = 1 << 32
+_STREAM = 2 << 32
+_KEY = 1 << 39
+_MULTIPLIER = 0x9E37_79B9_7F4A_7C15
+
+_KEY_TERMS_MAX = 256
+"""The keys of a filter are ignored if it has more pairs of stream and key."""
+
+_NO_DICTIONARIES = Compression()
+
+
+def _key_term(stream: int, hash_: int) -> int:
+    return _KEY | ((hash_ ^ stream) * _MULTIPLIER & 2**64 - 1) >> 25
+
+
+def filter_terms(only: Filter) -> list[int]:
+    """Return the ascending terms of which an entry needs one to match a filter with streams."""
+    terms = [_UNKNOWN_STREAMS]
+    for stream in only.streams:
+        if 0 < len(only.streams) * len(only.keys) <= _KEY_TERMS_MAX:
+            terms += _UNKNOWN_KEYS | stream, *[_key_term(stream, each) for each in only.keys]
+        else:
+            terms.append(_STREAM | stream)
+    return sorted(terms)
+
+
+def has_term(entry: bytes, terms: Sequence[int]) -> bool:
+    """Return True if an entry has one of these ascending terms."""
+    return not entry_terms(entry).isdisjoint(terms)
+
+
+def entry_terms(entry: bytes) -> set[int]:
+    """Return the terms of an entry. Accepts malformed entries."""
+    streams, slots = streams_in(entry)[:2]
+    if not slots:
+        return set()
+    return (
+        _decoded_terms(entry)
+        or {kind | stream for stream in streams for kind in (_STREAM, _UNKNOWN_KEYS)}
+        or {_UNKNOWN_STREAMS}
+    )
+
+
+def _decoded_terms(entry: bytes) -> set[int] | None:
+    """Return the terms in an entry's label columns, or None if those cannot be decoded."""
+    if len(entry) <= ENTRY_HEAD_BYTES or entry[0] != FORMAT_VERSION:
+        return None
+    headers = headers_of(entry)
+    try:
+        summary, columns = summary_of(headers), EntryCodec(_NO_DICTIONARIES).columns(headers)
+        if isinstance(columns, MissingCodec):
+            return None
+        runs, keys = decode_runs_and_keys(summary, columns)
+    except WireError:
+        return None
+    terms = {_STREAM | stream for stream, _ in runs}
+    if keys is None:
+        return terms | {_UNKNOWN_KEYS | stream for stream, _ in runs}
+    remaining = iter(keys)
+    for stream, count in runs:
+        own = islice(remaining, count)
+        terms.update([_key_term(stream, key_hash(key)) for key in own if key is not None])
+    return terms
