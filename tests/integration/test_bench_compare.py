@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import subprocess
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from corfu.tools.lab.bench import trials
+from corfu.tools.lab.bench.comparison import Comparison, ComparisonPlan, ComparisonResults, Side
 from corfu.tools.lab.bench.peers.base import PeerError, PeerJob, Setup
 from corfu.tools.lab.bench.peers.nats import SYNC_VERSION_MIN, server_version
 from corfu.tools.lab.bench.peers.processes import find_program
@@ -252,3 +254,25 @@ def test_wrong_usage_is_one_line(arguments: tuple[str, ...], output: str) -> Non
     result = corfu("bench", "compare", *arguments)
     assert complaint(result) == f"corfu: {output}"
     assert result.returncode == 2
+
+
+def test_parallel_latency_runs_at_half_of_the_top_rate(tmp_path):
+    cases = (trials.Case("parallel-latency", 100, 0.4),)
+    sides = tuple(Side(name, name, Setup(), cases) for name in ("gateway", "corfu"))
+    results, status = ComparisonResults(), []
+    asyncio.run(
+        Comparison(ComparisonPlan(sides=sides, folder=tmp_path), results, status.append).run()
+    )
+    assert not results.failed
+    rates = [line.split()[3].replace(",", "") for line in status if line.startswith("  parallel,")]
+    half = sorted(map(float, rates))[1] / 2
+    paced = [trial.records_per_s for trial in results.trials if trial.work == "parallel-latency"]
+    assert paced == [pytest.approx(half, abs=25)] * 2
+
+
+def test_fsync_workload_starts_a_cluster_that_syncs(tmp_path):
+    side = Side("corfu", "corfu", Setup(), (trials.Case("serial-fsync", 100, 0.1),))
+    results = ComparisonResults()
+    asyncio.run(Comparison(ComparisonPlan(sides=(side,), folder=tmp_path), results, print).run())
+    assert [trial.work for trial in results.trials] == ["serial-fsync"]
+    assert results.durability["corfu"].endswith("--sync always")

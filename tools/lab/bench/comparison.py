@@ -21,8 +21,10 @@ from pathlib import Path
 
 from msgspec import Struct, structs
 
+from corfu.types import SyncMode
+
 from .emulated_hosts import Network
-from .peers.base import PeerError, PeerJob, Setup
+from .peers.base import FSYNC_WORKLOADS, PeerError, PeerJob, Setup
 from .peers.processes import keep_logs
 from .peers.registry import CONTENDERS
 from .stats.machine import machine
@@ -33,6 +35,8 @@ STABLE_ROUNDS = 3
 
 STABLE_GAIN_MEAN, STABLE_GAIN_MAX = 1.03, 1.15
 """Figures are stable if they improve less than this on average, and each less than the second."""
+
+_TOP_RATE_TRIALS = 3
 
 _WARMUP_SERIAL_S = 5.0
 """Duration of a warm-up's serial trials, since a JIT compiles code after many requests."""
@@ -117,6 +121,13 @@ def is_stable(rounds: Sequence[Sequence[Trial]]) -> bool:
     return statistics.geometric_mean(gains) < STABLE_GAIN_MEAN and max(gains) < STABLE_GAIN_MAX
 
 
+def _unpaced(case: Case) -> Case:
+    """Return `parallel` for `parallel-latency`, and any other case unchanged."""
+    if case.work != "parallel-latency":
+        return case
+    return replace(case, work="parallel", seconds=case.seconds / 2)
+
+
 @dataclass(slots=True)
 class Comparison:
     """One run of a plan. `results` is always consistent, so the run can end early."""
@@ -125,6 +136,8 @@ class Comparison:
     results: ComparisonResults
     show_status: Callable[[str], None]
     _warm: dict[str, Testbed] = field(default_factory=dict)
+    _top_rates: dict[int, float] = field(default_factory=dict)
+    """The reference side's rate in `parallel`, by record size."""
 
     async def run(self) -> None:
         """Warm up the sides that need it, and run all rounds."""
@@ -136,6 +149,7 @@ class Comparison:
                     with self._recording_failure(side):
                         self._warm[side.name] = await stack.enter_async_context(self._serve(side))
                         await self._warm_up(side)
+                await self._find_top_rates()
                 # All rounds of `kill` come last, because a restarted JVM is slow again.
                 rounds = range(1, plan.rounds + 1)
                 for is_kill, number, side in itertools.product((False, True), rounds, plan.sides):
@@ -152,7 +166,7 @@ class Comparison:
         cases = [
             replace(case, seconds=max(case.seconds, min(_WARMUP_SERIAL_S, 5 * case.seconds)))
             if case.work == "serial"
-            else case
+            else _unpaced(case)
             for case in side.cases
             if case.work not in ("idle", "kill")
         ]
@@ -167,23 +181,45 @@ class Comparison:
             warmup.seconds = time.monotonic() - started
             warmup.is_stable = is_stable(warmup.rounds)
 
+    async def _find_top_rates(self) -> None:
+        """Measure the top rates for `parallel-latency` on Kafka, or else on the first side."""
+        for side in sorted(self.plan.sides, key=lambda side: side.contender != "kafka"):
+            for case in side.cases:
+                is_needed = case.work == "parallel-latency" and case.size not in self._top_rates
+                if is_needed and side.name not in self.results.failed:
+                    self.show_status(f"top rate: {side.name}")
+                    trials: list[Trial] = []
+                    with self._recording_failure(side):
+                        await self._run_cases(side, [_unpaced(case)] * _TOP_RATE_TRIALS, 0, trials)
+                        self._top_rates[case.size] = statistics.median(t.speed for t in trials)
+
     async def _take_turn(self, side: Side, cases: Sequence[Case], number: int) -> None:
         self.show_status(f"round {number} of {self.plan.rounds}: {side.name}")
+        for syncs, some in itertools.groupby(cases, lambda case: case.work in FSYNC_WORKLOADS):
+            setup = replace(side.setup, sync=SyncMode.ALWAYS) if syncs else side.setup
+            await self._run_cases(replace(side, setup=setup), [*some], number, self.results.trials)
+
+    async def _run_cases(
+        self, side: Side, cases: Sequence[Case], number: int, trials: list[Trial]
+    ) -> None:
+        """Run cases on one set of servers, and add each result to `trials` at once."""
         async with AsyncExitStack() as stack:
             testbed = self._warm.get(side.name) or await stack.enter_async_context(
                 self._serve(side)
             )
             for case in cases:
-                self.results.trials.append(await self._measure(side, testbed, case, number))
+                trial = await self._measure(side, testbed, case, number)
+                trials.append(trial)
 
     async def _measure(self, side: Side, testbed: Testbed, case: Case, number: int) -> Trial:
         if self._warm:
             # Servers that stay up leave dirty pages, whose writeback would slow this trial.
             await asyncio.to_thread(os.sync)
+        job = structs.replace(self.plan.job, peer=side.contender)
+        if case.work == "parallel-latency":
+            job = structs.replace(job, rate=round(self._top_rates[case.size] / 2))
         try:
-            trial = await run_trial(
-                testbed, structs.replace(self.plan.job, peer=side.contender), case
-            )
+            trial = await run_trial(testbed, job, case)
         except PeerError as error:
             raise PeerError(f"{case.work}: {error}") from error
         self.show_status(f"  {trial}")
@@ -201,7 +237,8 @@ class Comparison:
                     testbed = await Testbed.start(
                         side.contender, side.setup, side.network, folder, stack
                     )
-                    self.results.durability[side.name] = testbed.servers.durability
+                    if side in self.plan.sides or side.name not in self.results.durability:
+                        self.results.durability[side.name] = testbed.servers.durability
                     yield testbed
         finally:
             if side.name not in failed:

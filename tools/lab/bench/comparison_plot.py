@@ -25,6 +25,10 @@ _TITLES = {
     "everyday": "Blocking producer with keys, headers and zstd, in order",
     "group": "Group member, one record at a time",
     "latency": "Producer to consumer at a fixed rate, {what}",
+    "serial-fsync": "One append at a time with fsync, {what}",
+    "producer-fsync": "One producer with fsync, {size:,} B records",
+    "parallel": "8 producers and 8 consumers, {size:,} B records",
+    "parallel-latency": "8 producers to 8 consumers, {what}",
 }
 
 

@@ -11,8 +11,19 @@ from pkgutil import resolve_name
 from msgspec import Struct, structs
 
 from .emulated_hosts import EmulatedHosts, Network
-from .peers.base import ClientReport, PeerError, PeerJob, PeerServers, Setup, Workload
+from .peers.base import (
+    FSYNC_WORKLOADS,
+    PARALLEL_PARTITIONS,
+    PARALLEL_WORKLOADS,
+    ClientReport,
+    PeerError,
+    PeerJob,
+    PeerServers,
+    Setup,
+    Workload,
+)
 from .peers.meters import EVENT_BYTES, STAMP_BYTES
+from .peers.parallel import run_parallel
 from .peers.registry import CONTENDERS
 from .peers.runner import run_client
 from .stats.formatting import count_text, duration_text
@@ -23,6 +34,8 @@ RATE, IDLE = "records/s", "% of a CPU"
 
 METRICS: dict[Workload, tuple[str, ...]] = {
     "serial": ("p50", "p99"),
+    "serial-fsync": ("p50", "p99"),
+    "parallel-latency": ("p99", "p50"),
     "deliver": ("p50", "p99"),
     "latency": ("p50", "p99", "p99.9"),
     "kill": ("max",),
@@ -35,6 +48,9 @@ READ_RECORDS = 20_000
 """Number of records that the `read` workload reads repeatedly."""
 
 EVERYDAY_PARTITIONS = 4
+
+_PARALLEL_INFLIGHT = 32_768
+"""Queue length of each parallel Kafka producer. At 1 KB, it matches Java's `buffer.memory`."""
 
 _BACKLOG_BYTES_PER_S = 100e6
 """Size of a backlog, per second of the case. A record counts as at least 256 bytes."""
@@ -137,7 +153,8 @@ async def run_trial(testbed: Testbed, common: PeerJob, case: Case) -> Trial:
     if job.work in ("read", "backlog", "group"):
         job = structs.replace(job, count=(await run_client(_fill_job(job))).total)
     before = {} if job.work == "kill" else _cpu_s_by_role(servers)
-    report = await (_cut(testbed, job, case.host) if job.work == "cut" else run_client(job))
+    run = run_parallel if job.work in PARALLEL_WORKLOADS else run_client
+    report = await (_cut(testbed, job, case.host) if job.work == "cut" else run(job))
     after = _cpu_s_by_role(servers) if before else {}
     spent = {"client": report.cpu_s} | {role: after[role] - before[role] for role in before}
     if job.work != "cut":
@@ -155,6 +172,11 @@ async def run_trial(testbed: Testbed, common: PeerJob, case: Case) -> Trial:
 
 def _job(common: PeerJob, case: Case) -> PeerJob:
     job = structs.replace(common, work=case.work, size=case.size, seconds=case.seconds)
+    if case.work in FSYNC_WORKLOADS:
+        return structs.replace(job, work=FSYNC_WORKLOADS[case.work], needs_fsync=True)
+    if case.work in PARALLEL_WORKLOADS:
+        size, inflight = max(job.size, STAMP_BYTES), job.inflight or _PARALLEL_INFLIGHT
+        return structs.replace(job, size=size, partitions=PARALLEL_PARTITIONS, inflight=inflight)
     if case.work in ("everyday", "group"):
         partitions = max(job.partitions, EVERYDAY_PARTITIONS)
         return structs.replace(job, size=EVENT_BYTES, partitions=partitions)

@@ -31,7 +31,13 @@ from corfu.tools.lab.bench.options import (
     parse_names,
     parse_record_sizes,
 )
-from corfu.tools.lab.bench.peers.base import PeerJob, Setup, Workload
+from corfu.tools.lab.bench.peers.base import (
+    FSYNC_WORKLOADS,
+    PARALLEL_WORKLOADS,
+    PeerJob,
+    Setup,
+    Workload,
+)
 from corfu.tools.lab.bench.peers.kafka import java_for
 from corfu.tools.lab.bench.peers.registry import CONTENDERS, PEERS
 from corfu.tools.lab.bench.report import print_json
@@ -40,6 +46,7 @@ from corfu.types import SyncMode
 
 WORKLOADS: tuple[Workload, ...] = (
     "producer", "serial", "read", "backlog", "everyday", "group", "latency",
+    *FSYNC_WORKLOADS, *PARALLEL_WORKLOADS,
 )  # fmt: skip
 
 SUITE = (
@@ -50,6 +57,9 @@ SUITE = (
     Case("everyday", 0, 1.0),
     Case("backlog", 1024, 2.0),
     Case("group", 0, 1.0),
+    Case("parallel-latency", 1024, 4.0),
+    Case("serial-fsync", 1024, 1.5),
+    Case("producer-fsync", 1024, 2.0),
 )
 """The cases of `--suite`. Their durations are multiples of `--seconds`."""
 
@@ -63,6 +73,11 @@ Workloads:
   everyday   blocking calls, JSON events with a key and a header, zstd, in order: records/s
   group      a group member takes those events one at a time: records/s
   latency    from producer to consumer at --rate records/s: p50, p99, p99.9
+  parallel   8 producers with keys, and a group of 8 consumers on 100 partitions: records/s
+  parallel-latency
+             the same at half of Kafka's top rate (without Kafka, of this log's): p99, p50
+  serial-fsync, producer-fsync
+             serial and producer with --sync always, for this log and Kafka
 
 \b
 Peers:
@@ -189,6 +204,8 @@ def _plan(options: dict[str, Any], results: ComparisonResults) -> ComparisonPlan
         kafka=options["kafka"],
         kafka_topic=options["kafka_topic"],
     )
+    if kafka.kafka_topic is not None:
+        cases = _for_existing_topic(cases, is_suite=options["suite"])
     return ComparisonPlan(
         sides=tuple(
             Side(name, name, kafka if name == "kafka" else setup, cases_for(name, cases))
@@ -213,6 +230,16 @@ def _cases(options: dict[str, Any]) -> list[Case]:
         for work in sorted((work for work in WORKLOADS if work in works), key=works.index)
         for size in (sizes[:1] if work in ("everyday", "group") else sizes)
     ]
+
+
+def _for_existing_topic(cases: list[Case], *, is_suite: bool) -> list[Case]:
+    """Omit the suite's cases that configure their own topic, and refuse such a `--work`."""
+    own = [case for case in cases if case.work in (*FSYNC_WORKLOADS, *PARALLEL_WORKLOADS)]
+    if own and not is_suite:
+        raise CommandError(
+            f"--work {own[0].work} creates its own topic: omit --kafka-topic", Status.USAGE
+        )
+    return [case for case in cases if case not in own]
 
 
 def _select_peers(text: str | None, *, has_kafka: bool) -> Sequence[str]:

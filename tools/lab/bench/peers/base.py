@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,8 +18,17 @@ from .meters import DeliveryMeter, PeerMeter, RecordPool, ScanMeter
 
 Workload = Literal[
     "producer", "serial", "read", "backlog", "everyday", "group", "latency",
+    "serial-fsync", "producer-fsync", "parallel", "parallel-latency",
     "deliver", "idle", "kill", "cut",
 ]  # fmt: skip
+
+FSYNC_WORKLOADS: dict[Workload, Workload] = {"serial-fsync": "serial", "producer-fsync": "producer"}
+"""Workloads that always run with fsync, and what the client does in each."""
+
+PARALLEL_WORKLOADS: tuple[Workload, ...] = ("parallel", "parallel-latency")
+
+PARALLEL_CLIENTS, PARALLEL_PARTITIONS = 8, 100
+"""Number of producers, and of consumers, in those workloads, and the partitions of their topic."""
 
 INSTALL_HINT = "pip install 'corfu-log[bench]'"
 """Command that installs the peers' client libraries and servers."""
@@ -86,7 +96,9 @@ class PeerJob(Struct, frozen=True, kw_only=True):
     """
 
     rate: int = 1000
-    """Records per second in the `latency` workload."""
+    """Records per second in `latency` and `parallel-latency`."""
+
+    needs_fsync: bool = False
 
     partitions: int = 1
     settings: dict[str, str] = {}
@@ -162,8 +174,16 @@ class PeerClient:
         """Send a record immediately, without waiting for its acknowledgement."""
         raise NotImplementedError
 
+    async def send_keyed(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+        """Send pairs of a record and a key, in order. Wait only if the client's queue is full."""
+        raise NotImplementedError
+
+    async def consume_share(self, meter: DeliveryMeter, has_share: asyncio.Event) -> None:
+        """Consume batches as one of `PARALLEL_CLIENTS` group members, until cancelled."""
+        raise NotImplementedError
+
     async def flush(self) -> None:
-        """Wait until all records passed to `send` are acknowledged."""
+        """Wait until all records that were sent are acknowledged."""
         raise NotImplementedError
 
     async def follow(self, meter: DeliveryMeter) -> None:

@@ -13,6 +13,7 @@ from itertools import cycle, islice
 import corfu
 import corfu.sync
 from corfu.client.appends.packing import Submitted
+from corfu.formats.labels import SLOTS
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.common.options import use_key
@@ -22,7 +23,16 @@ from corfu.tools.cli.local.local_cluster import free_base_port, server_program, 
 from corfu.tools.cli.local.processes import Process, Role, stop_all
 from corfu.types import Address, Position
 
-from .base import TIMEOUT_S, Host, PeerClient, PeerError, PeerJob, PeerServers
+from .base import (
+    PARALLEL_CLIENTS,
+    PARALLEL_WORKLOADS,
+    TIMEOUT_S,
+    Host,
+    PeerClient,
+    PeerError,
+    PeerJob,
+    PeerServers,
+)
 from .meters import EVENT_HEADERS, DeliveryMeter, PeerMeter, RecordPool, ScanMeter
 
 REPLICAS = 3
@@ -108,7 +118,9 @@ class CorfuClient(PeerClient):
     async def connect(self, stack: AsyncExitStack) -> None:
         """Open the log."""
         self._cluster = self.job.target["cluster"]
-        self._log = await stack.enter_async_context(corfu.connect(self._cluster, timeout=TIMEOUT_S))
+        ordered = self.job.work in PARALLEL_WORKLOADS
+        opening = corfu.connect(self._cluster, timeout=TIMEOUT_S, ordered=ordered)
+        self._log = await stack.enter_async_context(opening)
         self._groups_max = max(1, (self.job.inflight or INFLIGHT_DEFAULT) // _GROUP)
         self._sent: list[Submitted] = []
 
@@ -145,6 +157,29 @@ class CorfuClient(PeerClient):
     async def send(self, record: bytes) -> None:
         """Submit one record."""
         self._sent.append(self._log.submit(record))
+
+    async def send_keyed(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+        """Submit to a stream. Only the last result is kept: it fails if an earlier one does."""
+        submit = self._log.stream(self.job.target["stream"]).submit
+        self._sent += [submit(record, key=key) for record, key in pairs][-1:]
+        await self._log.drain()
+        await asyncio.sleep(0)
+
+    async def consume_share(self, meter: DeliveryMeter, has_share: asyncio.Event) -> None:
+        """Take each batch as soon as it has a record."""
+        name, slots = self.job.target["stream"], set[int]()
+
+        async def on_slots(gained: frozenset[int], lost: frozenset[int]) -> None:
+            slots.difference_update(lost)
+            slots.update(gained)
+            if len(slots) == SLOTS // PARALLEL_CLIENTS:
+                has_share.set()
+
+        await self._log.stream(name).create()
+        async with self._log.group(name, streams=[name], on_slots=on_slots) as member:
+            async for batch in member.batches(size=500, wait=0):
+                for record in batch:
+                    meter.deliver(record.data or b"")
 
     async def flush(self) -> None:
         """Await the submitted records."""

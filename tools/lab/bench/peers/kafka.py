@@ -145,8 +145,9 @@ class KafkaServers(PeerServers):
         count = await self._administer(lambda admin: len(admin.list_topics(None, _ADMIN_S).brokers))
         return min(_SERVERS, count)
 
-    def _topic_config(self) -> dict[str, str]:
-        return {"flush.messages": "1"} if self.setup.sync is SyncMode.ALWAYS else {}
+    def _topic_config(self, job: PeerJob) -> dict[str, str]:
+        syncs = job.needs_fsync or self.setup.sync is SyncMode.ALWAYS
+        return {"flush.messages": "1"} if syncs else {}
 
     async def prepare(self, job: PeerJob) -> None:
         """Create the trial's topic."""
@@ -156,7 +157,7 @@ class KafkaServers(PeerServers):
             self.target["is_shared"] = True
             return
         name, replicas = f"corfu-bench-{secrets.token_hex(4)}", await self._replicas()
-        topic = NewTopic(name, job.partitions, replicas, config=self._topic_config())
+        topic = NewTopic(name, job.partitions, replicas, config=self._topic_config(job))
         await self._administer(
             lambda admin: admin.create_topics([topic], request_timeout=_ADMIN_S)[name].result()
         )
@@ -210,7 +211,7 @@ class GatewayServers(KafkaServers):
         """Return the process ids of the gateways and of the cluster."""
         return {**super().pids(), **self._cluster.pids()}
 
-    def _topic_config(self) -> dict[str, str]:
+    def _topic_config(self, job: PeerJob) -> dict[str, str]:
         return {}
 
     async def clean_up(self, job: PeerJob) -> None:

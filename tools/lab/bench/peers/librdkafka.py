@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
+import threading
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, closing
 from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 
-from .base import TIMEOUT_S, PeerClient, PeerError
+from corfu.runtime.event_loop import shielded
+
+from .base import PARALLEL_CLIENTS, PARALLEL_WORKLOADS, TIMEOUT_S, PeerClient, PeerError
 from .meters import EVENT_HEADERS, DeliveryMeter, PeerMeter, RecordPool, ScanMeter, stamped
 
 INFLIGHT_DEFAULT = 100_000
@@ -30,6 +34,7 @@ _PRODUCER_SETTINGS: dict[str, dict[str, Any]] = {
     "everyday": {**_BULK, "compression.type": "zstd", "enable.idempotence": True},
     # A broker serves one request per connection at a time, so records that wait are best batched.
     "paced": {"linger.ms": 0, "max.in.flight": 1},
+    **dict.fromkeys(PARALLEL_WORKLOADS, _BULK | {"enable.idempotence": True}),
     "kill": {"linger.ms": 5, "enable.idempotence": True},
 }
 """Settings by workload. The others send each record at once, with `linger.ms=0`."""
@@ -70,9 +75,16 @@ class KafkaClient(PeerClient):
             # By default the consumer backs off for a second whenever its queue was full.
             "fetch.queue.backoff.ms": 1,
         }
+        if job.work in PARALLEL_WORKLOADS:
+            # Members learn of a rebalance from a heartbeat, by default after up to 3 s.
+            settings |= {
+                "group.id": self._topic,
+                "enable.auto.commit": True,
+                "heartbeat.interval.ms": 500,
+            }
         self._consumer = stack.enter_context(closing(Consumer(settings)))
         self._producer.list_topics(self._topic, TIMEOUT_S)
-        self._ends = self._end_offsets()
+        self._ends = [] if job.work in PARALLEL_WORKLOADS else self._end_offsets()
         if job.work in ("deliver", "latency", "kill"):
             self._assign(self._ends)
 
@@ -93,6 +105,38 @@ class KafkaClient(PeerClient):
         self._producer.poll(0)
         self._produce(record, None, self._appended % self._partitions)
         self._appended += 1
+
+    async def send_keyed(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+        """Produce to the partitions of the keys."""
+        produce, topic = self._producer.produce, self._topic
+        for record, key in pairs:
+            try:
+                produce(topic, record, key)
+            except BufferError:
+                self._produce(record, key, -1)
+        self._producer.poll(0)
+
+    async def consume_share(self, meter: DeliveryMeter, has_share: asyncio.Event) -> None:
+        """In a thread, wait for one record, and then take those that have arrived with it."""
+        loop, stopped = asyncio.get_running_loop(), threading.Event()
+
+        def on_assign(_: Consumer, partitions: list[TopicPartition]) -> None:
+            if 0 < len(partitions) <= math.ceil(self._partitions / PARALLEL_CLIENTS):
+                loop.call_soon_threadsafe(has_share.set)
+
+        def consume() -> None:
+            while not stopped.is_set():
+                for message in self._consume(_GROUP, 0) or self._consume(1, 0.1):
+                    meter.deliver(message.value() or b"")
+
+        self._consumer.subscribe([self._topic], on_assign=on_assign)
+        consuming = loop.run_in_executor(None, consume)
+        try:
+            await shielded(consuming)
+        finally:
+            # The consumer must not be closed while the thread uses it.
+            stopped.set()
+            await consuming
 
     async def flush(self) -> None:
         """Wait for all deliveries."""

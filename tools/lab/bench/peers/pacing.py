@@ -7,6 +7,9 @@ import ctypes
 import os
 import struct
 import time
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from itertools import count
 
 from .base import PeerClient
 from .meters import RecordPool, stamped
@@ -20,9 +23,18 @@ async def send_paced(client: PeerClient, records: RecordPool) -> None:
     A record that is sent late keeps its scheduled time, so a stall counts for every record that it
     delays.
     """
-    job, loop, expired = client.job, asyncio.get_running_loop(), asyncio.Event()
+    job = client.job
     warm, interval_ns = round(job.warm_s * job.rate), 10**9 // job.rate
-    first_ns = time.monotonic_ns() + interval_ns
+    async with aclosing(ticks(time.monotonic_ns() + interval_ns, interval_ns)) as times:
+        for number in range(warm + job.count):
+            scheduled_ns = await anext(times)
+            await client.send(stamped(records.one(), scheduled_ns if number >= warm else 0))
+    await client.flush()
+
+
+async def ticks(first_ns: int, interval_ns: int) -> AsyncGenerator[int, None]:
+    """Yield evenly spaced times of the monotonic clock as they arrive, and skip none."""
+    loop, expired = asyncio.get_running_loop(), asyncio.Event()
     timer = _open_timer(first_ns, interval_ns)
 
     def on_timer() -> None:
@@ -31,16 +43,14 @@ async def send_paced(client: PeerClient, records: RecordPool) -> None:
 
     loop.add_reader(timer, on_timer)
     try:
-        for number in range(warm + job.count):
-            scheduled_ns = first_ns + number * interval_ns
+        for scheduled_ns in count(first_ns, interval_ns):
             while time.monotonic_ns() < scheduled_ns:
                 expired.clear()
                 await expired.wait()
-            await client.send(stamped(records.one(), scheduled_ns if number >= warm else 0))
+            yield scheduled_ns
     finally:
         loop.remove_reader(timer)
         os.close(timer)
-    await client.flush()
 
 
 def _open_timer(first_ns: int, interval_ns: int) -> int:

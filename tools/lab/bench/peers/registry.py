@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .base import Workload
+from .base import FSYNC_WORKLOADS, PARALLEL_WORKLOADS, Workload
 from .processes import find_program, missing_package
 
 PEERS = ("nats", "redis", "kafka")
@@ -34,7 +34,14 @@ class Contender:
 
 
 _BASIC: tuple[Workload, ...] = ("producer", "serial", "read", "backlog", "idle")
-_ALL: tuple[Workload, ...] = (*_BASIC, "everyday", "group", "latency")
+_ALL: tuple[Workload, ...] = (
+    *_BASIC,
+    "everyday",
+    "group",
+    "latency",
+    *FSYNC_WORKLOADS,
+    *PARALLEL_WORKLOADS,
+)
 _KAFKA: tuple[Workload, ...] = (*_ALL, "deliver", "kill")
 _CORFU, _RDKAFKA = "corfu:CorfuServers", "librdkafka:KafkaClient"
 _CONFLUENT = ("confluent_kafka", "confluent-kafka")

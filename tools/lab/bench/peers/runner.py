@@ -11,8 +11,10 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+from collections.abc import Coroutine
 from contextlib import AsyncExitStack
 from pkgutil import resolve_name
+from typing import TypeVar
 
 from msgspec import json, structs
 
@@ -33,10 +35,18 @@ from .meters import (
 from .pacing import send_paced
 from .registry import CONTENDERS
 
+T = TypeVar("T")
+
+
+def new_client(job: PeerJob) -> PeerClient:
+    """Return the contender's client, which is not connected yet."""
+    client: PeerClient = resolve_name(f"{__package__}.{CONTENDERS[job.peer].client}")(job)
+    return client
+
 
 async def work(job: PeerJob) -> ClientReport:
     """Connect to the contender, run the job and return the measurements."""
-    client: PeerClient = resolve_name(f"{__package__}.{CONTENDERS[job.peer].client}")(job)
+    client = new_client(job)
     records = RecordPool.events() if job.work == "everyday" else RecordPool.random(job.size)
     async with AsyncExitStack() as stack:
         await client.connect(stack)
@@ -46,6 +56,11 @@ async def work(job: PeerJob) -> ClientReport:
         else:
             meter, producer_cpu_s = await _measure(client, records), 0.0
         cpu_s = time.process_time() - cpu_s + producer_cpu_s
+    return report_of(meter, cpu_s)
+
+
+def report_of(meter: PeerMeter, cpu_s: float) -> ClientReport:
+    """Return a meter's measurements."""
     return ClientReport(
         records=meter.records,
         seconds=meter.seconds,
@@ -141,13 +156,12 @@ async def run_client(job: PeerJob) -> ClientReport:
     return json.decode(output, type=ClientReport)
 
 
-def main() -> None:
-    """Run the job given on the command line."""
-    job = json.decode(sys.argv[1], type=PeerJob)
+def run_or_exit(client: Coroutine[object, object, T]) -> T:
+    """Run a client. If it fails, write one line to stderr and exit with status 1."""
     try:
         # Every peer's client uses the fastest available event loop.
         with asyncio.Runner(loop_factory=new_loop) as runner:
-            measured = runner.run(work(job))
+            return runner.run(client)
     except KeyboardInterrupt:
         sys.exit(130)
     except Exception as raised:  # noqa: BLE001 - peers' libraries can raise anything
@@ -156,6 +170,11 @@ def main() -> None:
             error = error.exceptions[0]
         text = str(error) if isinstance(error, PeerError) else f"{type(error).__name__}: {error}"
         sys.exit(" ".join(text.split()))
+
+
+def main() -> None:
+    """Run the job given on the command line."""
+    measured = run_or_exit(work(json.decode(sys.argv[1], type=PeerJob)))
     sys.stdout.buffer.write(json.encode(measured))
 
 
