@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from corfu.backend import STRICT, Backend, Edges, GroupCursors, QueueRules, ScanRules
+from corfu.backend import STRICT, Backend, Edges, GroupCursors, QueueRules, ScanRules, Suffix
 from corfu.client.appends.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
 from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.reads.cache import ValueCache
 from corfu.embedded.groups import LocalCoordinator, LocalGroupConnection
+from corfu.embedded.index import LocalIndex
 from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore
 from corfu.errors import (
@@ -47,6 +48,9 @@ _QUEUE_BYTES_MAX = 16 << 20
 _READ_BYTES = 1 << 20
 _RECENT_BYTES = 16 << 20
 _FULL_RETRY_S = 1.0
+
+_UNSEARCHED_OFFSETS_MAX = 4
+"""So few offsets, which a follower usually finds in the cache, are read without the index."""
 
 
 class LocalBackend(Backend):
@@ -96,6 +100,7 @@ class LocalBackend(Backend):
         """Value of `commits_done` when completed commits were last processed."""
         self._indexing = False
         """Whether an index file is being written or removed."""
+        self._stream_index = LocalIndex(store, worker, loop, self._fetch)
         self._completed = ThroughputCounter()
         self._closing = False
         self._stopped = False
@@ -145,6 +150,7 @@ class LocalBackend(Backend):
             if left <= 0:
                 return
             await asyncio.wait({self._progress}, timeout=min(left, 0.05))
+        await self._stream_index.finish(until - self._loop.time())
 
     def _stop(self, reason: str, trim_reason: str) -> None:
         """Stop writing, and fail all pending appends and trims."""
@@ -152,6 +158,7 @@ class LocalBackend(Backend):
         for task in self._tasks:
             task.cancel()
         self._committer.stop()
+        self._stream_index.stop()
         if self._retry is not None:
             self._retry.cancel()
         for *_, calls in self._batch:
@@ -388,6 +395,8 @@ class LocalBackend(Backend):
             if self._store.freeing:
                 self._commits_seen = -1
                 self._schedule()
+        if self._names.known:
+            self._stream_index.update(self.known.tail)
         work = None if self._indexing else self._store.next_index()
         if work is None:
             return
@@ -481,25 +490,50 @@ class LocalBackend(Backend):
                 yield [Value(at, State.TRIMMED)]
                 at = mark
                 continue
-            cells = self._store.run(at, tail if end is None else end, _READ_BYTES)
-            values = await self._load(at, cells, timeout_s)
-            at = Offset(at + len(cells))
-            yield values
+            stop = tail if end is None else end
+            offsets, reached = await self._candidates(only, range(at, stop), timeout_s)
+            while offsets and at >= self.known.trim_mark:
+                values = await self._load(offsets, timeout_s)
+                at = Offset(values[-1].offset + 1)
+                offsets = () if reached is None else offsets[len(values) :]
+                yield values
+            if reached is not None and self.known.trim_mark <= at < reached:
+                at = reached
+                yield [Value(Offset(at - 1), State.DATA)]
 
-    async def _load(self, start: Offset, cells: list[int], timeout_s: float) -> list[Value]:
-        """Return the values of cells from `LocalStore.run`, with at most one disk read."""
-        offsets = range(start, start + len(cells))
+    async def _candidates(
+        self, only: Filter | None, offsets: range, timeout_s: float
+    ) -> tuple[Sequence[int], Offset | None]:
+        """Return the offsets to read, and the end of the range that the index covers, if any."""
+        if only is not None and only.streams and len(offsets) > _UNSEARCHED_OFFSETS_MAX:
+            found, reached = await self._stream_index.forward(only, offsets, timeout_s)
+            if reached > offsets.start:
+                return found, reached
+        return offsets, None
+
+    async def read_last(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> Suffix | None:
+        """See `Backend`."""
+        left = deadline - self._loop.time()
+        found, start = await self._stream_index.backward(only, range(start, end), left)
+        if not self.known.trim_mark <= start < end:
+            return None
+        if found == [start]:
+            return Suffix(start, end, *await self._load(found, left))
+        return Suffix(start, min(found, default=end))
+
+    async def _load(self, offsets: Sequence[int], timeout_s: float) -> list[Value]:
+        """Return the values of the first of some untrimmed offsets, with at most one disk read."""
+        cells = self._store.run(offsets, _READ_BYTES)
+        offsets = offsets[: len(cells)]
         known = self.cache.get_range(offsets, self.known.trim_mark)
         if len(known) == len(offsets):
             return list(known.values())
         place = self._store.place(cells)
         if place is None:
             return [Value(Offset(offset), State.LOST) for offset in offsets]
-        try:
-            async with asyncio.timeout(timeout_s):
-                data = memoryview(await self._fetch(*place))
-        except TimeoutError:
-            raise UnavailableError("read: the disk did not answer in time") from None
+        data = memoryview(await self._fetch(*place, timeout_s))
         values: list[Value] = []
         for offset, cell in zip(map(Offset, offsets), cells, strict=True):
             if offset < self.known.trim_mark:
@@ -516,7 +550,9 @@ class LocalBackend(Backend):
                 raise ConflictError(f"offset {offset} holds an unreadable entry") from error
         return values
 
-    async def _fetch(self, name: str, position: int, length: int) -> bytes:
+    async def _fetch(self, name: str, position: int, length: int, timeout_s: float) -> bytes:
+        if self._stopped and self._closing:
+            raise UsageError("the log was closed")
         future: asyncio.Future[bytes] = self._loop.create_future()
 
         def done(data: bytes | None) -> None:
@@ -525,7 +561,11 @@ class LocalBackend(Backend):
                 future.set_result(data or b"")
 
         self._worker.fetch(name, position, length, done)
-        return await future
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await future
+        except TimeoutError:
+            raise UnavailableError("read: the disk did not answer in time") from None
 
 
 def _end_trims(trims: list[tuple[Offset, asyncio.Future[None]]]) -> None:

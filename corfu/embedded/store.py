@@ -8,6 +8,7 @@ offset without a valid record is reported as lost and is never reused.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from types import ModuleType
 
 from corfu.embedded.group_file import StoredGroup
@@ -26,11 +27,13 @@ from corfu.journal.format import (
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import Damage, Recovered
 from corfu.ports import Disk, DiskOperation
+from corfu.runtime.loggers import LOG
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.index import (
     FILE_BYTES_MAX,
     INDEX_BLOCK_OFFSETS,
+    cell_length,
     cell_limit,
     cell_location,
     entry_digest,
@@ -39,6 +42,7 @@ from corfu.storage_units.storage.index import (
 from corfu.storage_units.storage.records import RecordKind
 from corfu.storage_units.storage.recovery import Replayer
 from corfu.storage_units.storage.store import Store
+from corfu.storage_units.storage.stream_index import PostingIndex
 from corfu.types import JUNK_ID, Epoch, Offset, State, SyncMode, UnitId
 
 KIND_STATE = RecordKind.JUNK.value
@@ -58,6 +62,9 @@ _GROWTH_BYTES = 32
 
 _RUN_OFFSETS_MAX = 8192
 """Most offsets covered by one read."""
+
+_GAP_BYTES_MAX = 32 << 10
+"""Unwanted entries of up to this size are read too, which is cheaper than a second read."""
 
 
 class LocalReplayer(Replayer):
@@ -111,7 +118,7 @@ class LocalReplayer(Replayer):
         if self._unknown:
             next_ = max(next_, Offset(unit_state.window_end + _RESERVE))
         unit_state.closed_until = next_
-        return LocalStore(store)
+        return LocalStore(store, self._disk, self._native)
 
     # Records that an embedded log handles differently from a storage unit.
 
@@ -159,8 +166,11 @@ class LocalReplayer(Replayer):
 class LocalStore:
     """Assigns offsets and appends journal records, which take effect when committed."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, disk: Disk, native: ModuleType | None) -> None:
         self._store = store
+        self.free_bytes = disk.free_bytes
+        self.stream_index = PostingIndex(store, UnitSettings(), LOG.warning, native)
+        self.stream_index.open(disk)
         self.streams = StoredNames({}, {})
         """The streams that the folder had when it was opened."""
         self.groups: dict[str, StoredGroup] = {}
@@ -292,20 +302,24 @@ class LocalStore:
         """Return True if the index has an entry at `offset`. The entry may be damaged."""
         return offset >= self.trim_mark and bool(self._store.index.get(offset))
 
-    def run(self, start: Offset, end: Offset, bytes_max: int) -> list[int]:
-        """Return the index cells, from `start` on, that one disk read can cover.
+    def run(self, offsets: Sequence[int], bytes_max: int) -> list[int]:
+        """Return the index cells of as many of these ascending offsets as one disk read covers.
 
-        There is at least one cell, and none at or after `end`. A lost offset has the cell 0.
+        There is at least one cell. A lost offset has the cell 0.
         """
         get = self._store.index.get
         cells: list[int] = []
-        first = limit = 0
-        for offset in range(start, min(end, start + _RUN_OFFSETS_MAX)):
-            cell = get(offset)
-            if cell and not first:
-                first, limit = cell, cell_limit(cell, bytes_max)
-            elif cell and not first <= cell < limit:
-                break
+        first = limit = last = previous = 0
+        for offset in offsets[:_RUN_OFFSETS_MAX]:
+            if cell := get(offset):
+                if not first:
+                    first, limit = cell, cell_limit(cell, bytes_max)
+                elif not first <= cell < limit or (
+                    offset > previous + 1
+                    and cell >= cell_limit(last, cell_length(last) + _GAP_BYTES_MAX)
+                ):
+                    break
+                last, previous = cell, offset
             cells.append(cell)
         return cells
 

@@ -288,21 +288,19 @@ class Scanner:
     ) -> StreamRecord | None:
         """See `Stream.last`."""
         check_on_lost(on_lost)
-        backend, record = self._backend, None
+        backend = self._backend
         edges, left = partial(backend.edges, deadline), max(deadline - self.log.now(), 0.001)
         (begin, stop), (stream,) = await self._with_ids(edges, (name,), left, waits=False)
         while True:
             try:
                 found = await self.last_record(stream, name, key, begin, stop, deadline, on_lost)
             except TrimmedError:
-                # The trim may have followed a new record, so None is not yet a valid result.
-                record = None
-            else:
-                record = found or record
-                if (begin if found is None else found.position.offset) >= backend.archived_until:
-                    return record
+                found = None
             # Rule `history-is-no-snapshot`: a record beyond `stop` may have replaced the last one.
-            begin, stop = stop, (await backend.edges(deadline)).tail
+            # Compaction may then leave an older version, and any deletion may leave none.
+            if backend.archived_until <= (begin if found is None else stop):
+                return found
+            begin, stop = stop if found is None else begin, (await backend.edges(deadline)).tail
 
     async def last_record(
         self,
@@ -316,9 +314,9 @@ class Scanner:
     ) -> StreamRecord | None:
         """Return a key's (None: the stream's) last record at the granted offsets `[begin, stop)`.
 
-        It skips what the stream's policy has deleted. If the result's offset, or else `begin`, is
-        below `Backend.archived_until` afterwards, compaction may have removed the true result in
-        favour of a record beyond `stop` (rule `history-is-no-snapshot`).
+        It skips what the stream's policy has deleted. If `Backend.archived_until` exceeds `stop`
+        afterwards, compaction may have removed the true result in favour of a later record (rule
+        `history-is-no-snapshot`).
 
         Raises:
             TrimmedError: The range begins below the log's trim mark, and has no record above it.

@@ -48,7 +48,7 @@ def _bring_back(disk: Disk, seed: int) -> tuple[LocalStore, View]:
     values: dict[int, Value] = {}
     lost: set[int] = set()
     for offset in map(Offset, range(store.trim_mark, store.next)):
-        (cell,) = store.run(offset, Offset(offset + 1), 1)
+        (cell,) = store.run([offset], 1)
         place = store.place([cell])
         data, start = (b"", 0) if place is None else (disk.read(*place), place[1])
         entry = store.entry(offset, cell, memoryview(data), start)

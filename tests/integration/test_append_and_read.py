@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from pyarrow import parquet
 
 import corfu.sync
 from tests.integration.manual import blocks
@@ -46,6 +47,20 @@ def test_jsonl_copies_records_exactly(cluster, tmp_path):
             ]
 
         assert contents(end) == contents(0, end)
+
+
+def test_read_selects_by_record_key(cluster, tmp_path):
+    script = r"""
+    printf 'a,1\n,2\nb,3\na,4\n5\n\xff,6\n' | corfu append --stream s --binary --key-sep , >&2
+    by_key() { corfu read --stream s --delimiter '' --record-key "$@"; echo; }
+    by_key a
+    by_key a --last 1
+    by_key '' --record-key $'\xff' --follow -n 2
+    by_key absent --last 1
+    by_key b -o parquet --file b.parquet >&2
+    """
+    assert shell(script, cluster, tmp_path).splitlines() == ["14", "4", "26", ""]
+    assert parquet.read_table(tmp_path / "b.parquet")["data"].to_pylist() == [b"3"]
 
 
 @pytest.mark.long

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from corfu.formats.value import Value
 from corfu.types import Offset, State
@@ -52,7 +52,7 @@ class ValueCache:
             self._values.move_to_end(offset)
         return value
 
-    def get_range(self, offsets: range, trim_mark: Offset) -> dict[Offset, Value]:
+    def get_range(self, offsets: Sequence[int], trim_mark: Offset) -> dict[Offset, Value]:
         """Return the cached values in `offsets`, without updating their recency."""
         if not self._values:
             self.misses += len(offsets)

@@ -54,7 +54,7 @@ def put(disk: FakeDisk, store: LocalStore, entry: bytes) -> Offset:
 
 def get(disk: FakeDisk, store: LocalStore, offset: Offset) -> bytes | None:
     """The entry, None if it is lost."""
-    (cell,) = store.run(offset, Offset(offset + 1), 1)
+    (cell,) = store.run([offset], 1)
     place = store.place([cell])
     if place is None:
         return None

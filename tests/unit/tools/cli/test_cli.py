@@ -58,6 +58,8 @@ def _elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         ["unit", "replace", "1"],
         ["chain", "add"],
         ["chain", "abandon", "1", "x"],
+        ["read", "--record-key", "k"],
+        ["read", "--stream", "s", "--record-key", "k", "--group", "g"],
         ["append", "--record-key", "k"],
         ["append", "--stream", "s", "--header", "name: value"],
         ["append", "--stream", "s", "--record-key", "k", "--key-sep", ","],
@@ -139,12 +141,13 @@ def test_append_of_a_missing_file_is_a_local_failure(capsys: pytest.CaptureFixtu
     assert err == "corfu: cannot read '/no/such/file': No such file or directory\n"
 
 
-def test_append_explains_that_key_is_no_record_key(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("command", ["append", "read"])
+def test_command_explains_that_key_is_no_record_key(
+    command: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("CORFU_KEY", "/no/such.key")
-    assert "--record-key" not in run_command(["append"], capsys)[2]
-    status, _, err = run_command(["append", "--stream", "s", "--key", "user-9"], capsys)
+    assert "--record-key" not in run_command([command], capsys)[2]
+    status, _, err = run_command([command, "--stream", "s", "--key", "user-9"], capsys)
     assert status == 2
     assert "--key names the file of an access key" in err
     assert "--record-key" in err
