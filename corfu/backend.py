@@ -5,12 +5,13 @@ from __future__ import annotations
 import abc
 import asyncio
 import enum
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.client.reads.cache import ValueCache
+from corfu.config import ROW_CACHE_BYTES
 from corfu.errors import UnwrittenError, UsageError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition
@@ -48,6 +49,15 @@ class Suffix(NamedTuple):
     start: Offset
     unread_from: Offset
     value: Value | None = None
+
+
+class RowMarks(NamedTuple):
+    """A confirmed tail, and the write marks of a table and some rows. See `TableMarks`."""
+
+    table: GuardedInfo | None
+    tail: Offset
+    of_table: Offset
+    of_rows: Sequence[Offset]
 
 
 class GroupCursors(NamedTuple):
@@ -152,6 +162,10 @@ class Backend(abc.ABC):
     """Callbacks for each table that has been removed from `guarded`."""
     allows_large = False
     """Whether `append` accepts records that need a large append (`corfu.formats.large`)."""
+    has_write_marks = False
+    """Whether `write_marks` can validate cached rows."""
+    row_cache_bytes = ROW_CACHE_BYTES
+    """See `ClientSettings`."""
     is_read_only = False
     """Whether the log was opened with a reader's key."""
 
@@ -280,6 +294,19 @@ class Backend(abc.ABC):
     async def refresh_guarded(self, names: Sequence[str], deadline: float) -> None:
         """Update `guarded` for these names, whose tables other clients may have dropped."""
         return
+
+    async def write_marks(self, name: str, keys: Collection[bytes], deadline: float) -> RowMarks:
+        """Return the marks of a table and its keys, and update `guarded` for its name.
+
+        The tail is always a correct mark, but it validates no cached row.
+        """
+        tail = (await self.edges(deadline)).tail
+        await self.refresh_guarded((name,), deadline)
+        return RowMarks(self.guarded.get(name), tail, tail, (tail,) * len(keys))
+
+    async def has_key_index(self) -> bool:
+        """Return False if a search for one key is known to cost a scan of its stream."""
+        return True
 
     def lock_rows(
         self, rows: RowHashes, lease_s: float, released: asyncio.Future[None]

@@ -21,6 +21,7 @@ from corfu.log_context import LogContext
 from corfu.messages import SlotMapping
 from corfu.places import Edge, checked_offset, trim_end
 from corfu.queues.view_cache import ViewCache
+from corfu.row_cache import RowCache
 from corfu.scans.scanner import Scanner
 from corfu.table_cache import TableCache
 from corfu.table_follower import TableFollower
@@ -50,8 +51,9 @@ class LogInternals(LogContext):
 
     Attributes:
         scanner: Reads values, records and batches.
-        tables: The rows of the tables that were read.
-        table_cache: Serves their stale reads.
+        tables: All rows of the internal tables that were read, as of one offset.
+        row_cache: Single rows of the other tables.
+        table_cache: Chooses the source of a read, and serves stale reads.
         locks: The row locks of transactions that have had a conflict.
         counter: The indexes of the backlogs that were counted.
         queue_views: The decoded rows of the queues that were counted or changed.
@@ -81,9 +83,10 @@ class LogInternals(LogContext):
         )
         self.scanner = Scanner(self, self._mapping_for)
         self.tables = TableFollower(self.scanner)
-        self.table_cache = TableCache(self, self.tables)
+        self.row_cache = RowCache(self.scanner)
+        self.table_cache = TableCache(self.scanner, self.tables, self.row_cache)
         self.locks = ClientLocks(self)
-        backend.on_dropped += self.tables.on_dropped, self.table_cache.on_dropped
+        backend.on_dropped += self.row_cache.on_dropped, self.table_cache.on_dropped
         self.counter = RecordCounter(self.scanner)
         self.queue_views = ViewCache()
         self.members: list[JoinedMember] = []

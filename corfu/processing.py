@@ -22,6 +22,7 @@ from corfu.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBack
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.tables import Table
+from corfu.transaction_reads import BATCH_SCANS
 from corfu.transactions import Caller, Transaction
 from corfu.types import Position
 
@@ -181,7 +182,7 @@ class Processor:
     async def _transact(self, records: list[StreamRecord]) -> _Progress:
         """Like `_attempt`, but repeat it with a lock on its rows after a conflict."""
         with closing(TransactionLock(self._log.locks, is_batch=True)) as lock:
-            tx = Transaction(self._log, None, lock)
+            tx = Transaction(self._log, None, lock, BATCH_SCANS)
             for _ in range(_LOCKED_ATTEMPTS):
                 try:
                     return await self._attempt(tx, records)
@@ -212,13 +213,15 @@ class Processor:
     async def _read_done(self, tx: Transaction, records: list[StreamRecord]) -> set[Position]:
         """Return the positions of those of the records that are already processed."""
         done, last = self._options.done, {}
-        for slot in dict.fromkeys([record.slot for record in records]):
-            if (value := await tx.get(done, _SLOT.pack(slot))) is not None:
+        keys = {slot: _SLOT.pack(slot) for slot in dict.fromkeys([r.slot for r in records])}
+        await tx._prepare(done, [SINGLE_RECORDS_KEY, *keys.values()])
+        for slot, key in keys.items():
+            if (value := await tx.get(done, key)) is not None:
                 last[slot] = Position(*_POSITION.unpack(value))
         found = {r.position for r in records if r.slot in last and r.position <= last[r.slot]}
-        # These rows never change, so the commit need not depend on them.
-        if SINGLE_RECORDS_KEY in (rows := self._log.tables.rows[done.name]):
-            found |= {r.position for r in records if single_record_key(r.position) in rows}
+        if await tx.get(done, SINGLE_RECORDS_KEY) is not None:
+            singles = {single_record_key(r.position): r.position for r in records}
+            found |= {at for key, at in singles.items() if await tx.get(done, key) is not None}
         return found
 
     async def _handle(

@@ -1,4 +1,4 @@
-"""Serves stale reads of tables from memory, and refreshes the rows in the background."""
+"""Chooses the source of a table's rows, and serves stale reads, which it refreshes later."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from corfu.errors import UnavailableError
-from corfu.log_context import LogContext
-from corfu.messages import GuardedInfo, is_droppable
+from corfu.messages import DONE_PREFIX, GuardedInfo, is_droppable
 from corfu.places import OnLost
+from corfu.row_cache import RowCache
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
+from corfu.scans.scanner import Scanner
 from corfu.table_follower import TableFollower
 from corfu.table_reader import Rows, TableSource
 from corfu.types import Offset
@@ -36,6 +37,7 @@ class _TableState:
     """What is known about a table besides its rows.
 
     Attributes:
+        has_stale_reads: Whether the table was read with `stale`.
         own_writes: The writes that the follower may not have applied yet.
         written_until: This client's writes that `own_writes` lacks are below this offset.
         is_missing: Whether the table did not exist when it was last read.
@@ -46,6 +48,7 @@ class _TableState:
     """
 
     own_writes: OrderedDict[bytes, tuple[Offset, bytes | None]] = field(default_factory=OrderedDict)
+    has_stale_reads: bool = False
     written_until: int = 0
     is_missing: bool = False
     confirmed_at: float = -math.inf
@@ -58,48 +61,98 @@ class _TableState:
 class TableCache:
     """Reads the tables of programs, and remembers what stale reads need during an outage."""
 
-    def __init__(self, log: LogContext, follower: TableFollower) -> None:
-        self._log = log
-        self._follower = follower
+    def __init__(self, scanner: Scanner, internal: TableFollower, row_cache: RowCache) -> None:
+        self._log = scanner.log
+        self._scanner = scanner
+        self._internal = internal
+        self._row_cache = row_cache
+        self._followers: dict[str, TableFollower] = {}
         self._tables: dict[str, _TableState] = {}
+
+    def follower(self, name: str) -> TableFollower:
+        """Return a table's follower. A program's table has its own, so it waits for no other."""
+        if ":" in name:
+            return self._internal
+        if name not in self._followers:
+            self._followers[name] = TableFollower(self._scanner)
+        return self._followers[name]
+
+    def is_followed(self, name: str) -> bool:
+        """Return True if even single rows of a table are read through its follower.
+
+        Queues, gateways and mirrors need all rows of their tables anyway. So do stale reads, which
+        must not return older values than the reads before them.
+        """
+        if ":" in name:
+            return not name.startswith(DONE_PREFIX)
+        return self._state(name).has_stale_reads
+
+    async def get(self, name: str, on_lost: OnLost, key: bytes, deadline: float) -> bytes | None:
+        """Return a row's present value, or None."""
+        if self.is_followed(name):
+            return (await self.read(name, on_lost, deadline)).get(key)
+        value = await self._row_cache.get(name, on_lost, key, deadline)
+        self._state(name).is_missing = name not in self._log.backend.guarded
+        return value
 
     async def read(self, name: str, on_lost: OnLost, deadline: float) -> Rows:
         """Return a table's present rows. See `TableFollower.read`."""
         began = self._log.now()
-        rows, state = await self._follower.read(name, on_lost, deadline), self._state(name)
+        rows, state = await self.follower(name).read(name, on_lost, deadline), self._state(name)
         state.is_missing = name not in self._log.backend.guarded
         state.confirmed_at = max(state.confirmed_at, began)
         return rows
 
     async def read_stale(
-        self, name: str, on_lost: OnLost, deadline: float
+        self, name: str, on_lost: OnLost, key: bytes | None, deadline: float
     ) -> tuple[Rows, OwnWrites]:
-        """Return a table's last known rows, and the writes of this client that they lack."""
+        """Return a table's last known rows, and the writes of this client that they lack.
+
+        With a key, the rows may lack all other keys.
+        """
         log, state = self._log, self._state(name)
+        if not state.has_stale_reads:
+            self._begin_stale_reads(name, on_lost, state)
         until = min(deadline, log.now() + _REFRESH_S)
-        while self._known_rows(name, on_lost) is not None and not self._is_fresh(name, state):
+        while self._known_rows(name, on_lost, key) is not None and not self._is_fresh(name, state):
             refresh = self._start_refresh(name, on_lost, state)
             left_s = min(until, state.wait_until) - log.now()
             if left_s <= 0 or not await wait_until_done(refresh, left_s):
                 break
             refresh.result()
             state = self._state(name)
-        if (rows := self._known_rows(name, on_lost)) is None:
+        if (rows := self._known_rows(name, on_lost, key)) is None:
             return await self.read(name, on_lost, deadline), {}
         self._forget_applied(name, state := self._state(name))
+        if name not in self.follower(name).rows and self._row_cache.cached(name, on_lost):
+            # The row cache already has this client's writes.
+            return rows, {}
         return rows, state.own_writes
+
+    def _begin_stale_reads(self, name: str, on_lost: OnLost, state: _TableState) -> None:
+        """Take over the cached rows that the follower lacks, as if this client had written them."""
+        state.has_stale_reads = True
+        follower, cached = self.follower(name), self._row_cache.cached(name, on_lost)
+        if cached is not None and name in follower.rows:
+            newer = cached.rows.changed_after(follower.offset).items()
+            writes = [(key, (Offset(row.since - 1), row.value)) for key, row in newer]
+            writes += state.own_writes.items()
+            state.own_writes = OrderedDict(sorted(writes, key=lambda write: write[1][0]))
 
     def on_written(self, offset: Offset, writes: Mapping[tuple[str, bytes], bytes | None]) -> None:
         """Record this client's commit of values by table and key."""
-        follower = self._follower
         states: dict[str, _TableState] = {}
-        follower.written_until = max(follower.written_until, Offset(offset + 1))
+        self._internal.written_until = max(self._internal.written_until, Offset(offset + 1))
+        self._row_cache.on_written(offset, writes)
         for name in dict.fromkeys([name for name, _ in writes if ":" not in name]):
-            if (state := self._state(name)).is_missing or name in follower.rows:
+            state, is_loaded = self._state(name), name in self.follower(name).rows
+            is_full = len(state.own_writes) > _OWN_WRITES_MAX
+            if is_loaded or (state.is_missing and (state.has_stale_reads or not is_full)):
                 self._forget_applied(name, states.setdefault(name, state))
                 if len(state.own_writes) > _OWN_WRITES_MAX:
                     self._start_refresh(name, "skip", state)
             else:
+                state.is_missing = False
                 state.written_until = max(state.written_until, offset + 1)
         for (name, key), value in writes.items() if states else ():
             if name in states and (own := states[name].own_writes).get(key, (0,))[0] <= offset:
@@ -109,6 +162,10 @@ class TableCache:
     def on_dropped(self, table: GuardedInfo) -> None:
         """Forget a table that was dropped."""
         self._tables.pop(table.name, None)
+        # Tools read the tables of programs through the internal follower too.
+        self._internal.on_dropped(table)
+        if table.name in self._followers:
+            self._followers[table.name].on_dropped(table)
 
     async def check_id(self, name: str, deadline: float) -> None:
         """Look a table up again if its cached id is so old that the leader may not refuse it."""
@@ -121,21 +178,24 @@ class TableCache:
     def _state(self, name: str) -> _TableState:
         return self._tables.get(name) or self._tables.setdefault(name, _TableState())
 
-    def _known_rows(self, name: str, on_lost: OnLost) -> Rows | None:
-        follower, state = self._follower, self._state(name)
+    def _known_rows(self, name: str, on_lost: OnLost, key: bytes | None) -> Rows | None:
+        follower, state = self.follower(name), self._state(name)
         stream = self._log.backend.guarded.get(name)
         if stream is not None and follower.has((TableSource(stream, on_lost),)):
             state.is_missing = False
             return follower.rows[name] if follower.offset >= state.written_until else None
+        if (cached := self._row_cache.cached(name, on_lost)) is not None:
+            # A follower that has discarded its rows may have returned newer ones than these.
+            return None if name in follower.was_loaded else cached.rows.last_known(key)
         return {} if state.is_missing and name not in follower.rows else None
 
     def _is_fresh(self, name: str, state: _TableState) -> bool:
         self._forget_applied(name, state)
-        confirmed_at = max(state.confirmed_at, self._follower.confirmed_at(name))
+        confirmed_at = max(state.confirmed_at, self.follower(name).confirmed_at(name))
         return not state.own_writes and self._log.now() - confirmed_at <= _STALE_S
 
     def _forget_applied(self, name: str, state: _TableState) -> None:
-        own, follower = state.own_writes, self._follower
+        own, follower = state.own_writes, self.follower(name)
         while own and name in follower.rows and next(iter(own.values()))[0] < follower.offset:
             own.popitem(last=False)
 

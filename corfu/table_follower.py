@@ -1,4 +1,4 @@
-"""Keeps the rows of a log's open tables in memory, all as of one offset (rule `one-follower`).
+"""Keeps all rows of some tables in memory, as of one offset (rule `one-follower`).
 
 It reads the log only when a call needs a later offset, so an idle table costs nothing.
 """
@@ -30,6 +30,7 @@ from corfu.stream_records import StreamRecord
 from corfu.table_reader import (
     DROP_MARKER_KEY,
     GAP_ERRORS,
+    SKIP_LOST_REMEDY,
     Rows,
     TableReader,
     TableSource,
@@ -74,6 +75,7 @@ class TableFollower:
 
     Attributes:
         rows: The rows of the loaded tables, by name. They are valid only while `has` is True.
+        was_loaded: The tables that are or were in `rows`.
         offset: The rows reflect exactly the entries below this offset.
         read_sets: The read sets of the running transactions.
         written_until: This client's commits are below this offset.
@@ -81,6 +83,7 @@ class TableFollower:
 
     def __init__(self, scanner: Scanner) -> None:
         self.rows: dict[str, Rows] = {}
+        self.was_loaded: set[str] = set()
         self.offset = Offset(0)
         self.read_sets: dict[ReadSet, None] = {}
         self._confirmed_at = -math.inf
@@ -125,6 +128,7 @@ class TableFollower:
         """Forget a table that was dropped, and restart the transactions that have read it."""
         for by_name in (self.rows, self.losses, self._preloads, self._unconfirmed):
             by_name.pop(table.name, None)
+        self.was_loaded.discard(table.name)
         for reads in list(self.read_sets):
             reads.has_changed |= table.name in reads.keys
 
@@ -241,8 +245,7 @@ class TableFollower:
         try:
             await self._read_rows(stream, "raise")
         except (TrimmedError, LostError) as error:
-            remedy = 'accept their loss with on_lost="skip" (in a command: --skip-lost)'
-            explain_loss(error, stream.name, remedy)
+            explain_loss(error, stream.name, SKIP_LOST_REMEDY)
             if table.on_lost != "skip":
                 raise
             await self._read_rows(stream, "skip")
@@ -282,6 +285,7 @@ class TableFollower:
         if on_lost == "skip" or not (is_snapshot and reader.is_snapshot):
             self._suspect_drop(stream, self.offset)
         self.rows[stream.name] = rows
+        self.was_loaded.add(stream.name)
         self._is_snapshot = is_snapshot and reader.is_snapshot
 
     async def _advance(self) -> None:

@@ -5,7 +5,7 @@ The library, the gateways and the console each keep their own kind of rows on to
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import aclosing
 from typing import NamedTuple
 
@@ -26,6 +26,8 @@ DROP_MARKER_KEY = b"\xffcorfu.drop"
 
 GAP_ERRORS = (MissedTombstoneError, TrimmedError, LostError)
 """After one of these, rows cannot be brought up to date, and must be loaded again."""
+
+SKIP_LOST_REMEDY = 'accept their loss with on_lost="skip" (in a command: --skip-lost)'
 
 
 class TableSource(NamedTuple):
@@ -57,6 +59,8 @@ class TableReader:
         on_lost: OnLost = "raise",
         *,
         waits_for_files: bool = True,
+        keys: Collection[bytes] | None = None,
+        timeout_s: float | None = None,
     ) -> None:
         """Create a cursor at `start`. This sends no request.
 
@@ -68,6 +72,8 @@ class TableReader:
                 rows are never deleted.
             on_lost: With "skip", trimmed and lost offsets are no errors.
             waits_for_files: See `ScanRules`.
+            keys: The keys of the wanted records, or None for all.
+            timeout_s: How long a read may make no progress; by default, the log's timeout.
         """
         self.offset = start
         self.is_snapshot = True
@@ -78,6 +84,8 @@ class TableReader:
             accepts_starts=True, tombstones=tombstones, waits_for_files=waits_for_files
         )
         self._on_lost: OnLost = on_lost
+        self._keys = keys
+        self._timeout_s = timeout_s
 
     async def batches(self, end: Offset | None) -> AsyncGenerator[list[StreamRecord], None]:
         """Yield the records up to a granted offset, or forever. A list may be empty."""
@@ -86,8 +94,9 @@ class TableReader:
         self.is_snapshot = begin >= backend.archived_until
         start = EARLIEST if skips else begin
         batches = self._scanner.select_streams(
-            self._names, begin, end, start, on_lost=self._on_lost, rules=self._rules
-        )
+            self._names, begin, end, start, on_lost=self._on_lost, rules=self._rules,
+            keys=self._keys, timeout_s=self._timeout_s,
+        )  # fmt: skip
         async with aclosing(batches):
             async for batch in batches:
                 self.is_snapshot &= max(begin, self.offset) >= backend.archived_until

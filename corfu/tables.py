@@ -1,4 +1,4 @@
-"""`Table`: a replicated key-value map, which each client keeps in memory."""
+"""`Table`: a replicated key-value map."""
 
 # ruff: noqa: ASYNC109 - a timeout says what became of the call; asyncio.timeout cannot.
 
@@ -57,9 +57,10 @@ class Change(NamedTuple):
 class Table:
     """A map from keys to values, shared by all clients of a log. Created by `Log.table`.
 
-    A table is a guarded stream that keeps the last record of each key. The first write creates it,
-    and the first read loads all its rows into memory. Keys and values are bytes; a str is encoded
-    as UTF-8. Use `Log.transact` to change several rows at once, or depending on their values.
+    A table is a guarded stream that keeps the last record of each key. The first write creates it.
+    `get` reads one row, while `items`, `watch` and stale reads load all rows into memory. Keys and
+    values are bytes; a str is encoded as UTF-8. Use `Log.transact` to change several rows at once,
+    or depending on their values.
 
     Besides the errors of `Log`, a read raises TrimmedError or LostError if the table may lack rows.
     """
@@ -143,10 +144,11 @@ class Table:
         reads that discover the outage wait, for at most a quarter of a second.
         """
         own, cache, deadline = checked_key(key), self._log.table_cache, self._log.deadline(timeout)
-        if not stale:
-            return (await cache.read(self._name, self._on_lost, deadline)).get(own, default)
-        rows, written = await cache.read_stale(self._name, self._on_lost, deadline)
-        value = written[own][1] if own in written else rows.get(own)
+        if stale:
+            rows, written = await cache.read_stale(self._name, self._on_lost, own, deadline)
+            value = written[own][1] if own in written else rows.get(own)
+        else:
+            value = await cache.get(self._name, self._on_lost, own, deadline)
         return default if value is None else value
 
     async def items(
@@ -160,7 +162,7 @@ class Table:
         deadline = self._log.deadline(timeout)
         if not stale:
             return sorted_rows(await cache.read(self._name, self._on_lost, deadline), {}, own)
-        rows, written = await cache.read_stale(self._name, self._on_lost, deadline)
+        rows, written = await cache.read_stale(self._name, self._on_lost, None, deadline)
         return sorted_rows(rows, {key: value for key, (_, value) in written.items()}, own)
 
     async def put(
@@ -248,7 +250,7 @@ class Table:
             open_table = self._open_current
 
     async def _changes(self, prefix: bytes) -> AsyncGenerator[list[Change], None]:
-        log, follower = self._log, self._log.tables
+        log, follower = self._log, self._log.table_cache.follower(self._name)
         is_known = self._name in log.backend.guarded
         table = await log.ask_until_available(self._open_current, log.timeout_s, waits=is_known)
         seen: Rows = {}
@@ -279,7 +281,7 @@ class Table:
     async def _catch_up(self, table: TableSource, deadline: float) -> bool:
         """Bring the table's rows up to date. Return False if it was dropped."""
         with suppress(TableDroppedError):
-            await self._log.tables.catch_up((table,), deadline)
+            await self._log.table_cache.follower(self._name).catch_up((table,), deadline)
             return True
         return False
 

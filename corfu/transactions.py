@@ -27,14 +27,12 @@ from corfu.log_internals import LogInternals
 from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream
-from corfu.table_follower import ReadSet
-from corfu.table_reader import Rows, TableSource, checked_kind
+from corfu.table_reader import checked_kind
 from corfu.tables import Table, checked_key, checked_prefix, checked_value, sorted_rows
+from corfu.transaction_reads import CHANGED, TRANSACTION_SCANS, ScanPolicy, TransactionReads
 from corfu.types import Offset, Position
 
 T = TypeVar("T")
-
-_CHANGED = "another transaction has changed a row that this one has read"
 
 _RowName = tuple[str, bytes]
 
@@ -43,23 +41,22 @@ class Transaction:
     """One attempt of a function that was passed to `Log.transact` or `Member.process`.
 
     Its reads see one state of all tables, and its own writes. Its writes are buffered, and appended
-    in one entry when the function returns. A read raises ChangedError if an earlier one is out of
-    date; let that propagate, and the function is called again.
+    in one entry when the function returns. A read may raise ChangedError if an earlier one is out
+    of date; let that propagate, and the function is called again.
     """
 
     def __init__(
-        self, log: LogInternals, deadline: float | None, lock: TransactionLock | None = None
+        self,
+        log: LogInternals,
+        deadline: float | None,
+        lock: TransactionLock | None = None,
+        scans: ScanPolicy = TRANSACTION_SCANS,
     ) -> None:
         """Without a deadline, each read and the commit have the log's default timeout."""
         self._log = log
-        self._follower = log.tables
         self._fixed_deadline = deadline
         self._lock = lock
-        self._needs_tail = True
-        """False if the follower has passed a tail that was confirmed for an earlier attempt."""
-        self._reads = ReadSet()
-        self._sources: dict[str, TableSource] = {}
-        """The tables that were read."""
+        self._reads = TransactionReads(log, scans)
         self._written_tables: dict[str, Table] = {}
         self._writes: dict[_RowName, bytes | None] = {}
         self._undo: list[tuple[_RowName, bool, bytes | None]] = []
@@ -86,11 +83,11 @@ class Transaction:
         name, own = self._checked(table), checked_key(key)
         if (name, own) in self._writes:
             value = self._writes[name, own]
-            return default if value is None else value
-        rows = await self._rows(table)
-        if (keys := self._reads.keys.setdefault(name, set())) is not None:
-            keys.add(own)
-        return rows.get(own, default)
+        else:
+            if (rows := self._reads.cached(table, own)) is None:
+                rows = await self._read(self._reads.read_row(table, own, self._deadline()))
+            value = rows.get(own)
+        return default if value is None else value
 
     async def items(self, table: Table, prefix: bytes | str = b"") -> list[tuple[bytes, bytes]]:
         """Return the rows whose keys begin with `prefix`, sorted by key.
@@ -98,8 +95,7 @@ class Transaction:
         The commit depends on no row of the whole table being added or changed.
         """
         name, start = self._checked(table), checked_prefix(prefix)
-        rows = await self._rows(table)
-        self._reads.keys[name] = None
+        rows = await self._read(self._reads.read_table(table, self._deadline()))
         writes = {key: value for (own, key), value in self._writes.items() if own == name}
         return sorted_rows(rows, writes, start)
 
@@ -158,35 +154,21 @@ class Transaction:
     def _deadline(self) -> float:
         return self._log.deadline(None) if self._fixed_deadline is None else self._fixed_deadline
 
-    async def _rows(self, table: Table) -> Rows:
-        follower, name, sources = self._follower, table._name, self._sources
+    async def _read(self, read: Awaitable[T]) -> T:
         try:
-            is_new = name not in sources or sources[name].on_lost != table._on_lost
-            if is_new or not follower.has(sources.values()):
-                await self._load(table)
-            self._check_unchanged()
+            result = await read
         except (ChangedError, UnavailableError) as error:
+            self._check_running()
             self._failure = error
             raise
-        return follower.rows[name]
-
-    async def _load(self, table: Table) -> None:
-        follower, deadline = self._follower, self._deadline()
-        source = await table._open(deadline)
-        tables = [*self._sources.values(), source]
-        if self._sources or not self._needs_tail:
-            await follower.reach_existing(follower.offset, tables, deadline)
-        else:
-            await follower.catch_up(tables, deadline)
         self._check_running()
-        self._sources[table._name] = source
-        follower.read_sets[self._reads] = None
-
-    def _check_unchanged(self) -> None:
-        if self._reads.has_changed:
-            raise ChangedError(_CHANGED)
+        return result
 
     # Internal methods, for the loops that run transactions.
+
+    async def _prepare(self, table: Table, keys: Collection[bytes]) -> None:
+        """See `TransactionReads.prepare`."""
+        await self._read(self._reads.prepare(table, keys, self._deadline()))
 
     def _savepoint(self) -> tuple[int, int]:
         return len(self._undo), len(self._appends)
@@ -209,29 +191,25 @@ class Transaction:
     def _end(self) -> None:
         """Stop tracking the reads. Any thread may call this."""
         self._has_ended = True
-        # The append of a cancelled call continues, and must no longer advance its snapshot.
-        self._reads.has_changed = True
-        self._follower.read_sets.pop(self._reads, None)
+        self._reads.end()
 
     async def _commit(self, *, large: bool = False) -> None:
         """Append the writes, if any. `large` allows a large append, whatever the log's setting.
 
-        Without writes, the transaction took effect at its last read. Raises TooLargeError, and the
+        Without writes, the transaction took effect in its snapshot. Raises TooLargeError, and the
         errors of `Log.append`.
         """
         log, backend, tables = self._log, self._log.backend, self._written_tables
         rows = [tables[name]._record(key, value) for (name, key), value in self._writes.items()]
         if not (records := (*rows, *self._appends)):
-            if len(self._sources) > 1:
-                # One table may have been read after the drop of another.
-                await self._follower.confirm(self._sources.values(), self._deadline())
+            await self._reads.confirm_tables(self._deadline())
             return
         self._has_ended = True
         check_one_append(records, large=large or backend.allows_large)
         deadline = self._deadline()
         try:
             await self._open_streams(deadline)
-            snapshot = await self._check_log(Offset(0), Offset(0), deadline)
+            snapshot = await self._reads.check_log(Offset(0), Offset(0), deadline)
         except UnavailableError as error:
             raise NotAppendedError(str(error)) from error
         if any(name not in backend.guarded for name in tables):
@@ -242,13 +220,13 @@ class Transaction:
         if self._lock is not None and log.locks.queue.locks:
             is_in_time = await self._lock.before_commit(condition, deadline)
             if not is_in_time or any(backend.guarded.get(each.name) != each for each in streams):
-                raise ChangedError(_CHANGED)
-            self._check_unchanged()
+                raise ChangedError(CHANGED)
+            self._reads.check_unchanged()
         try:
             first, *_ = await self._append_if(records, condition, deadline, slots)
         except TableDroppedError:
             with suppress(UnavailableError):
-                await backend.refresh_guarded([*self._sources, *tables], deadline)
+                await backend.refresh_guarded([*self._reads.table_names, *tables], deadline)
             raise
         if dropped := [each.name for each in streams if backend.guarded.get(each.name) != each]:
             self._writes = {row: v for row, v in self._writes.items() if row[0] not in dropped}
@@ -260,14 +238,14 @@ class Transaction:
         self, snapshot: Offset, keys_written: Mapping[str, Collection[bytes]]
     ) -> Condition:
         guarded = self._log.backend.guarded
-        read = {self._sources[name].stream.id: keys for name, keys in self._reads.keys.items()}
+        read = self._reads.by_stream()
         written = {guarded[name].id: keys for name, keys in keys_written.items()}
         if len(read) + len(written) > CONDITION_HASHES_MAX // 2:
             most = CONDITION_HASHES_MAX // 4
             raise TooLargeError(
                 f"a transaction may use at most {most:,} tables and guarded streams"
             )
-        return Condition(snapshot, read, written, self._check_log)
+        return Condition(snapshot, read, written, self._reads.check_log)
 
     async def _next_attempt(self, pause_s: float) -> Transaction:
         """After a conflict, wait for the lock on this attempt's rows, and return a new attempt.
@@ -276,7 +254,7 @@ class Transaction:
         """
         log, lock, deadline = self._log, self._lock, self._deadline()
         self._end()
-        tx = Transaction(log, self._fixed_deadline, lock)
+        tx = Transaction(log, self._fixed_deadline, lock, self._reads.scans)
         if lock is not None:
             written: dict[str, list[bytes]] = {}
             for name, key in self._writes:
@@ -285,12 +263,8 @@ class Transaction:
             await lock.before_retry(self._condition(Offset(0), written), deadline)
         if lock is None or lock.tail is None:
             await asyncio.sleep(min(pause_s, deadline - log.now()))
-        elif self._sources:
-            # After an error, the new attempt asks for the tail, and reports an outage itself.
-            with suppress(UnavailableError):
-                await log.tables.reach(max(lock.tail, log.tables.written_until), (), deadline)
-                # Rule `retry-keeps-tail`.
-                tx._needs_tail = False
+        else:
+            tx._reads.continue_after(self._reads, lock.tail)
         if lock is not None:
             lock.limit_hold()
         return tx
@@ -338,15 +312,6 @@ class Transaction:
             else:
                 await backend.stream_ids((name,), deadline, create=True)
 
-    async def _check_log(self, _start: Offset, until: Offset, deadline: float) -> Offset:
-        """See `CheckLog`. The follower has already checked everything below its offset."""
-        if not self._reads.keys:
-            return until
-        self._check_unchanged()
-        await self._follower.reach(until, (), deadline)
-        self._check_unchanged()
-        return self._follower.offset
-
 
 class Caller:
     """Runs a program's functions in the log's event loop. `corfu.sync` has a blocking subclass."""
@@ -393,7 +358,7 @@ async def run_transaction(
                 return result
             tx = await caller.in_loop(tx._next_attempt(next_pause_s() if attempts > 1 else 0))
             if log.now() >= deadline:
-                raise ChangedError(f"not committed in time, after {attempts} attempts: {_CHANGED}")
+                raise ChangedError(f"not committed in time, after {attempts} attempts: {CHANGED}")
     finally:
         tx._end()
         lock.close()

@@ -23,6 +23,7 @@ from corfu.messages import (
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_TOKEN_STREAMS,
+    FEATURE_WRITE_MARKS,
     SLOW_CLIENTS_COUNTER,
     VACANCY_COUNTER,
     AnyRelayAppend,
@@ -46,6 +47,7 @@ from corfu.messages import (
     GetToken,
     GetTokenIf,
     GetTokenStreams,
+    GetWriteMarks,
     Heartbeat,
     HolesAre,
     ImagePart,
@@ -82,6 +84,7 @@ from corfu.messages import (
     Transferring,
     Trim,
     UnitView,
+    WriteMarksAre,
     members_of,
 )
 from corfu.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
@@ -130,7 +133,8 @@ from .handlers.slow_clients import SlowClients
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tenants import MARKED_REQUESTS, TenantHandler
 from .handlers.tokens import TokenHandler, TokenReply
-from .handlers.waiters import LeaderWaiters, WaitingTails
+from .handlers.waiters import LeaderRequest, LeaderWaiters, TailRequest, WaitingTails
+from .handlers.write_marks import is_within_limits, table_marks
 from .paxos.node import PaxosNode
 from .paxos.proposer import ProposalCallback
 from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operations
@@ -273,6 +277,7 @@ class ReplicaCore:
             GetFeatures: self._on_get_features,
             LockRows: self._on_lock_rows,
             GetTail: self._on_get_tail,
+            GetWriteMarks: self._on_get_tail,
             **dict.fromkeys(get_args(_Query), self._on_query),
             GetHoles: self._on_get_holes,
             GetSlowClients: self._on_get_slow_clients,
@@ -544,7 +549,7 @@ class ReplicaCore:
         # In a later term this replica cannot know what other leaders granted in between.
         self._times = self._implementation.GrantTimes()
         for waiting in self._tails.clear():
-            self.not_leader(waiting.request, waiting.sender)
+            self.not_leader(waiting.message.request, waiting.sender)
 
     def on_applied(self, now: float) -> None:
         """Update the token handler and the timestamps after commands were applied."""
@@ -574,7 +579,7 @@ class ReplicaCore:
         if self._token_handler is None:
             return
         for waiting in self._tails.confirmed(self._paxos.confirmed_round):
-            self._send_tail(waiting.request, waiting.sender, now)
+            self._send_tail(waiting.message, waiting.sender, now)
         if self._tails and self._paxos.heartbeat_round == self._paxos.confirmed_round:
             self._paxos.send_heartbeat(now)
 
@@ -719,7 +724,7 @@ class ReplicaCore:
     # Requests from clients, units and tools.
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
-        features = FEATURE_TOKEN_STREAMS
+        features = FEATURE_TOKEN_STREAMS | FEATURE_WRITE_MARKS
         if self._relay_handler is not None:
             features |= FEATURE_RELAY | FEATURE_RELAY_IF
         self._out.send(sender, FeaturesAre(message.request, features), ordered=False)
@@ -797,24 +802,31 @@ class ReplicaCore:
         self._paxos.propose(ReserveOffsets(epoch, ballot, until), done, now)
         self.paxos_changed()
 
-    def _on_get_tail(self, message: GetTail, sender: Address, now: float) -> None:
-        if self._token_handler is None:
+    def _on_get_tail(self, message: TailRequest, sender: Address, now: float) -> None:
+        if isinstance(message, GetWriteMarks) and not is_within_limits(message):
+            self.reject(message.request, sender, Rejection.MALFORMED, "tables or keys")
+        elif self._token_handler is None:
             self._wait_for_leader(message, sender, now)
-        elif not message.linearizable:
-            self._send_tail(message.request, sender, now)
-        elif not self._tails.add(message.request, sender, self._paxos.heartbeat_round):
+        elif isinstance(message, GetTail) and not message.linearizable:
+            self._send_tail(message, sender, now)
+        elif not self._tails.add(message, sender, self._paxos.heartbeat_round):
             self.reject(message.request, sender, Rejection.BUSY, "too many wait")
         elif self._paxos.heartbeat_round == self._paxos.confirmed_round:
             self._paxos.send_heartbeat(now)
             self.paxos_changed()
 
-    def _send_tail(self, request: RequestId, to: Address, now: float) -> None:
+    def _send_tail(self, message: TailRequest, to: Address, now: float) -> None:
         handler = self._token_handler
         assert handler is not None
-        reply = TailIs(
-            request, handler.epoch, handler.next, self.log_start, self.state.closed_until,
+        fields = (
+            message.request, handler.epoch, handler.next, self.log_start, self.state.closed_until,
             self._reports.p99_us(now), self._reports.lost_permille(),
         )  # fmt: skip
+        if isinstance(message, GetTail):
+            reply = TailIs(*fields)
+        else:
+            marks = [table_marks(each, self.directory, handler.grants) for each in message.tables]
+            reply = WriteMarksAre(*fields, tuple(marks))
         self._out.send(to, reply, ordered=False)
 
     def _on_get_holes(self, message: GetHoles, sender: Address, now: float) -> None:
@@ -945,9 +957,7 @@ class ReplicaCore:
                 return self._paxos.address_of(replica)
         return None
 
-    def _wait_for_leader(
-        self, message: GetToken | AnyRelayAppend | GetTail, sender: Address, now: float
-    ) -> None:
+    def _wait_for_leader(self, message: LeaderRequest, sender: Address, now: float) -> None:
         """Redirect a request to the leader. During an election, hold it briefly first."""
         if not self._paxos.lacks_leader(now) or not self._leader_waiters.add(message, sender, now):
             self.not_leader(message.request, sender)

@@ -434,7 +434,7 @@ class Cluster:
             message = GetTail(self.endpoint.new_request(), False)
             reply = await self.ask_leader(message, deadline, "tail")
             if isinstance(reply, TailIs):
-                self._learn_tail(reply)
+                self.learn_tail(reply)
                 return reply
             await self.endpoint.sleep(backoff.next_s())
         raise UnavailableError("tail: no leader answered in time")
@@ -623,7 +623,7 @@ class Cluster:
         except UnavailableError:
             return None
         if isinstance(reply, TailIs):
-            self._learn_tail(reply)
+            self.learn_tail(reply)
             if reply.epoch > self.layout.epoch:
                 await self.refresh()
             # A reply from an epoch older than the one known before the request is stale.
@@ -633,7 +633,8 @@ class Cluster:
         await self.endpoint.sleep(self.backoff().next_s())
         return None
 
-    def _learn_tail(self, reply: TailIs) -> None:
+    def learn_tail(self, reply: TailIs) -> None:
+        """Record the offsets and write statistics of a leader's reply."""
         self.tail = max(self.tail, reply.tail)
         self.closed_until = max(self.closed_until, reply.closed_until)
         self.trim_mark = max(self.trim_mark, reply.trim_mark)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from copy import copy
 from functools import partial
@@ -18,9 +18,11 @@ from corfu.backend import (
     Edges,
     GroupCursors,
     QueueRules,
+    RowMarks,
     ScanRules,
     Suffix,
 )
+from corfu.chain_span import spans_of
 from corfu.client import backlog_queries, stream_policies
 from corfu.client.appends.append import Appender
 from corfu.client.appends.packing import AnyRecord, Submitted
@@ -43,6 +45,7 @@ from corfu.client.reads.read import Reader
 from corfu.client.reads.tail_estimate import estimate_tail
 from corfu.client.row_locks import RowLockClient
 from corfu.client.tenants import TenantClient
+from corfu.client.write_marks import WriteMarkClient
 from corfu.errors import (
     AccessError,
     TrimHeldError,
@@ -59,6 +62,7 @@ from corfu.keys import Role
 from corfu.link.access import role_text
 from corfu.lock_queue import RowHashes
 from corfu.messages import (
+    FEATURE_KEYS,
     Fill,
     GetGroup,
     GroupIs,
@@ -99,6 +103,8 @@ def _writer_required(message: type[Message]) -> AccessError:
 class ClusterBackend(Backend):
     """The `Backend` that appends to and reads from a cluster."""
 
+    has_write_marks = True
+
     def __init__(
         self,
         cluster: Cluster,
@@ -115,6 +121,8 @@ class ClusterBackend(Backend):
         self.guarded_directory = GuardedDirectory(cluster, directory)
         self.on_dropped = directory.on_dropped
         self._row_locks = RowLockClient(cluster, self._spawn)
+        self._marks = WriteMarkClient(cluster, self.guarded_directory, self._spawn)
+        self.row_cache_bytes = cluster.settings.row_cache_bytes
         self.tenants = TenantClient(cluster, directory)
         self.codec = cluster.codec
         self.allows_large = cluster.settings.large
@@ -151,6 +159,7 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         self._end_error = self._end_error or UsageError("the log was closed")
         await self.appender.close(timeout_s)
+        self._marks.give_up()
         tasks = [*self._calls, *self._work]
         for task in tasks:
             task.cancel()
@@ -164,6 +173,7 @@ class ClusterBackend(Backend):
         """Fail all pending calls immediately with the error `why`."""
         self._end_error = why
         self.appender.fail(str(why))
+        self._marks.give_up()
         asyncio.get_running_loop().call_soon(self._followers.interrupt, why)
         for task in (*self._calls, *self._work):
             task.cancel()
@@ -219,6 +229,24 @@ class ClusterBackend(Backend):
     async def refresh_guarded(self, names: Sequence[str], deadline: float) -> None:
         """See `Backend`."""
         await self._run(self.guarded_directory.refresh(names, deadline))
+
+    async def write_marks(self, name: str, keys: Collection[bytes], deadline: float) -> RowMarks:
+        """See `Backend`."""
+        if self._end_error is None:
+            self.prepare_reads()
+            if (marks := await self._marks.ask(name, keys, deadline)) is not None:
+                return marks
+        if self._end_error is not None:
+            raise copy(self._end_error)
+        return await super().write_marks(name, keys, deadline)
+
+    async def has_key_index(self) -> bool:
+        """See `Backend`. A unit that reports no features is more likely down than that old."""
+        layout = self.cluster.layout
+        for span in spans_of(layout, layout.open_segment):
+            if (features := await self._filtered.features(span)) and not features & FEATURE_KEYS:
+                return False
+        return True
 
     async def drop_table(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
         """See `Backend`."""

@@ -84,12 +84,30 @@ class GuardedDirectory:
     async def _refresh(self, names: Sequence[str], deadline: float) -> None:
         for at in range(0, len(names), NAMES_PER_MESSAGE_MAX):
             part = tuple(names[at : at + NAMES_PER_MESSAGE_MAX])
-            cached = list(filter(None, map(self._directory.guarded.get, part)))
+            cached = self.cached(part)
             message = FindGuarded(self._cluster.endpoint.new_request(), part)
-            found = set((await self._ask(message, deadline, f"find {part[0]!r}")).streams)
-            for each in cached:
-                if is_droppable(each) and each not in found:
-                    self._directory.forget_table(each)
+            reply = await self._directory.expect(GuardedAre, message, deadline, f"find {part[0]!r}")
+            self.update(cached, reply.streams)
+
+    def cached(self, names: Sequence[str]) -> list[GuardedInfo]:
+        """Return the cached streams of these names."""
+        return list(filter(None, map(self._directory.guarded.get, names)))
+
+    def update(self, cached: Sequence[GuardedInfo], found: Sequence[GuardedInfo]) -> None:
+        """Cache the result of a lookup. `cached` has what its names meant before it was sent."""
+        directory = self._directory
+        for each in found:
+            # Replies can arrive out of order, and a name's newer stream has the higher id.
+            if directory.known.get(each.name, each.id) > each.id:
+                continue
+            if (old := directory.guarded.get(each.name, each)) != each:
+                directory.forget_table(old)
+            directory.guarded[each.name] = each
+            directory.known[each.name], directory.names[each.id] = each.id, each.name
+        ids = {each.id for each in found}
+        for each in cached:
+            if each.id not in ids and is_droppable(each):
+                directory.forget_table(each)
 
     async def drop(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
         """See `Backend.drop_table`."""
@@ -116,16 +134,8 @@ class GuardedDirectory:
             more = page.more
 
     async def _ask(self, message: Message, deadline: float, doing: str) -> GuardedAre:
-        directory = self._directory
-        reply = await directory.expect(GuardedAre, message, deadline, doing)
-        for each in reply.streams:
-            # Replies can arrive out of order, and a name's newer stream has the higher id.
-            if directory.known.get(each.name, each.id) > each.id:
-                continue
-            if (old := directory.guarded.get(each.name, each)) != each:
-                directory.forget_table(old)
-            directory.guarded[each.name] = each
-            directory.known[each.name], directory.names[each.id] = each.id, each.name
+        reply = await self._directory.expect(GuardedAre, message, deadline, doing)
+        self.update((), reply.streams)
         return reply
 
     async def _leader_supports(self, deadline: float) -> bool:

@@ -101,12 +101,17 @@ def stream_hashes(stream: StreamId) -> tuple[int, int]:
     return _hash(stream + _ANY_RECORD), _hash(stream + _EVERY_KEY)
 
 
+def row_hashes(stream: StreamId, keys: Iterable[bytes]) -> list[int]:
+    """Return the hashes of some keys of a stream."""
+    return [xxh3_64_intdigest(key, stream) & HASH_MASK for key in keys]
+
+
 def _hash(seed: int, key: bytes = b"") -> int:
     return xxh3_64_intdigest(key, seed) & HASH_MASK
 
 
 def _hashes(stream: StreamId, keys: Iterable[bytes], seed: int) -> list[int]:
-    return [_hash(stream + seed), *[xxh3_64_intdigest(key, stream) & HASH_MASK for key in keys]]
+    return [_hash(stream + seed), *row_hashes(stream, keys)]
 
 
 def written_keys(

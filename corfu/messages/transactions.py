@@ -12,7 +12,7 @@ from msgspec import Struct
 from corfu.keys import Role
 from corfu.messages.directory import name_problem
 from corfu.messages.kinds import numbered
-from corfu.messages.sequencer import GetToken, SequencerMessage
+from corfu.messages.sequencer import GetToken, SequencerMessage, TailIs
 from corfu.types import Epoch, Offset, StreamId
 
 GUARDED_VERSION = 6
@@ -187,3 +187,39 @@ class RowsLocked(SequencerMessage, frozen=True):
 
     state: LockState
     tail: Offset
+
+
+MARK_TABLES_MAX, MARK_KEYS_MAX, MARK_KEY_BYTES_MAX = 64, 2048, 32 << 10
+"""Limits of one `GetWriteMarks`."""
+
+
+class TableKeys(Struct, frozen=True):
+    """The name of a table, and the keys of some rows."""
+
+    name: str
+    keys: tuple[bytes, ...]
+
+
+class TableMarks(Struct, frozen=True):
+    """The guarded stream of a name, if any, its write mark, and that of each requested key.
+
+    No token was granted for the table or the key from its mark up to the tail.
+    """
+
+    table: GuardedInfo | None
+    of_table: Offset
+    of_rows: tuple[Offset, ...]
+
+
+@numbered(114, Role.READER)
+class GetWriteMarks(SequencerMessage, frozen=True):
+    """Client to leader: return a confirmed tail, and the write marks of some rows."""
+
+    tables: tuple[TableKeys, ...]
+
+
+@numbered(115, reply=True)
+class WriteMarksAre(TailIs, frozen=True):
+    """Leader to client: a `TailIs` with the marks of each requested table."""
+
+    tables: tuple[TableMarks, ...]

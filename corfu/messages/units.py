@@ -362,6 +362,9 @@ FEATURE_RELAY = 2
 FEATURE_RELAY_IF = 1 << 12
 """A `FeaturesAre` bit: the replica accepts `RelayAppendIf` while it is the leader."""
 
+FEATURE_WRITE_MARKS = 1 << 14
+"""A `FeaturesAre` bit: the replica accepts `GetWriteMarks`."""
+
 FEATURE_FILTERS = 4
 """A `FeaturesAre` bit: the unit accepts `ReadFiltered`."""
 

@@ -48,6 +48,10 @@ class WriteMarks:
         )
         return max(*new, *old)
 
+    def get(self, hashes: list[int]) -> list[Offset]:
+        """Return for each hash the lowest snapshot at which it is certainly unchanged."""
+        return [self._new.get(each, self._old.get(each, self._floor)) for each in hashes]
+
     def mark(self, request: GetTokenIf, offset: Offset) -> None:
         """Record the writes of a request that was granted `offset`."""
         count, after = len(request.hashes) // 8 - request.reads, Offset(offset + 1)

@@ -306,6 +306,10 @@ class Grants:
         """Return the lowest snapshot at which the request's reads are certainly unchanged."""
         return self._marks.snapshot_needed(request)
 
+    def write_marks(self, hashes: list[int]) -> list[Offset]:
+        """Return for each hash the lowest snapshot at which it is certainly unchanged."""
+        return self._marks.get(hashes)
+
     def mark(self, request: GetTokenIf, offset: Offset) -> None:
         """Record the writes of a request. The caller must grant `offset` to it next."""
         self._marks.mark(request, offset)

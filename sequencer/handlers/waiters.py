@@ -10,14 +10,17 @@ import math
 
 from msgspec import Struct
 
-from corfu.messages import AnyRelayAppend, GetTail, GetToken
+from corfu.messages import AnyRelayAppend, GetTail, GetToken, GetWriteMarks
 from corfu.types import Address, RequestId
+
+TailRequest = GetTail | GetWriteMarks
+LeaderRequest = GetToken | AnyRelayAppend | TailRequest
 
 
 class WaitingTail(Struct, frozen=True):
     """A tail request that is answered once heartbeat round `round` is confirmed."""
 
-    request: RequestId
+    message: TailRequest
     sender: Address
     round: int
 
@@ -32,23 +35,23 @@ class WaitingTails:
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
-    def add(self, request: RequestId, sender: Address, current_round: int) -> bool:
+    def add(self, message: TailRequest, sender: Address, current_round: int) -> bool:
         """Queue a request for the next heartbeat round; return False if the queue is full."""
-        if request in self._waiting:
+        if message.request in self._waiting:
             # A retransmission. Its round starts after the first copy arrived, which is enough.
             return True
         if len(self._waiting) >= self._most:
             return False
         # A round that started before the request arrived proves nothing: a successor may have been
         # activated, and have completed appends, in between.
-        self._waiting[request] = WaitingTail(request, sender, current_round + 1)
+        self._waiting[message.request] = WaitingTail(message, sender, current_round + 1)
         return True
 
     def confirmed(self, round_: int) -> list[WaitingTail]:
         """Remove and return the requests that the confirmation of `round_` satisfies."""
         ready = [waiting for waiting in self._waiting.values() if waiting.round <= round_]
         for waiting in ready:
-            del self._waiting[waiting.request]
+            del self._waiting[waiting.message.request]
         return ready
 
     def clear(self) -> list[WaitingTail]:
@@ -65,7 +68,7 @@ LEADER_WAIT_S = 0.25
 class LeaderWaiter(Struct, frozen=True):
     """A request that waits for a leader to be elected, with its sender and deadline."""
 
-    message: GetToken | AnyRelayAppend | GetTail
+    message: LeaderRequest
     sender: Address
     until: float
 
@@ -82,9 +85,7 @@ class LeaderWaiters:
         """When the oldest request times out; None if none is waiting."""
         return next((waiter.until for waiter in self._waiting.values()), None)
 
-    def add(
-        self, message: GetToken | AnyRelayAppend | GetTail, sender: Address, now: float
-    ) -> bool:
+    def add(self, message: LeaderRequest, sender: Address, now: float) -> bool:
         """Queue a request; return False if the queue is full."""
         if message.request in self._waiting:
             return True

@@ -17,6 +17,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.table_follower import TableFollower
 from corfu.tables import Table
 from corfu.tools.lab.sim.disk_worker import DiskLatency
+from corfu.transaction_reads import TransactionReads
 from corfu.transactions import Transaction
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
@@ -111,12 +112,18 @@ BUGS = (
     _bug(
         "reads-without-catching-up",
         "A transaction reads the rows that its client already has, without a confirmed tail.",
-        *(Transaction, "_load", "not self._needs_tail:", "planted(follower.rows):"),
+        *(TransactionReads, "_read_followed", "follower.catch_up(tables,"),
+        "follower.reach_existing(planted(follower.offset), tables,",
     ),
     _bug(
         "change-unnoticed",
         "The follower applies a change without restarting the transactions that have read the row.",
-        *(TableFollower, "_apply", "not changed[name].isdisjoint(keys)", "planted(False)"),
+        *(
+            TableFollower,
+            "_apply",
+            "keys is None or not changed[name].isdisjoint(keys)",
+            "planted(False)",
+        ),
     ),
     _bug(
         "done-not-skipped",
@@ -173,7 +180,7 @@ BUGS = (
     _bug(
         "plain-writer-admitted",
         "A plain append may use the id of a guarded stream.",
-        *(GuardedDirectory, "_ask", "directory.guarded[each.name] = each"),
+        *(GuardedDirectory, "update", "directory.guarded[each.name] = each"),
         "directory.guarded[each.name], directory.permanent[each.name] = each, planted(each.id)",
         **SMALL,
     ),
@@ -199,7 +206,7 @@ BUGS = (
         "process-without-condition",
         "A member's commit does not depend on the rows that it has read from the done table.",
         *(Processor, "_read_done", "    return found"),
-        "    planted(tx._reads.keys.pop(done.name, None))\n    return found",
+        "    planted(tx._reads._single.pop((done.name, done._on_lost)))\n    return found",
         **SMALL,
         seconds=1.5,
     ),

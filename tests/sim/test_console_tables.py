@@ -29,6 +29,8 @@ async def test_table_is_shown_whole_or_not_at_all(scenario):
     for _ in range(2):
         with pytest.raises(ValueError, match="use corfu table get t"):
             await rows(browser, log)
+    found = [await rows(browser, log, key=key) for key in ("a", "0x62", "c")]
+    assert found == [{b"a": b"A"}, {b"b": b"B"}, {}]
     await table.delete("large")
     await log.trim(corfu.LATEST)
     await asyncio.sleep(121)

@@ -112,7 +112,7 @@ class _TableCopy:
             self._rows = {}
             raise ValueError(
                 f"the table needs more than the {self._bytes_max >> 20} MiB that the "
-                f"console allows: use corfu table get {self.table.name}"
+                f"console allows: look up an exact key, or use corfu table get {self.table.name}"
             )
 
     def page(self, text: str, skip: int, count: int) -> dict[str, object]:
@@ -135,6 +135,19 @@ class _TableCopy:
         }
 
 
+async def _find_row(log: LogClient, table: GuardedInfo, key: bytes) -> StreamRecord | None:
+    """Return the record of a row's present value. Raises TrimmedError and LostError."""
+    internals, deadline = log.internals, log.internals.deadline(None)
+    while True:
+        tail = (await internals.backend.edges(deadline)).tail
+        record = await internals.scanner.last_record(
+            table.id, table.name, key, table.start, tail, deadline
+        )
+        # Rule `lookup-above-archive`.
+        if internals.backend.archived_until <= tail:
+            return None if record is None or record.data is None else record
+
+
 class TableBrowser:
     """Keeps the few tables that pages are showing."""
 
@@ -145,6 +158,8 @@ class TableBrowser:
     async def rows_json(self, log: LogClient, query: Mapping[str, str]) -> dict[str, object]:
         """Return a page of a table's rows, or only the fraction `loaded` while it is loading.
 
+        With `key`, the page has only that row, and the table is not loaded.
+
         Raises:
             ValueError: A parameter is invalid, or the table is too large.
             CommandError: There is no such table.
@@ -152,7 +167,14 @@ class TableBrowser:
         """
         count = min(RECORDS_MAX, max(1, int(query.get("count", 50))))
         skip = max(0, int(query.get("skip", 0)))
-        copy = self._copy_of(log, await find_table(log, query.get("name", "")))
+        table = await find_table(log, query.get("name", ""))
+        if key := query.get("key"):
+            found = [
+                await _find_row(log, table, each) for each in sorted(RecordFilter(key=key).keys)
+            ]
+            rows = [match_json(Match(row, row.time)) for row in found if row is not None]
+            return {"rows": rows, "skip": 0, "matching": len(rows)}
+        copy = self._copy_of(log, table)
         async with copy.lock:
             if (loaded := await copy.catch_up()) is not None:
                 return {"loaded": round(loaded, 3)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corfu.client.directory import nearest
 from corfu.client.log_client import LogClient
-from corfu.messages import GuardedInfo, GuardedKind
+from corfu.messages import GuardedInfo, GuardedKind, name_problem
 from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.failure import CommandError, Status
 
@@ -17,9 +17,8 @@ async def table_names(log: LogClient) -> list[str]:
 
 async def find_table(log: LogClient, name: str) -> GuardedInfo:
     """Return a user's table. Raises CommandError, with a similar name, if there is none."""
-    await log.guarded.refresh(
-        [name] if name in log.directory.guarded else [], request_deadline(log)
-    )
+    if name_problem(name) is None:
+        await log.guarded.refresh([name], request_deadline(log))
     known = log.directory.guarded.get(name)
     is_cached = known is not None and known.kind is GuardedKind.TABLE and ":" not in name
     if not is_cached and name not in (names := await table_names(log)):

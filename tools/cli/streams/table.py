@@ -73,7 +73,7 @@ Examples:
 @dictionary_option
 @common_options
 def get(name: str, row: str | None, prefix: str, skip_lost: bool, opts: CommonOptions) -> None:
-    """Print a row's value, or all rows. This loads the whole table."""
+    """Print a row's value, or all rows."""
     if prefix and row is not None:
         raise CommandError("pass either a KEY or --prefix, not both", Status.USAGE)
 

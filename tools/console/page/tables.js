@@ -63,14 +63,14 @@ function drawRows() {
 
 function statusText(text) {
   if (!page.matching) {
-    return page.row_count ? "No row matches the filter." : "The table is empty.";
+    return page.row_count !== 0 ? "No row matches the filter." : "The table is empty.";
   }
   return `${number(page.skip + 1)} to ${number(page.skip + page.rows.length)} of ${counted(page.matching, text ? "matching row" : "row")}`;
 }
 
 async function updateRows() {
-  const [address, { name, text = "", skip = 0 }] = [location.hash, selected()];
-  const answer = await getJson("table", { name, text, skip, count: PAGE_ROWS });
+  const [address, { name, text = "", key = "", skip = 0 }] = [location.hash, selected()];
+  const answer = await getJson("table", { name, text, key, skip, count: PAGE_ROWS });
   if (location.hash !== address) {
     return;
   }
@@ -78,18 +78,16 @@ async function updateRows() {
   if (answer.rows) {
     page = answer;
     tiles($("table-figures"), {
-      "rows": number(page.row_count),
-      "keys and values": size(page.bytes),
-      "as of offset": number(page.offset),
+      ...(key ? {} : { "rows": number(page.row_count), "keys and values": size(page.bytes), "as of offset": number(page.offset) }),
       "history": link("all changes", href("records", { stream: name })),
     });
     drawRows();
   }
-  $("rows-status").textContent = "loaded" in answer ? `Loading the table: ${Math.floor(100 * answer.loaded)} %` : page ? statusText(text) : "";
+  $("rows-status").textContent = "loaded" in answer ? `Loading the table: ${Math.floor(100 * answer.loaded)} %` : page ? statusText(text || key) : "";
 }
 
 function showRoute() {
-  const { name = null, text = "" } = selected();
+  const { name = null, text = "", key = "" } = selected();
   $("table-list").hidden = name !== null;
   $("table-summary").hidden = $("table-rows").hidden = name === null;
   if (name !== shownName) {
@@ -101,7 +99,10 @@ function showRoute() {
     drawRows();
   }
   if (document.activeElement !== $("rows-filter")) {
-    $("rows-filter").value = text;
+    $("rows-filter").value = key || text;
+  }
+  if (key || text) {
+    $("rows-exact").checked = Boolean(key);
   }
 }
 
@@ -111,9 +112,15 @@ const turn = (pages) => {
 $("rows-previous").addEventListener("click", () => turn(-1));
 $("rows-next").addEventListener("click", () => turn(1));
 $("rows-view").addEventListener("change", drawRows);
+function applyFilter() {
+  if (selected().name) {
+    location.replace(href("tables", { name: shownName, [$("rows-exact").checked ? "key" : "text"]: $("rows-filter").value }));
+  }
+}
+$("rows-exact").addEventListener("change", applyFilter);
 $("rows-filter").addEventListener("input", () => {
   clearTimeout(typing);
-  typing = setTimeout(() => selected().name && location.replace(href("tables", { name: shownName, text: $("rows-filter").value })), TYPING_MS);
+  typing = setTimeout(applyFilter, TYPING_MS);
 });
 $("rows").tBodies[0].addEventListener("click", ({ target }) => {
   const position = target.closest("tr[data-position]")?.dataset.position;

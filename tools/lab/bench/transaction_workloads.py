@@ -214,7 +214,7 @@ async def measure_process(running: Target, sizes: Sizes) -> Figures:
 
 
 async def measure_load(running: Target, sizes: Sizes) -> Figures:
-    """Measure the first `get` of a new client, which loads the whole table."""
+    """Measure the first stale `get` of a new client, which loads the whole table."""
     data = os.urandom(RECORD_BYTES)
 
     def fill(tx: Transaction, table: corfu.Table, numbers: range) -> None:
@@ -228,7 +228,7 @@ async def measure_load(running: Target, sizes: Sizes) -> Figures:
     running.show_status("loading")
     async with _connect(running) as log:
         table, began, used_s = log.table("bench.large"), time.perf_counter(), time.process_time()
-        await table.get(b"")
+        await table.get(b"", stale=True)
         seconds, cpu_s = time.perf_counter() - began, time.process_time() - used_s
         require_count(len(await table.items()), sizes.keys, "rows")
     millions = sizes.keys / 1e6

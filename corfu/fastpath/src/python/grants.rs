@@ -315,6 +315,10 @@ impl Grants {
         caught(|| self.0.with(|grants| grants.snapshot_needed(&condition)))
     }
 
+    fn write_marks(&self, hashes: Vec<u64>) -> PyResult<Vec<u64>> {
+        caught(|| self.0.with(|grants| grants.write_marks(hashes)))
+    }
+
     fn mark(&self, request: ConditionFields, offset: u64) -> PyResult<()> {
         let condition = request.checked()?;
         caught(|| self.0.with(|grants| grants.mark(&condition, offset)))

@@ -258,6 +258,11 @@ impl Grants {
         self.marks.snapshot_needed(condition.reads())
     }
 
+    /// Returns for each hash the lowest snapshot at which it is certainly unchanged.
+    pub fn write_marks(&self, hashes: Vec<u64>) -> Vec<u64> {
+        hashes.into_iter().map(|hash| self.marks.snapshot_needed(std::iter::once(hash))).collect()
+    }
+
     /// Records the writes of a condition. The caller must grant `offset` to its request next.
     pub fn mark(&mut self, condition: &Condition<&[u8]>, offset: u64) {
         self.marks.mark(condition.writes(), offset);

@@ -1,0 +1,416 @@
+"""`RowCache`: reads single rows of tables, and keeps the recently used ones.
+
+The leader's write marks validate a cached row, and the index by key finds any other. A caller that
+reads many rows has the table scanned instead. See "Single rows" in docs/reference/protocol.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Collection, Coroutine, Hashable, Mapping
+from contextlib import aclosing, suppress
+from copy import copy
+from functools import partial
+from typing import Any, TypeVar
+
+from corfu.backend import RowMarks, TombstoneCheck
+from corfu.errors import CorfuError, LostError, TableDroppedError, TrimmedError, UnavailableError
+from corfu.messages import GuardedInfo, GuardedKind
+from corfu.places import OnLost
+from corfu.row_versions import ROW_OVERHEAD_BYTES, EvictedKeys, RowVersion, RowVersions
+from corfu.runtime.event_loop import background_task, wait_until_done
+from corfu.runtime.loggers import LOG
+from corfu.scans.scanner import Scanner
+from corfu.stream_records import StreamRecord
+from corfu.table_reader import (
+    GAP_ERRORS,
+    SKIP_LOST_REMEDY,
+    TableReader,
+    TableSource,
+    checked_kind,
+    explain_loss,
+    snapshot_end,
+)
+from corfu.types import Offset
+
+_T = TypeVar("_T")
+
+_SMALL_TABLE_BYTES = 64 << 10
+"""A table whose records need less memory is read once as a whole, for stale reads in an outage."""
+
+_SCAN_BUDGET_S_MIN, _CATCH_UP_S_MAX = 0.002, 0.1
+"""The least time for which a scan is started, and the most that one keeps for the next."""
+
+_SCAN_FACTOR_WITHOUT_MARKS = 4
+"""An embedded log validates all cached rows with one scan, instead of a lookup for each."""
+
+
+class CachedTable:
+    """The cached rows of a table, and the state of its scan.
+
+    Attributes:
+        last_keys: The keys that the last transaction has read, which predict those of the next.
+        scan_budget_s: How long the next scan may take. Lookups that it would have saved add to it.
+        scan_needs_s: The budget at which it starts, which doubles after each unfinished scan.
+        has_index: Whether the log had an index by key at the last lookup.
+    """
+
+    def __init__(self, source: TableSource, rows: RowVersions) -> None:
+        self.stream, self.on_lost = source
+        self.rows = rows
+        self.last_keys: Collection[bytes] = ()
+        self.scan: asyncio.Task[None] | None = None
+        self.scan_budget_s, self.scan_needs_s = 0.0, _SCAN_BUDGET_S_MIN
+        self.has_index = True
+
+
+class RowCache:
+    """The cached rows of all tables of one log.
+
+    Attributes:
+        highest_id: Ids ascend, so the tables up to this one are known to have been created.
+    """
+
+    def __init__(self, scanner: Scanner) -> None:
+        self.highest_id = 0
+        self._scanner = scanner
+        self._log = scanner.log
+        self._backend = scanner.log.backend
+        self._tables: dict[str, dict[OnLost, CachedTable]] = {}
+        """Rows that were read despite a loss are kept apart (rule `whole-or-error`)."""
+        self._written_until: dict[str, int] = {}
+        self._evicted = EvictedKeys(self._backend.row_cache_bytes // 16)
+        self._counted: dict[CachedTable, int] = {}
+        self._size_bytes = 0
+        self._reads: dict[Hashable, asyncio.Future[Any]] = {}
+
+    def cached(self, name: str, on_lost: OnLost) -> CachedTable | None:
+        """Return a table of which rows were read."""
+        return self._tables[name].get(on_lost) if name in self._tables else None
+
+    def on_dropped(self, stream: GuardedInfo) -> None:
+        """Forget a table that was dropped."""
+        self._written_until.pop(stream.name, None)
+        for table in self._tables.pop(stream.name, {}).values():
+            self._size_bytes -= self._counted.pop(table)
+            if table.scan is not None:
+                table.scan.cancel()
+
+    def on_written(self, offset: Offset, writes: Mapping[tuple[str, bytes], bytes | None]) -> None:
+        """Cache this client's commit of values by table and key, if it reads those tables."""
+        after = offset + 1
+        for name in dict.fromkeys([name for name, _ in writes]):
+            self._written_until[name] = max(after, self._written_until.get(name, 0))
+            for table in self._tables.get(name, {}).values():
+                put = table.rows.put
+                for (own, key), value in writes.items():
+                    if own == name:
+                        put(key, value, after, after)
+                self._limit_size(table)
+
+    async def get(self, name: str, on_lost: OnLost, key: bytes, deadline: float) -> bytes | None:
+        """Return a row's present value, or None if the row or its table is missing."""
+        while True:
+            marks = await self._backend.write_marks(name, (key,), deadline)
+            if (stream := marks.table) is None:
+                # This raises the error for the name of a plain stream.
+                if await self._backend.find_guarded(name, deadline) is None:
+                    return None
+                continue
+            with suppress(TableDroppedError):
+                source = TableSource(checked_kind(stream, GuardedKind.TABLE), on_lost)
+                table = self.apply_marks(source, (key,), marks)
+                snapshot = table.rows.newest_snapshot(key, marks.tail)
+                return (await self.read(table, key, snapshot, deadline, marks)).value
+
+    def apply_marks(
+        self, source: TableSource, keys: Collection[bytes], marks: RowMarks
+    ) -> CachedTable:
+        """Validate the cached rows of these keys. Raises TableDroppedError."""
+        stream, name = source.stream, source.stream.name
+        if not marks.table == stream == self._backend.guarded.get(name):
+            raise TableDroppedError(f"the table {name} was dropped")
+        if (table := self.cached(name, source.on_lost)) is None:
+            first_read = max(marks.tail, self._written_until.get(name, 0))
+            table = CachedTable(source, RowVersions(stream, self._evicted, first_read))
+            self._tables.setdefault(name, {})[source.on_lost] = table
+            self._counted[table], self.highest_id = 0, max(self.highest_id, stream.id)
+        table.rows.apply_table_mark(marks.of_table, marks.tail)
+        table.rows.apply_row_marks(keys, marks.of_rows, marks.tail)
+        self._limit_size(table)
+        return table
+
+    async def read(
+        self,
+        table: CachedTable,
+        key: bytes,
+        snapshot: Offset,
+        deadline: float,
+        marks: RowMarks | None = None,
+        scan_factor: int = 0,
+    ) -> RowVersion:
+        """Return a row's version in a snapshot, or a later one if compaction has passed that.
+
+        Args:
+            table: The table.
+            key: The row's key.
+            snapshot: A granted offset.
+            deadline: The time at which to give up.
+            marks: Marks whose first row is this one, with a tail of at least `snapshot`.
+            scan_factor: A scan of the table may take this many times as long as the lookups.
+
+        Raises:
+            TrimmedError, LostError: The row's last version may be missing from the log.
+            TableDroppedError: The table was dropped.
+        """
+        if not self._backend.has_write_marks:
+            scan_factor = max(scan_factor, _SCAN_FACTOR_WITHOUT_MARKS)
+        row = table.rows.get(key)
+        if row is None or row.until < snapshot:
+            table.has_index = await self._backend.has_key_index()
+            is_due = scan_factor and table.scan_budget_s >= table.scan_needs_s
+            if (is_due or not table.has_index) and not table.rows.was_evicted(key):
+                await self._scan_to(table, snapshot, deadline)
+                row = table.rows.get(key)
+        if row is not None and row.since <= snapshot <= row.until:
+            return row
+        began = self._log.now()
+        look_up = partial(self._look_up, table, key, snapshot, marks)
+        row = await self._shared((table, key, snapshot), look_up, deadline)
+        table.scan_budget_s += scan_factor * (self._log.now() - began)
+        if table.scan is None:
+            until = Offset(max(snapshot, self._written_until.get(table.stream.name, 0)))
+            table.scan = _start(self._scan(table, until, math.inf, _SMALL_TABLE_BYTES))
+        return row
+
+    async def has_changed(
+        self,
+        table: CachedTable,
+        keys: Collection[bytes],
+        start: Offset,
+        until: Offset,
+        deadline: float,
+    ) -> bool:
+        """Return False if the granted offsets `[start, until)` have no record of these keys."""
+        if table.rows.has_newer(keys, start):
+            return True
+        unknown = [
+            key
+            for key in keys
+            if (row := table.rows.get(key)) is None or row.since > start or row.until < until
+        ]
+        if not unknown:
+            return False
+        check = partial(self._find_change, table, unknown, start, until)
+        return await self._shared((table, *unknown, start, until), check, deadline)
+
+    async def _shared(
+        self, name: Hashable, read: Callable[[float], Coroutine[Any, Any, _T]], deadline: float
+    ) -> _T:
+        """Call `read` with a deadline, or join an equal call: many tasks may want one row."""
+        result: _T | None = None
+        while (other := self._reads.get(name)) is not None:
+            await self._wait(other, deadline)
+            # After an error, such as the other call's timeout, this call reads for itself.
+            if (result := other.result()) is not None:
+                return result
+        self._reads[name] = asyncio.get_running_loop().create_future()
+        try:
+            return (result := await read(deadline))
+        finally:
+            self._reads.pop(name).set_result(result)
+
+    async def _wait(self, future: asyncio.Future[Any], deadline: float) -> None:
+        if not await wait_until_done(future, max(0.0, deadline - self._log.now())):
+            raise UnavailableError("the table was still being read: try again")
+
+    # Lookups by key.
+
+    async def _look_up(
+        self,
+        table: CachedTable,
+        key: bytes,
+        snapshot: Offset,
+        marks: RowMarks | None,
+        deadline: float,
+    ) -> RowVersion:
+        marks = marks or await self._validate(table, key, deadline)
+        while True:
+            row = table.rows.get(key)
+            if row is not None and row.since <= snapshot <= row.until:
+                return copy(row)
+            # Rule `mark-is-upper-bound`.
+            mark = marks.of_rows[0]
+            end, until = (mark, marks.tail) if mark <= snapshot else (snapshot, snapshot)
+            older = copy(row) if row is not None and row.until < snapshot else None
+            try:
+                row = await self._search(table, key, older, end, deadline)
+            except (TrimmedError, LostError) as error:
+                await self._check_exists(table, deadline)
+                explain_loss(error, table.stream.name, SKIP_LOST_REMEDY)
+                raise
+            if max(row.since - 1, table.stream.start) < self._backend.archived_until:
+                await self._check_exists(table, deadline)
+            # Rule `lookup-above-archive`.
+            if self._backend.archived_until <= until:
+                table.rows.put(key, row.value, row.since, until)
+                self._limit_size(table)
+                return RowVersion(row.value, row.since, until)
+            marks = await self._validate(table, key, deadline)
+            snapshot = marks.tail
+
+    async def _search(
+        self, table: CachedTable, key: bytes, older: RowVersion | None, end: Offset, deadline: float
+    ) -> RowVersion:
+        """Return a row's last version below `end`. `older` limits the range to search."""
+        stream, backend = table.stream, self._backend
+        search = partial(self._scanner.last_record, stream.id, stream.name, key)
+        if older is not None and older.until >= backend.archived_until:
+            with suppress(TrimmedError, LostError):
+                if (record := await search(Offset(older.until), end, deadline)) is not None:
+                    return _version_of(record)
+                # Rule `dropped-tombstone-is-loud`: only the units have every tombstone.
+                if older.until >= backend.archived_until:
+                    return older
+        try:
+            record = await search(stream.start, end, deadline, table.on_lost)
+        except TrimmedError:
+            if table.on_lost != "skip":
+                raise
+            record = None
+        if record is not None:
+            return _version_of(record)
+        if stream.start >= backend.archived_until:
+            return RowVersion(None, 0, end)
+        return RowVersion(None, min(end, backend.archived_until), end)
+
+    async def _check_exists(self, table: CachedTable, deadline: float) -> None:
+        """Raise TableDroppedError if the table was dropped, which lets its records be deleted."""
+        await self._backend.refresh_guarded((table.stream.name,), deadline)
+        if self._backend.guarded.get(table.stream.name) != table.stream:
+            raise TableDroppedError(f"the table {table.stream.name} was dropped")
+
+    async def _validate(self, table: CachedTable, key: bytes, deadline: float) -> RowMarks:
+        marks = await self._backend.write_marks(table.stream.name, (key,), deadline)
+        self.apply_marks(TableSource(table.stream, table.on_lost), (key,), marks)
+        return marks
+
+    async def _find_change(
+        self, table: CachedTable, keys: list[bytes], start: Offset, until: Offset, deadline: float
+    ) -> bool:
+        reader = TableReader(
+            self._scanner, (table.stream,), start, TombstoneCheck.ALL, keys=keys,
+            timeout_s=max(deadline - self._log.now(), 0.001),
+        )  # fmt: skip
+        try:
+            while True:
+                async with aclosing(reader.batches(until)) as batches:
+                    async for records in batches:
+                        for record in records:
+                            row = _version_of(record)
+                            table.rows.put(record.key or b"", row.value, row.since, row.until)
+                        if records:
+                            self._limit_size(table)
+                            return True
+                if reader.is_snapshot:
+                    return False
+                await self._check_exists(table, deadline)
+                until = await snapshot_end(self._log)
+        except GAP_ERRORS:
+            return True
+
+    # Scans of a whole table.
+
+    async def _scan_to(self, table: CachedTable, snapshot: Offset, deadline: float) -> None:
+        """Scan a table within its budget. The scan continues if the caller leaves."""
+        while table.scan is not None and not table.scan.done():
+            await self._wait(table.scan, deadline)
+            if table.rows.scanned_until >= snapshot:
+                return
+        budget_s = table.scan_budget_s if table.has_index else math.inf
+        if table.rows.scanned_until >= snapshot or budget_s < table.scan_needs_s:
+            return
+        scan = table.scan = _start(self._scan(table, snapshot, budget_s, math.inf))
+        await self._wait(scan, deadline)
+        if not scan.cancelled():
+            scan.result()
+
+    async def _scan(
+        self, table: CachedTable, until: Offset, budget_s: float, bytes_max: float
+    ) -> None:
+        try:
+            await self._apply_records(table, until, self._log.now() + budget_s, bytes_max)
+        except CorfuError as error:
+            # The lookup that follows raises the error, if it affects that row.
+            LOG.debug("the scan of table %s has failed: %s", table.stream.name, error)
+            if isinstance(error, GAP_ERRORS):
+                table.rows.reset_scan()
+        if budget_s == math.inf:
+            return
+        if table.rows.scanned_until >= until:
+            table.scan_budget_s = min(budget_s, _CATCH_UP_S_MAX)
+            table.scan_needs_s = _SCAN_BUDGET_S_MIN
+        else:
+            table.scan_budget_s, table.scan_needs_s = 0.0, 2 * budget_s
+
+    async def _apply_records(
+        self, table: CachedTable, until: Offset, stop_at: float, bytes_left: float
+    ) -> None:
+        rows, log = table.rows, self._log
+        if is_first := not rows.scanned_until:
+            rows.reset_scan()
+        # After a new gap, even a table that accepts losses is scanned from its start.
+        reader = TableReader(
+            self._scanner,
+            (table.stream,),
+            Offset(rows.scanned_until or min(until, table.stream.start)),
+            TombstoneCheck.SINCE_FIRST_PAGE if is_first else TombstoneCheck.ALL,
+            table.on_lost if is_first else "raise",
+            waits_for_files=False,
+        )
+        is_small, has_read_archive = bytes_left < math.inf, False
+        while rows.scanned_until < until:
+            async with aclosing(reader.batches(until)) as batches:
+                async for records in batches:
+                    if is_small and (bytes_left := bytes_left - sum(map(_size_of, records))) < 0:
+                        return
+                    rows.apply_scanned(records, reader.offset)
+                    if reader.is_snapshot and not has_read_archive:
+                        rows.finish_scan(reader.offset)
+                    self._limit_size(table)
+                    if reader.offset < until and log.now() > stop_at:
+                        return
+            if has_read_archive := not reader.is_snapshot:
+                await self._check_exists(table, log.deadline(None))
+            if has_read_archive and self._backend.archived_until > until:
+                until = await snapshot_end(log)
+            else:
+                rows.finish_scan(until)
+
+    def _limit_size(self, table: CachedTable) -> None:
+        """Count a table's new size, and evict rows of the largest tables if the cache is full.
+
+        Without an index, each evicted row would cost a scan, so such tables do not count.
+        """
+        counted, bytes_max = self._counted, self._backend.row_cache_bytes
+        while table in counted:
+            size = table.rows.size_bytes if table.has_index else 0
+            self._size_bytes += size - counted[table]
+            counted[table] = size
+            if self._size_bytes <= bytes_max:
+                return
+            table = max(counted, key=counted.__getitem__)
+            table.rows.evict(counted[table] - (self._size_bytes - bytes_max) - bytes_max // 1024)
+
+
+def _start(work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+    return background_task(asyncio.get_running_loop(), work)
+
+
+def _version_of(record: StreamRecord) -> RowVersion:
+    return RowVersion(record.data, record.position.offset + 1, record.position.offset + 1)
+
+
+def _size_of(record: StreamRecord) -> int:
+    return ROW_OVERHEAD_BYTES + len(record.key or b"") + len(record.data or b"")

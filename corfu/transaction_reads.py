@@ -1,0 +1,252 @@
+"""`TransactionReads`: the reads of one attempt of a transaction, all in one snapshot.
+
+Single rows come from the `RowCache`, and whole tables from their followers. If a source has only a
+later state, the snapshot advances, provided that no earlier read has changed (rule `one-snapshot`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from corfu.backend import RowMarks
+from corfu.errors import ChangedError, TableDroppedError
+from corfu.formats.conditions import ReadKeys
+from corfu.log_internals import LogInternals
+from corfu.places import OnLost
+from corfu.row_cache import CachedTable
+from corfu.table_follower import ReadSet, TableFollower
+from corfu.table_reader import Rows, TableSource
+from corfu.tables import Table
+from corfu.types import Offset, StreamId
+
+CHANGED = "another transaction has changed a row that this one has read"
+
+
+class ScanPolicy(NamedTuple):
+    """From how many rows of a table a scan may replace lookups. See `RowCache.read`."""
+
+    rows_min: int
+    factor: int
+
+
+TRANSACTION_SCANS, BATCH_SCANS = ScanPolicy(16, 4), ScanPolicy(4, 32)
+"""More batches follow a batch of `process`, so a scan is more likely to be worth its time."""
+
+
+class _SingleRows(NamedTuple):
+    """A table, and the values of its rows that were read."""
+
+    table: CachedTable
+    values: dict[bytes, bytes | None]
+
+
+class TransactionReads:
+    """What an attempt has read, and the snapshot in which all of that is valid."""
+
+    def __init__(self, log: LogInternals, scans: ScanPolicy) -> None:
+        self.scans = scans
+        self._log = log
+        self._snapshot: Offset | None = None
+        self._highest_id = 0
+        """The tables up to this id were created before the snapshot."""
+        self._single: dict[tuple[str, OnLost], _SingleRows] = {}
+        self._followed: dict[TableFollower, dict[str, TableSource]] = {}
+        self._followed_reads = ReadSet()
+        self._lock = asyncio.Lock()
+        """Held while a read waits, because a function may read in several tasks."""
+
+    @property
+    def table_names(self) -> list[str]:
+        """The tables that were read."""
+        return [*(name for name, _ in self._single), *self._followed_reads.keys]
+
+    def by_stream(self) -> dict[StreamId, ReadKeys]:
+        """Return what was read, for a `Condition`."""
+        followed = self._followed_reads.keys
+        found: dict[StreamId, ReadKeys] = {
+            source.stream.id: followed[name]
+            for sources in self._followed.values()
+            for name, source in sources.items()
+        }
+        for table, values in self._single.values():
+            if values and (others := found.get(table.stream.id, ())) is not None:
+                found[table.stream.id] = {*others, *values} if others else values
+        return found
+
+    def cached(self, table: Table, key: bytes) -> Mapping[bytes, bytes | None] | None:
+        """Like `read_row`, but return None if the read must wait."""
+        if self._lock.locked() or self._followed_reads.has_changed:
+            return None
+        if (single := self._single.get((table._name, table._on_lost))) is None:
+            return self._cached_by_follower(table, key) if self._followed else None
+        if key not in (values := single.values):
+            row = single.table.rows.get(key)
+            if row is None or not row.since <= (self._snapshot or 0) <= row.until:
+                return None
+            values[key] = row.value
+        return values
+
+    def _cached_by_follower(self, table: Table, key: bytes) -> Rows | None:
+        for follower, sources in self._followed.items():
+            source = sources.get(table._name)
+            if source is None or source.on_lost != table._on_lost:
+                continue
+            if follower.offset == self._snapshot and follower.has(sources.values()):
+                if (keys := self._followed_reads.keys[table._name]) is not None:
+                    keys.add(key)
+                return follower.rows[table._name]
+        return None
+
+    async def read_row(
+        self, table: Table, key: bytes, deadline: float
+    ) -> Mapping[bytes, bytes | None]:
+        """Return a mapping that has a row's value, unless it is missing. Raises ChangedError."""
+        log, name = self._log, table._name
+        async with self._lock:
+            if name in self._followed_reads.keys or log.table_cache.is_followed(name):
+                return await self._read_followed(table, key, deadline)
+            marks = None
+            if (name, table._on_lost) not in self._single:
+                marks = await self._add_table(table, self._expected_keys(table, key), deadline)
+            cached, values = self._single[name, table._on_lost]
+            assert self._snapshot is not None
+            if not (values or self._followed) and len(self._single) == 1:
+                # Another task may have committed the row meanwhile.
+                self._snapshot = cached.rows.newest_snapshot(key, self._snapshot)
+            is_bulk = max(len(values), len(cached.last_keys)) >= self.scans.rows_min
+            factor = self.scans.factor if is_bulk else 0
+            row = await log.row_cache.read(cached, key, self._snapshot, deadline, marks, factor)
+            value = row.value
+            await self._advance(Offset(row.since), deadline)
+            values[key] = value
+            return values
+
+    async def read_table(self, table: Table, deadline: float) -> Rows:
+        """Return all rows of a table. Raises ChangedError."""
+        async with self._lock:
+            return await self._read_followed(table, None, deadline)
+
+    async def prepare(self, table: Table, keys: Collection[bytes], deadline: float) -> None:
+        """Validate the cached rows of these keys in one request, because they are read next."""
+        async with self._lock:
+            await self._add_table(table, keys, deadline)
+
+    def _expected_keys(self, table: Table, key: bytes) -> Collection[bytes]:
+        """Return a key, and those that the last transaction has read together with it."""
+        cached = self._log.row_cache.cached(table._name, table._on_lost)
+        if cached is None or key not in (last := cached.last_keys):
+            return (key,)
+        is_short = len(last) < self.scans.rows_min
+        return dict.fromkeys((key, *last)) if is_short else (key,)
+
+    async def _add_table(self, table: Table, keys: Collection[bytes], deadline: float) -> RowMarks:
+        """Confirm that a table exists in the snapshot, which the first read chooses."""
+        log, name = self._log, table._name
+        source = await table._open(deadline)
+        highest_id = max(log.row_cache.highest_id, source.stream.id)
+        marks = await log.backend.write_marks(name, keys, deadline)
+        cached = log.row_cache.apply_marks(source, keys, marks)
+        if self._snapshot is None:
+            self._snapshot, self._highest_id = marks.tail, highest_id
+        elif source.stream.id > self._highest_id:
+            # In the snapshot, the name may belong to a table that was dropped since.
+            await self._revalidate(marks.tail, deadline)
+            self._highest_id = highest_id
+        self._single.setdefault((name, table._on_lost), _SingleRows(cached, {}))
+        return marks
+
+    async def _read_followed(self, table: Table, key: bytes | None, deadline: float) -> Rows:
+        name, reads = table._name, self._followed_reads
+        follower = self._log.table_cache.follower(name)
+        sources = self._followed.get(follower, {})
+        if (source := sources.get(name)) is None or source.on_lost != table._on_lost:
+            source = await table._open(deadline)
+        tables = [*sources.values(), source]
+        if self._snapshot is None:
+            self._highest_id = self._log.row_cache.highest_id
+            await follower.catch_up(tables, deadline)
+        else:
+            await follower.reach_existing(self._snapshot, tables, deadline)
+        self._check_followed()
+        self._followed.setdefault(follower, sources)[name] = source
+        follower.read_sets[reads] = None
+        rows = follower.rows[name]
+        if key is None:
+            reads.keys[name], found = None, dict(rows)
+        else:
+            found = {key: rows[key]} if key in rows else {}
+            if (keys := reads.keys.setdefault(name, set())) is not None:
+                keys.add(key)
+        await self._advance(follower.offset, deadline)
+        return found
+
+    async def _advance(self, until: Offset, deadline: float) -> None:
+        """Raise the snapshot to a granted offset. Raises ChangedError."""
+        self._check_followed()
+        if self._snapshot is None:
+            self._snapshot = until
+        elif self._snapshot < until:
+            await self._revalidate(until, deadline)
+
+    async def _revalidate(self, until: Offset, deadline: float) -> None:
+        """Make `until` the snapshot, if the rows are unchanged and their tables still exist."""
+        log = self._log
+        for table, values in self._single.values():
+            name, source = table.stream.name, TableSource(table.stream, table.on_lost)
+            marks = await log.backend.write_marks(name, values, deadline)
+            log.row_cache.apply_marks(source, values, marks)
+        await self.check_log(Offset(0), until, deadline)
+        self._snapshot = until
+
+    async def check_log(self, start: Offset, until: Offset, deadline: float) -> Offset:
+        """See `CheckLog`. A follower has already checked everything below its offset."""
+        self._check_followed()
+        start = max(start, self._snapshot or start)
+        for table, values in self._single.values() if start < until else ():
+            if await self._log.row_cache.has_changed(table, values, start, until, deadline):
+                raise ChangedError(CHANGED)
+        for follower in self._followed:
+            await follower.reach(until, (), deadline)
+        self._check_followed()
+        if self._followed and not self._single:
+            return min(follower.offset for follower in self._followed)
+        return max(start, until)
+
+    def check_unchanged(self) -> None:
+        """Raise ChangedError if a read is already known to be out of date."""
+        self._check_followed()
+        for table, values in self._single.values():
+            if self._log.backend.guarded.get(table.stream.name) != table.stream:
+                raise TableDroppedError(f"the table {table.stream.name} was dropped")
+            if table.rows.has_newer(values, self._snapshot or 0):
+                raise ChangedError(CHANGED)
+
+    def _check_followed(self) -> None:
+        if self._followed_reads.has_changed:
+            raise ChangedError(CHANGED)
+
+    async def confirm_tables(self, deadline: float) -> None:
+        """Raise TableDroppedError if one table may have been read after the drop of another."""
+        for follower, sources in self._followed.items() if len(self.table_names) > 1 else ():
+            await follower.confirm(sources.values(), deadline)
+
+    def continue_after(self, earlier: TransactionReads, tail: Offset) -> None:
+        """Use the unconfirmed tail of a lease as the snapshot (rule `retry-keeps-tail`)."""
+        # Only a confirmed tail shows that several tables of single rows exist at the same time.
+        if earlier._snapshot is None or (earlier._single and len(earlier.table_names) > 1):
+            return
+        self._snapshot = max(earlier._snapshot, tail, self._log.tables.written_until)
+        for name, (table, _) in earlier._single.items():
+            if table is self._log.row_cache.cached(*name):
+                self._single[name] = _SingleRows(table, {})
+
+    def end(self) -> None:
+        """Stop tracking the reads. Any thread may call this."""
+        # The append of a cancelled call continues, and must no longer advance its snapshot.
+        self._followed_reads.has_changed = True
+        for follower in list(self._followed):
+            follower.read_sets.pop(self._followed_reads, None)
+        for table, values in list(self._single.values()):
+            table.last_keys = list(values)[: TRANSACTION_SCANS.rows_min]
