@@ -69,6 +69,13 @@ def test_pipeline_returns_each_offset_once_in_fewer_round_trips(sizes):
     assert chain.most_waiting <= READS_MAX + 1
 
 
+@pytest.mark.parametrize(("dense", "round_trips"), [(2, 1), (40, 6)])
+def test_pipeline_reads_a_long_sparse_range_in_few_round_trips(dense, round_trips):
+    chain = Chain([100] * dense + [0] * 100_000)
+    asyncio.run(chain.scan([]))
+    assert chain.round_trips <= round_trips
+
+
 def test_pipeline_raises_an_error_only_after_the_ranges_before_it():
     chain, offsets = Chain([100] * 1000), []
 
