@@ -119,7 +119,7 @@ PRIVATE_ACCESS = {
     # The simulator audits the state of the code under test, and injects faults into it.
     "corfu.tools.lab.sim": """
         _COMPACTED _control_sessions _datagrams _events _fast_path _fence _learner _lock
-        _read_bytes _read_varint _routes
+        _read_bytes _read_varint _routes _SMALL_TABLE_BYTES
     """,
 }
 """The only private names of other packages that a package may use."""

@@ -10,7 +10,10 @@ from dataclasses import replace
 
 from msgspec import structs
 
+from corfu import row_cache
+from corfu.archiver.manifest import KEY_INDEX
 from corfu.formats import record_keys
+from corfu.storage_units.storage.posting_file import POSTINGS_PREFIX
 
 from .options import OUTAGE_KINDS, RESTORE_KINDS, STORM_KINDS, Options
 from .randomness import generator
@@ -19,13 +22,14 @@ from .world import Host, World
 KEYED_SHARE = 0.75
 """Fraction of the seeds with streams, tables or an archive in which clients read by key."""
 
-INDEX_FAULT = "index_files_damaged"
+COLLISION_SHARE = 0.2
+"""Fraction of those in which most key hashes collide."""
 
-_SPARE_BYTES = 192 << 10
+INDEX_FAULT = "index_files_damaged"
 
 
 def with_some_keyed_reads(options: Options, seed: int) -> Options:
-    """Add reads by key to some seeds, with journal files so small that they get index files."""
+    """Add reads by key to some seeds, with settings that give even a short run index files."""
     rng = generator("keyed-reads", seed)
     has_keys = options.streams or options.has_tables or options.archivers
     if rng.random() >= KEYED_SHARE or not has_keys or options.kinds == STORM_KINDS:
@@ -34,52 +38,62 @@ def with_some_keyed_reads(options: Options, seed: int) -> Options:
     if options.kinds not in (RESTORE_KINDS, OUTAGE_KINDS):
         faults = (INDEX_FAULT,) * (1 + len(options.kinds) // 8)
         options = replace(options, kinds=options.kinds + faults)
-    if options.gateways or options.pulsar_gateways or options.queue_workers:
-        # Their entries may not fit in a smaller file.
-        return options
-    return replace(
-        with_journal_files(options, rng.choice((16 << 10, 32 << 10))),
-        large_bytes_max=2000,
-        entry_bytes_target=min(options.entry_bytes_target, 4096),
-        seconds=max(options.seconds, 1.0),
-    )
-
-
-def with_journal_files(options: Options, file_bytes: int) -> Options:
-    """Return the options with small journal files, and enough spare ones for a rebuild's batch."""
-    unit = structs.replace(options.unit, spares_wanted=_SPARE_BYTES // file_bytes)
-    return replace(options, unit=unit, unit_journal_bytes=file_bytes)
+    # Index files cover only closed offsets.
+    sequencer = structs.replace(options.sequencer, hole_sweep_s=0.1)
+    return replace(options, sequencer=sequencer, seconds=max(options.seconds, 1.0))
 
 
 def with_index_settings(options: Options, rng: random.Random) -> Options:
-    """Return the options with reads by key, and mostly with tiny caches or colliding hashes."""
+    """Return the options with reads by key, and mostly with tiny buffers and caches."""
+
+    def size(default: int) -> int:
+        return rng.choice((0, 500, 3000, default))
+
+    unit, archiver, client = options.unit, options.archiver, options.client
     return replace(
         options,
         keyed_reads=True,
-        key_hash_bits=rng.choice((2, 64, 64)),
-        unit_cache_bytes=rng.choice((0, 4000, options.unit_cache_bytes)),
+        key_hash_bits=2 if rng.random() < COLLISION_SHARE else 64,
+        small_table_bytes=rng.choice((0, options.small_table_bytes)),
+        unit_cache_bytes=size(options.unit_cache_bytes),
+        unit=structs.replace(
+            unit,
+            index_flush_offsets=rng.choice((1, 1, 16)),
+            index_buffer_bytes_max=size(unit.index_buffer_bytes_max),
+            index_cache_bytes_max=size(unit.index_cache_bytes_max),
+        ),
+        archiver=structs.replace(archiver, key_index_bytes=size(archiver.key_index_bytes)),
+        client=structs.replace(client, row_cache_bytes=size(client.row_cache_bytes)),
     )
 
 
 @contextmanager
-def key_hash_width(options: Options) -> Iterator[None]:
-    """Set the width of the key hashes for all processes of a run."""
-    before = record_keys.HASH_MASK
+def index_constants(options: Options) -> Iterator[None]:
+    """Set the width of the key hashes and the size of a small table, for all processes of a run."""
+    before = record_keys.HASH_MASK, row_cache._SMALL_TABLE_BYTES
     record_keys.HASH_MASK = 2**options.key_hash_bits - 1
+    row_cache._SMALL_TABLE_BYTES = options.small_table_bytes
     try:
         yield
     finally:
-        record_keys.HASH_MASK = before
+        record_keys.HASH_MASK, row_cache._SMALL_TABLE_BYTES = before
+
+
+def is_index_file(name: str) -> bool:
+    """Return True for the name of a complete index file of a unit or of the archive."""
+    is_posting_file = name.startswith(POSTINGS_PREFIX) and not name.endswith(".tmp")
+    return is_posting_file or name.endswith(f".{KEY_INDEX}")
 
 
 def index_files(host: Host) -> list[str]:
     """Return the names of the index files of a unit or an archiver."""
-    return [name for name in host.disk.names() if name.startswith("keys-")]
+    return [name for name in host.disk.names() if is_index_file(name)]
 
 
 def damage_index_files(host: Host, rng: random.Random) -> int:
-    """Delete or corrupt about half of a machine's index files, and return their number."""
-    disk, names = host.disk, [name for name in index_files(host) if rng.random() < 0.5]
+    """Delete or corrupt half of a machine's index files, and return their number."""
+    disk, names = host.disk, index_files(host)
+    names = rng.sample(names, (len(names) + 1) // 2)
     for name in names:
         if disk.size(name) and rng.random() < 0.6:
             for _ in range(rng.choice((1, 20))):

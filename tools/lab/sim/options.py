@@ -275,7 +275,13 @@ class Options:
     """Whether streams are also read by key, and some transactors read only single rows."""
 
     key_hash_bits: int = 64
-    """The width of the key hashes in indexes and filters. With few bits, unrelated keys collide."""
+    """The width of the key hashes in indexes and filters. With few bits, unrelated keys collide.
+
+    The fast path always uses all bits, so a lower value turns it off.
+    """
+
+    small_table_bytes: int = 64 << 10
+    """A client scans a table of up to this size once, after its first lookup of a row."""
 
     members: int = 0
     """Number of concurrent consumer group members, divided among one or two `groups`."""

@@ -27,7 +27,7 @@ from .draw import draw
 from .gateway_fleet import fleet_faults
 from .group_faults import GroupFaults
 from .groups import SimulatedGroups
-from .indexes import key_hash_width
+from .indexes import index_constants
 from .invariants import RuleBroken
 from .key_faults import KeyFaults
 from .key_operator import KeyOperator
@@ -117,7 +117,7 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
     nemesis = Nemesis(world, kinds | ({} if archive is None else archive.kinds()))
     problem: str | None = None
     try:
-        with transaction_constants(options), key_hash_width(options):
+        with transaction_constants(options), index_constants(options):
             run = _run(world, nemesis, groups, keys, gateways, pulsar, archive, history)
             if (checker := world.loop.run(run)) is not None:
                 checker.check_restores()

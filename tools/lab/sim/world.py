@@ -126,6 +126,8 @@ class World:
 
     def native(self) -> ModuleType | None:
         """Return the Rust module or None at random, so that clusters mix both implementations."""
+        if self.options.key_hash_bits < 64:
+            return None
         return native() if self._native_rng.random() < self.options.native_share else None
 
     def disks_intact(self) -> bool:
