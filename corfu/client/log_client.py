@@ -328,6 +328,7 @@ class LogClient(Log):
         end: Offset | None = None,
         *,
         whole: Iterable[StreamId] = (),
+        only: Iterable[StreamId] = (),
         lists_open: bool = False,
         timeout: float | None = None,
     ) -> AsyncGenerator[list[Value], None]:
@@ -336,10 +337,11 @@ class LogClient(Log):
         Records may be omitted, except from entries of the streams in `whole`. The entries of a
         large append are yielded as they are stored. Offsets that only the archive has are TRIMMED.
         With `lists_open`, offsets that writers still hold may be yielded as EMPTY; see `Filter`.
+        With `only`, the entries of other streams are omitted.
         """
         self.internals.enter()
-        only = Filter(frozenset(), whole=frozenset(whole), lists_open=lists_open)
-        return self._backend.scan(start, end, self.internals.timeout_seconds(timeout), only)
+        wanted = Filter(frozenset(only), whole=frozenset(whole), lists_open=lists_open)
+        return self._backend.scan(start, end, self.internals.timeout_seconds(timeout), wanted)
 
     async def trim_counting(self, offset: int, *, timeout: float | None = None) -> TrimReached:
         """Like `trim`, but wait for the units to free files and return the leader's counts."""

@@ -77,8 +77,9 @@ from corfu.types import Offset, State
 from .archive_watch import skip_uncounted, watch_archive
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
 from .full_disk import TRIAL_S, FullDiskDetector
+from .loading import LoadingReplayer
 from .partition_quota import publish_deleted_topics
-from .recovery import BrokerSettings, RecoveringReplayer
+from .recovery import BrokerSettings
 from .replay import ABANDONED
 from .scheduler import SliceScheduler
 from .standby import wait_on_standby
@@ -158,6 +159,8 @@ class Broker:
         on_applied: Callbacks that run after each entry that belongs to a stream, and again after
             each of its deferred operations.
         applied_count: How often those callbacks have run. It shows whether the state has changed.
+        is_loaded: See `LoadingReplayer.is_loaded`.
+        on_loaded: See `LoadingReplayer`.
     """
 
     def __init__(
@@ -202,7 +205,8 @@ class Broker:
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
         self.applied_count = 0
         self.settings = settings or BrokerSettings()
-        self._replayer = RecoveringReplayer(log, self.member, wall_ms, self.settings)
+        self._replayer = LoadingReplayer(log, self.member, wall_ms, self.settings)
+        self.is_loaded, self.on_loaded = self._replayer.is_loaded, self._replayer.on_loaded
         self._replayer.on_applied.append(self._on_applied)
         self._replayer.on_replaying_changed = self._slots_changed
         self._replayer.may_throttle = self._may_throttle
@@ -273,16 +277,18 @@ class Broker:
         return self._leading.get(slot)
 
     def leads(self, key: PartitionKey) -> bool:
-        """Return True if the partition exists and this gateway leads it."""
+        """Return True if the partition exists, and this gateway leads it and has loaded it."""
         topic = self._replayer.state.topics.get(key[0])
-        return topic is not None and topic.slot(key[1]) in self._leading
+        if topic is None or topic.slot(key[1]) not in self._leading:
+            return False
+        return self.is_loaded() or self.is_loaded(topic.stream)
 
     def supports(self, command: type[GatewayCommand[object]]) -> bool:
         """Return True if a command exists at the cluster's gateway level."""
         return COMMAND_LEVELS[command] <= self.state.level
 
     async def catch_up(self) -> None:
-        """Wait until the state is current. See `StateReplayer.catch_up`."""
+        """Wait until the state is current, except for the topics that are not loaded."""
         await self._replayer.catch_up()
 
     async def catch_up_on(
@@ -296,9 +302,18 @@ class Broker:
         Afterwards the list of topics, all configs and the leaders are current, and so are these
         topics' partitions, these groups and these other resources.
         """
+        names = list(topics)
         await self._replayer.catch_up(
-            lambda: named_resources(self.state, topics, groups).union(resources)
+            lambda: named_resources(self.state, names, groups).union(resources)
         )
+        await self.load_topics(names)
+
+    async def load_topics(self, names: Iterable[str]) -> None:
+        """Wait until the topics or streams with these names are loaded. See `LoadingReplayer`."""
+        if not self.is_loaded():
+            topic_named, known = self.state.topic, self.log.directory.known
+            streams = {t.stream if (t := topic_named(name)) else known.get(name) for name in names}
+            await self._replayer.load(filter(None, streams))
 
     async def run(self) -> None:
         """Replay the log, hold slots and write commands until `stop` is called.

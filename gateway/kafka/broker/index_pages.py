@@ -29,6 +29,9 @@ READ_TIMEOUT_S = 5.0
 
 _RECONSTRUCTED_MAX = 1 << 17
 
+_HEAD_COST_BYTES = 4096
+"""Reading an entry's head costs about as much as receiving this many bytes of records."""
+
 
 async def read_index_page(
     log: LogClient,
@@ -46,7 +49,10 @@ async def read_index_page(
             if isinstance(command, CreateIndexPage):
                 return command.pieces
     found: list[LeafExtent] = []
-    scan = log.heads(page.first_at, Offset(page.at + 1), timeout=READ_TIMEOUT_S)
+    # A filtered read returns whole entries, so it is cheaper only if the stream is a small part.
+    is_sparse = page.size * len(topic.partitions) < _HEAD_COST_BYTES * (page.at - page.first_at)
+    only = [topic.stream] if is_sparse else []
+    scan = log.heads(page.first_at, Offset(page.at + 1), only=only, timeout=READ_TIMEOUT_S)
     async with aclosing(scan):
         async for values in scan:
             for value in values:

@@ -90,7 +90,7 @@ def find_led_partition(broker: Broker, name: str, number: int) -> LedPartition |
     if topic is None or not 0 <= number < len(topic.partitions):
         return Code.UNKNOWN_TOPIC_OR_PARTITION
     fence = broker.fence(topic.slot(number))
-    if fence is None:
+    if fence is None or not (broker.is_loaded() or broker.is_loaded(topic.stream)):
         return Code.NOT_LEADER_OR_FOLLOWER
     return LedPartition((topic.generation, number), topic, topic.partitions[number], fence)
 

@@ -74,6 +74,9 @@ class BrokerSettings:
         deleted_streams_kept: How many of the most recently deleted topics keep their streams.
         wide_fetch_partitions: After a Fetch of this many partitions, the responses of idle ones are
             kept for the connection's next Fetch.
+        skipped_offsets_min: A starting gateway skips no shorter range; see `loading.py`.
+        load_delay_s: The background load of that range begins this much later, so that it does not
+            delay the gateway's registration and the first requests.
     """
 
     floor_step: int = 1 << 22
@@ -86,6 +89,8 @@ class BrokerSettings:
     initial_level: int = LATEST_LEVEL
     deleted_streams_kept: int = 1000
     wide_fetch_partitions: int = 16
+    skipped_offsets_min: int = 256
+    load_delay_s: float = 1.0
 
 
 class RecoveringReplayer(StateReplayer):
@@ -200,8 +205,10 @@ class RecoveringReplayer(StateReplayer):
         if not self.is_replaying:
             return
         state = await self._complete_copy() if self.deferred.by_offset else self.state
-        if state is None:
-            return
+        if state is not None:
+            await self._store_checkpoint(state, reserve)
+
+    async def _store_checkpoint(self, state: GatewayState, reserve: Reserve) -> None:
         new = await self._write(state, reserve)
 
         def moved(pointer: CheckpointPointer) -> CheckpointPointer:

@@ -22,7 +22,7 @@ from corfu.gateway.kafka.state.commands import AppliedEntry
 from corfu.gateway.kafka.state.conflicts import Resource
 from corfu.gateway.kafka.state.deferred import DeferredEntries, DeferredOperation
 from corfu.gateway.kafka.state.model import GatewayState, ParsedEntry
-from corfu.types import Offset, State
+from corfu.types import Offset, State, StreamId
 
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointStore
 from .open_offsets import OpenOffsetReader
@@ -107,11 +107,7 @@ class StateReplayer:
             self._wake()
             self._wake_deferred()
             try:
-                await run_until_first(
-                    self._replay(None),
-                    retry_until_available(self.log, self._replay_to_target),
-                    self._replay_deferred(),
-                )
+                await self._replay_until_stopped()
             finally:
                 await self._open_offsets.cancel_all()
             self._set_replaying(False)
@@ -194,6 +190,13 @@ class StateReplayer:
         self._target = max(self._target, self.replaced_at)
         self.state, self.deferred, self._may_have_diverged = state, DeferredEntries(state), False
 
+    async def _replay_until_stopped(self) -> None:
+        await run_until_first(
+            self._replay(None),
+            retry_until_available(self.log, self._replay_to_target),
+            self._replay_deferred(),
+        )
+
     async def _replay_to_target(self) -> None:
         """Replay up to a tail that a caller waits for.
 
@@ -257,20 +260,27 @@ class StateReplayer:
                 parsed = state.parse_entry(value, self._codec)
                 if self._apply(parsed):
                     break
-                if self.deferred.blocks(parsed):
-                    await self._deferred_changed.wait()
-                else:
-                    await self._raise_floor_for(parsed)
+                await self._wait_to_apply(parsed)
             work += 1 + value.record_count // _RECORDS_PER_ENTRY
             if work >= _YIELD_EVERY_ENTRIES:
                 work = 0
                 await asyncio.sleep(0)
         return self.is_replaying
 
+    async def _wait_to_apply(self, parsed: ParsedEntry) -> None:
+        """Wait for whatever has made `_apply` return False."""
+        if self.deferred.blocks(parsed):
+            await self._deferred_changed.wait()
+        else:
+            await self._raise_floor_for(parsed)
+
+    def _can_pass(self, streams: Collection[StreamId]) -> bool:
+        return self.deferred.can_pass(streams)
+
     def _pass_open(self, value: Value) -> bool:
         """Pass an open offset, or return False if replay must wait for its value."""
         if self.is_replaying and value.offset >= self.state.at:
-            if not self.deferred.can_pass(streams := open_streams(value)):
+            if not self._can_pass(streams := open_streams(value)):
                 return False
             self.deferred.pass_open(value.offset, streams)
             self._open_offsets.start(value.offset, self.state.streams.notes)
@@ -282,7 +292,7 @@ class StateReplayer:
 
         They are read concurrently, so that those of a killed gateway share one hole timeout.
         """
-        notes, can_pass = self.state.streams.notes, self.deferred.can_pass
+        notes, can_pass = self.state.streams.notes, self._can_pass
         indexes = {
             value.offset: index
             for index, value in enumerate(values[start:], start)
@@ -368,7 +378,7 @@ class StateReplayer:
     async def _raise_floor_for(self, parsed: ParsedEntry) -> None:
         """Make `_is_below_floor` true for an entry, or stop replay."""
 
-    def _log_problem(self, applied: AppliedEntry) -> None:
+    def _log_problem(self, applied: AppliedEntry | ParsedEntry) -> None:
         if applied.problem and applied.problem != self._problem:
             self._problem = applied.problem
             LOG.warning(

@@ -76,6 +76,9 @@ class StateWriter(StreamRemover, Protocol):
     async def catch_up_on(self, *, resources: Iterable[Resource] = ()) -> None:
         """Like `catch_up`, but only for the list of topics, configs, leaders and `resources`."""
 
+    async def load_topics(self, names: Iterable[str]) -> None:
+        """Wait until the state has the records that replay has skipped in these streams."""
+
 
 async def discover_topics(broker: StateWriter) -> None:
     """Catch up, and create a topic for each native stream that does not have one yet."""
@@ -85,6 +88,11 @@ async def discover_topics(broker: StateWriter) -> None:
     await _name_guarded_streams(broker)
     # A stream with a shape needs a name only if it has native records. Otherwise the gateway that
     # created it will write its command. The cached name may be that of a removed stream.
+    await broker.load_topics(
+        name
+        for name in directory.shapes
+        if directory.known.get(name) not in broker.state.generations
+    )
     names = (directory.names.get(stream, "") for stream in broker.state.unnamed)
     if shaped := [name for name in names if name in directory.shapes]:
         await directory.refresh_shapes(request_deadline(broker.log), shaped)

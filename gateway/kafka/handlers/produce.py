@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -33,7 +33,7 @@ from corfu.formats.batches import (
     stamped,
     visit_records,
 )
-from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
+from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS, BatchLabel
 from corfu.gateway.core.access import Principal
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.broker.broker import Broker, on_batch_result
@@ -175,7 +175,8 @@ class ProduceHandler:
         self._index_due: dict[PartitionKey, None] = {}
         self._has_index_due = asyncio.Event()
         broker.on_applied.append(self._on_applied)
-        broker.on_slots.append(self._on_slots_changed)
+        broker.on_slots.append(lambda gained, _lost: self._check_indexes(gained))
+        broker.on_loaded.append(lambda: self._check_indexes(range(SLOTS)))
 
     async def run(self) -> None:
         """Append queued batches and write index pages, until cancelled."""
@@ -252,6 +253,7 @@ class ProduceHandler:
             with suppress(UnavailableError):
                 producer = ResourceKind.TRANSACTIONAL_ID, request.transactional_id or ""
                 await self._broker.catch_up_on(resources=[producer])
+                await self._broker.load_topics(each.name for each in request.topic_data)
         if before is not None:
             await before.wait()
         found = await context.budget.run(self._find_all(request, tenant))
@@ -462,10 +464,10 @@ class ProduceHandler:
                 self._index_due[key] = None
                 self._has_index_due.set()
 
-    def _on_slots_changed(self, gained: frozenset[int], _lost: frozenset[int]) -> None:
+    def _check_indexes(self, slots: Container[int]) -> None:
         for topic in self._broker.state.topics.values():
             for number in range(len(topic.partitions)):
-                if topic.slot(number) in gained:
+                if topic.slot(number) in slots:
                     self._index_due[topic.generation, number] = None
                     self._has_index_due.set()
 

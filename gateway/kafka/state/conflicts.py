@@ -62,7 +62,7 @@ _OF_PARTITION = CreateIndexPage, DeleteRecords, SkipRefusedBatch
 _OF_GROUP = UpdateGroup, ConfigureGroup
 _INDEPENDENT = AllocateProducerId, RecordUsage, ConfigureTopic, ConfigureBroker
 _ADDS_TO_TRANSACTION = AddToTransaction, AddTransactionOffsets
-_REORDERABLE = {*_OF_PARTITION, *_OF_GROUP, *_INDEPENDENT, *_ADDS_TO_TRANSACTION, *ENDS_TRANSACTION}
+REORDERABLE = {*_OF_PARTITION, *_OF_GROUP, *_INDEPENDENT, *_ADDS_TO_TRANSACTION, *ENDS_TRANSACTION}
 """Every other command is a barrier."""
 
 
@@ -74,7 +74,7 @@ def has_commands(state: GatewayState, parsed: ParsedEntry) -> bool:
 def is_barrier(state: GatewayState, parsed: ParsedEntry) -> bool:
     """Return True if an entry's operations have no resources, and so cannot be deferred."""
     if has_commands(state, parsed):
-        return not _REORDERABLE.issuperset(map(command_type_of, parsed.value.records))
+        return not REORDERABLE.issuperset(map(command_type_of, parsed.value.records))
     # A deferred command may be about to assign an unknown producer id to any transactional id.
     return any(
         _joins_transaction(state, label) and label.producer not in state.transactions.names

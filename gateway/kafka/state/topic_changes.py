@@ -6,7 +6,7 @@ applied before earlier entries if they commute, and otherwise replay waits. This
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from corfu.errors import WireError
@@ -49,8 +49,13 @@ def is_topic_change(record: bytes) -> bool:
     return command_type_of(record) in TOPIC_CHANGES
 
 
-def affected_streams(state: GatewayState, records: Sequence[bytes]) -> AffectedStreams | None:
-    """Return the streams of an entry's commands, or None unless all are valid topic changes."""
+def affected_streams(
+    state: GatewayState, records: Sequence[bytes], native: Collection[int] = ()
+) -> AffectedStreams | None:
+    """Return the streams of an entry's commands, or None unless all are valid topic changes.
+
+    The streams in `native` are treated as if they already had an unnamed topic.
+    """
     if not all(map(is_topic_change, records)):
         return None
     try:
@@ -71,18 +76,21 @@ def affected_streams(state: GatewayState, records: Sequence[bytes]) -> AffectedS
             case _:
                 assert isinstance(command, EndStreamRemoval)
                 affected.changed.update(command.removed, command.kept)
-    _add_creations(state, creations, affected)
+    _add_creations(state, creations, native, affected)
     return affected
 
 
 def _add_creations(
-    state: GatewayState, creations: list[CreateTopic], affected: AffectedStreams
+    state: GatewayState,
+    creations: list[CreateTopic],
+    native: Collection[int],
+    affected: AffectedStreams,
 ) -> None:
     first_of_name: dict[str, int] = {}
     for each in creations:
         stream = stream_of(each.generation)
         holder = first_of_name.setdefault(each.name, state.names.get(each.name, each.generation))
-        is_native = stream in state.unnamed or stream in state.topics
+        is_native = stream in state.unnamed or stream in state.topics or stream in native
         if is_native and each.generation == stream == holder:
             affected.named.add(stream)
         else:

@@ -95,6 +95,8 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
             # At the lower sizes, some or all batches become large appends.
             large_batch_bytes=rng.choice((0, 120, LARGE_BYTES_MAX, LARGE_BYTES_MAX)),
             wide_fetch_partitions=rng.choice((1, 1, 16)),
+            skipped_offsets_min=rng.choice((1, 1, 256)),
+            load_delay_s=rng.choice((0.0, 1.0, 5.0)),
         )
         names = [f"gateway{n}" for n in range(1, world.options.gateways + 1)]
         super().__init__(world, [GatewayHost(world, name, settings) for name in names])
@@ -237,14 +239,22 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         broker.on_applied.append(audit)
         broker.on_slots.append(detect_jump)
 
-    def _find_violation(self, broker: Broker, applied: AppliedEntry) -> str | None:
+    def _has_diverged(self, broker: Broker) -> bool:
+        """Return True if a complete state differs from another gateway's at the same offset."""
         state = broker.state
-        if broker.applied_until < state.at:
+        if not broker.is_loaded():
+            self._world.count("replay past unloaded topics")
+        elif broker.applied_until < state.at:
             self._world.count("replay past an open offset")
         else:
             digest = xxhash.xxh3_64_intdigest(canonical_bytes(state))
-            if self._digests.setdefault((state.era, state.at), digest) != digest:
-                return "ledger: two gateways differ"
+            return self._digests.setdefault((state.era, state.at), digest) != digest
+        return False
+
+    def _find_violation(self, broker: Broker, applied: AppliedEntry) -> str | None:
+        state = broker.state
+        if self._has_diverged(broker):
+            return "ledger: two gateways differ"
         if applied.value.offset <= self._audited.get(state.era, -1):
             return None
         self._audited[state.era] = applied.value.offset
@@ -272,13 +282,14 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
 
 
 def canonical_bytes(state: GatewayState) -> bytes:
-    """Serialize a state without the order of groups and transactions, which replay may vary."""
+    """Serialize a state without the order of the tables that replay may fill in any order."""
 
     def ordered(tables: S) -> S:
         return replace(tables, **{k: dict(sorted(v.items())) for k, v in asdict(tables).items()})
 
     groups, transactions = ordered(state.groups), ordered(state.transactions)
-    return replace(state, groups=groups, transactions=transactions).pack()
+    unnamed = dict(sorted(state.unnamed.items()))
+    return replace(state, groups=groups, transactions=transactions, unnamed=unnamed).pack()
 
 
 def _applied_fences(state: GatewayState, applied: AppliedEntry) -> list[tuple[int, int]]:
