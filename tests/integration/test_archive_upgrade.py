@@ -8,11 +8,20 @@ import sys
 import pytest
 
 import corfu
+from corfu.sync import connect
 from corfu.tools.cli.local.processes import Process, Program
 from corfu.types import Address
 from tests.integration.archived_cluster import archived_cluster
-from tests.integration.releases import mixed_cluster, old_environment
-from tests.integration.running import DEADLINE_S, attempt, command, run
+from tests.integration.releases import mixed_cluster, old_environment, on_free_ports, unpacked
+from tests.integration.running import (
+    DEADLINE_S,
+    attempt,
+    command,
+    dev,
+    eventually,
+    remove_journals,
+    run,
+)
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
@@ -123,3 +132,23 @@ async def test_archive_stays_off_until_every_replica_and_unit_is_upgraded(tmp_pa
             place = await log.append(b"archived")
             await run(cluster.cluster, "archive", "run", "--purge")
             assert (await log.read(place)).data == b"archived"
+
+
+def test_archive_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(tmp_path):
+    folder = on_free_ports(unpacked("3368f5f5", tmp_path) / "cluster")
+    with dev(folder) as cluster, connect(cluster.cluster, key=folder / "admin.key") as log:
+        eventually(lambda: cluster.with_key("admin", "status"), lambda done: done.returncode == 0)
+        records = list(log.scan(streams=log.streams()))
+        first_keys = {each.stream: each.key for each in reversed(records) if each.key}
+        assert len(first_keys) > 5
+
+        def compare():
+            for name, key in first_keys.items():
+                own = [each for each in records if (each.stream, each.key) == (name, key)]
+                assert list(log.stream(name).scan(key=key)) == own
+
+        compare()
+        eventually(lambda: cluster.as_admin("archive show")["unindexed_files"], lambda n: n == 0)
+        assert len(list(folder.glob("archiver-1/*.keys"))) >= 2
+        compare()
+    remove_journals(tmp_path)

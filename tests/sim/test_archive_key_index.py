@@ -5,10 +5,12 @@ import random
 
 import pytest
 
+from corfu.archiver import indexed_reads
 from corfu.archiver.manifest import key_index_name
 from corfu.archiver.store import StoreError
 from corfu.client.settings import ClientSettings
 from corfu.errors import ArchiveFileError, LostError
+from corfu.formats.archive_filter import ArchiveFilter
 from corfu.formats.batches import Codec
 from corfu.formats.compression import Compression
 from corfu.formats.filters import key_filter
@@ -194,3 +196,30 @@ async def test_kafka_batches_and_large_and_compressed_entries_are_indexed(scenar
     await scenario.restart_archivers()
     scenario.bucket.reads = []
     assert await data_of(log, "t", key="absent") == scenario.bucket.reads == []
+
+
+@pytest.mark.parametrize("limit", ["_ROWS_MAX", "_LOOKUP_S", "an archiver without indexes"])
+@bucket_test(archiver=UNMERGED)
+async def test_lookups_that_end_early_or_ignore_keys_change_no_result(scenario, monkeypatch, limit):
+    if limit.startswith("_"):
+        monkeypatch.setattr(indexed_reads, limit, 0)
+    else:
+        # Earlier versions take all numbers of the filter for stream ids.
+        monkeypatch.setattr(ArchiveFilter, "decode", ArchiveFilter)
+    log = await scenario.bucket_on()
+    for n in range(7):
+        await fill(log, rounds=1 + n % 3)
+        await scenario.run_archive(log)
+    await compare_with_full_scan(log, "a")
+
+
+@bucket_test(archiver={"file_bytes": 5000, **UNMERGED})
+async def test_files_that_were_cut_with_a_backlog_are_indexed_later(scenario):
+    log, objects = await scenario.bucket_on(), scenario.bucket.objects
+    scenario.archivers[0].kill()
+    await fill(log, rounds=8, size=1000)
+    await asyncio.sleep(10)
+    await scenario.restart_archivers(3)
+    assert (await log.archive.usage(scenario.deadline())).unindexed_files > 2
+    await asyncio.sleep(10)
+    assert indexes_in(objects)

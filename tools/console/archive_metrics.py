@@ -84,6 +84,12 @@ def _size_gauges(sizes: ArchiveSizes) -> list[Metric]:
         single("corfu_archive_files", "Number of data files in the archive.", sizes.files),
         single("corfu_archive_bytes", "Size of one copy of the archive.", sizes.stored_bytes),
         single("corfu_archive_dead_bytes", "Deleted records still in files.", sizes.dead_bytes),
+        single("corfu_archive_key_index_bytes", "Size of the key indexes.", sizes.key_index_bytes),
+        single(
+            "corfu_archive_unindexed_files",
+            "Data files without a key index.",
+            sizes.unindexed_files,
+        ),
         (
             "corfu_archive_stream_bytes",
             "Size of a stream's kept records in the archive.",

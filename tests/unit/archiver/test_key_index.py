@@ -7,8 +7,10 @@ import pytest
 from corfu.archiver import key_index_file
 from corfu.archiver.data_file import FileWriter
 from corfu.archiver.entries import describe
+from corfu.archiver.file_selection import describe_file
 from corfu.archiver.key_index_file import build_key_index, may_contain, stream_key_hashes
 from corfu.archiver.key_indexes import KeyIndexCache, KeyIndexReader
+from corfu.archiver.manifest import DATA, stored_file
 from corfu.archiver.store import BadFileError
 from corfu.formats import record_keys
 from corfu.formats.archive_filter import LOOKUPS_MAX, ArchiveFilter
@@ -16,6 +18,7 @@ from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
+from tests.integration.releases import unpacked
 
 CODEC = EntryCodec(Compression())
 
@@ -108,6 +111,20 @@ async def test_bloom_filter_has_every_key_and_few_others():
     found = [may_contain(bloom, hashes_of(key)) for key in keys]
     assert all(found[:3000])
     assert sum(found[3000:]) < 30
+
+
+async def test_stored_index_of_version_1_finds_its_keys(tmp_path):
+    """The sample has 12 entries, which each have the key "all" and every 12th numbered key."""
+    data, index, _ = (
+        path.read_bytes() for path in sorted(unpacked("67e92d58", tmp_path).iterdir())
+    )
+    file = await describe_file(OneFile(data), stored_file(bytes(8), 1, DATA, data), ())
+    bloom = await (reader := reader_of(index)).bloom(file, await reader.open(file))
+    offsets = offsets_of(await reader.find(file, hashes_of(b"all"), 0, file.end))
+    assert offsets == list(range(file.start, file.start + 12))
+    for n in range(0, 1440, 7):
+        assert may_contain(bloom, hashes := hashes_of(b"k%d" % n))
+        assert offsets_of(await reader.find(file, hashes, 0, file.end)) == [offsets[n % 12]]
 
 
 def test_filter_adds_only_numbers_that_are_no_stream_ids():

@@ -121,6 +121,8 @@ def _as_json(overview: _Overview) -> dict[str, object]:
         "files": None if sizes is None else sizes.files,
         "stored_bytes": None if sizes is None else sizes.stored_bytes,
         "dead_bytes": None if sizes is None else sizes.dead_bytes,
+        "key_index_bytes": None if sizes is None else sizes.key_index_bytes,
+        "unindexed_files": None if sizes is None else sizes.unindexed_files,
         "streams": streams,
         "unadopted": overview.unadopted,
     }
@@ -139,6 +141,11 @@ def _print(overview: _Overview) -> None:
         click.echo(
             f"{size_text(sizes.stored_bytes)} in {counted(sizes.files, 'file')}, of which "
             f"{size_text(sizes.dead_bytes)} are dead"
+        )
+    if sizes is not None and sizes.key_index_bytes is not None:
+        click.echo(
+            f"key indexes take {size_text(sizes.key_index_bytes)}; files without one: "
+            f"{sizes.unindexed_files}"
         )
     complete = "can read every file" if config.store else "have a complete copy"
     click.echo(f"archivers that {complete}: {report.copies} of {config.copies}")

@@ -103,12 +103,17 @@ class StreamSize:
 
 @dataclass(frozen=True, slots=True)
 class ArchiveSizes:
-    """The size of one copy of the archive, and of its streams, the largest first."""
+    """The size of one copy of the archive, and of its streams, the largest first.
+
+    An archiver of an earlier version reports no key indexes, so their fields may be None.
+    """
 
     files: int
     stored_bytes: int
     dead_bytes: int
     streams: tuple[StreamSize, ...]
+    key_index_bytes: int | None
+    unindexed_files: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,7 +244,14 @@ def sizes_of(usage: ArchiveUsage, names: Mapping[StreamId, str]) -> ArchiveSizes
     """Return the sizes in an archiver's result, without the streams that keep nothing."""
     kept = [StreamSize(e.stream, names.get(e.stream), e.kept_bytes) for e in usage.streams]
     streams = sorted((each for each in kept if each.kept_bytes), key=lambda e: -e.kept_bytes)
-    return ArchiveSizes(usage.files, usage.stored_bytes, usage.dead_bytes, tuple(streams))
+    return ArchiveSizes(
+        usage.files,
+        usage.stored_bytes,
+        usage.dead_bytes,
+        tuple(streams),
+        usage.key_index_bytes,
+        usage.unindexed_files,
+    )
 
 
 def last_backup(counts: Counts) -> LastBackup | None:
@@ -396,6 +408,8 @@ def _sizes_json(sizes: ArchiveSizes, streams_max: int | None) -> dict[str, objec
         "files": sizes.files,
         "stored_bytes": sizes.stored_bytes,
         "dead_bytes": sizes.dead_bytes,
+        "key_index_bytes": sizes.key_index_bytes,
+        "unindexed_files": sizes.unindexed_files,
         "stream_count": len(sizes.streams),
         "streams": [
             {"id": each.id, "name": each.name, "label": each.label, "bytes": each.kept_bytes}
