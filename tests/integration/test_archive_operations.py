@@ -101,6 +101,8 @@ async def test_console_serves_the_archive_as_json_and_metrics(deployed):
         metrics = (await get(f"{url}/metrics")).decode()
     assert (found["archive"]["copies"], found["backup"]) == (1, None)
     assert 'corfu_archive_stream_bytes{stream="b"}' in metrics
+    assert "\ncorfu_archive_key_index_bytes " in metrics
+    assert "\ncorfu_archive_unindexed_files " in metrics
     assert 'corfu_group_trimmed{group="g"} 1' in metrics
 
 
