@@ -13,6 +13,7 @@ COMMANDS: dict[str, str] = {
     "readers": "corfu.tools.lab.bench.commands.readers:readers",
     "follow": "corfu.tools.lab.bench.commands.follow:follow",
     "quiet": "corfu.tools.lab.bench.commands.quiet:quiet",
+    "index": "corfu.tools.lab.bench.commands.index:index",
     "idle-topics": "corfu.tools.lab.bench.commands.idle_topics:idle_topics",
     "neighbours": "corfu.tools.lab.bench.commands.neighbours:neighbours",
     "tokens": "corfu.tools.lab.bench.commands.tokens:tokens",

@@ -130,6 +130,20 @@ async def kinesis_servers(
         yield servers
 
 
+async def count_records(server: KinesisServer, stream: str) -> int:
+    """Read all shards of a stream from their start, and return the number of records."""
+    count, start = 0, {"StreamName": stream, "ShardIteratorType": "TRIM_HORIZON"}
+    async with _connect(server) as connection:
+        for shard in (await connection.call("ListShards", StreamName=stream))["Shards"]:
+            reply = await connection.call("GetShardIterator", ShardId=shard["ShardId"], **start)
+            iterator = reply["ShardIterator"]
+            while iterator:
+                page = await connection.call("GetRecords", ShardIterator=iterator)
+                count += len(page["Records"])
+                iterator = page["NextShardIterator"] if page["MillisBehindLatest"] else ""
+    return count
+
+
 async def _is_listening(server: KinesisServer) -> bool:
     with contextlib.suppress(ConnectionError):
         async with _connect(server):

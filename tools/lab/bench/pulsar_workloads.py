@@ -75,6 +75,7 @@ class PulsarClient:
         self.server = server
         self._stopping = stopping
         self._earliest = pulsar.InitialPosition.Earliest
+        self._earliest_id = pulsar.MessageId.earliest
         # Its default logger writes to stdout, where the report goes.
         logger = pulsar.FileLogger(pulsar.LoggerLevel.Error, os.devnull)
         self._client = pulsar.Client(server.url, logger=logger)
@@ -102,6 +103,15 @@ class PulsarClient:
             send_timeout_millis=_TIMEOUT_MS,
         )
         return producer, subscribe
+
+    def count_messages(self, topic: str) -> int:
+        """Read a topic from its start, and return the number of messages."""
+        reader, count = self._client.create_reader(topic, self._earliest_id), 0
+        while reader.has_message_available():
+            reader.read_next(_TIMEOUT_MS)
+            count += 1
+        reader.close()
+        return count
 
     @contextlib.contextmanager
     def measuring(self, count: int, unit: str) -> Iterator[Figures]:

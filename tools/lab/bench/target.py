@@ -72,8 +72,9 @@ class Target:
     async def start_gateway(self, add: Callable[[LocalCluster], None]) -> Process:
         """Add a gateway to the temporary cluster with `add`, and wait until it is ready."""
         local = self.temporary
+        before = local.programs()
         add(local)
-        program = local.programs()[-1]
+        (program,) = (each for each in local.programs() if each not in before)
         local.processes.append(process := Process(program, local.folder / f"{program.name}.log"))
         await process.ready()
         return process
