@@ -42,6 +42,9 @@ _SMALL_TABLE_BYTES = 64 << 10
 _SCAN_BUDGET_S_MIN, _CATCH_UP_S_MAX = 0.002, 0.1
 """The least time for which a scan is started, and the most that one keeps for the next."""
 
+_EVICTED_LOOKUPS_WARNING = 10_000
+"""A log warns once, when readers of many rows have looked up this many evicted ones."""
+
 _SCAN_FACTOR_WITHOUT_MARKS = 4
 """An embedded log validates all cached rows with one scan, instead of a lookup for each."""
 
@@ -82,7 +85,7 @@ class RowCache:
         self._written_until: dict[str, int] = {}
         self._evicted = EvictedKeys(self._backend.row_cache_bytes // 16)
         self._counted: dict[CachedTable, int] = {}
-        self._size_bytes = 0
+        self._size_bytes = self._evicted_lookups = 0
         self._reads: dict[Hashable, asyncio.Future[Any]] = {}
 
     def cached(self, name: str, on_lost: OnLost) -> CachedTable | None:
@@ -175,6 +178,8 @@ class RowCache:
                 row = table.rows.get(key)
         if row is not None and row.since <= snapshot <= row.until:
             return row
+        if scan_factor and table.rows.was_evicted(key):
+            self._count_evicted_lookup(table)
         began = self._log.now()
         look_up = partial(self._look_up, table, key, snapshot, marks)
         row = await self._shared((table, key, snapshot), look_up, deadline)
@@ -183,6 +188,15 @@ class RowCache:
             until = Offset(max(snapshot, self._written_until.get(table.stream.name, 0)))
             table.scan = _start(self._scan(table, until, math.inf, _SMALL_TABLE_BYTES))
         return row
+
+    def _count_evicted_lookup(self, table: CachedTable) -> None:
+        self._evicted_lookups += 1
+        if self._evicted_lookups == _EVICTED_LOOKUPS_WARNING:
+            LOG.warning(
+                "the rows in use of table %s exceed the row cache, so they are read one at a time: "
+                "raise row_cache_bytes above %d to read them faster",
+                *(table.stream.name, self._backend.row_cache_bytes),
+            )
 
     async def has_changed(
         self,

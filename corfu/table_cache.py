@@ -38,6 +38,7 @@ class _TableState:
 
     Attributes:
         has_stale_reads: Whether the table was read with `stale`.
+        has_lookup_failed: Whether such a read has timed out on a single row.
         own_writes: The writes that the follower may not have applied yet.
         written_until: This client's writes that `own_writes` lacks are below this offset.
         is_missing: Whether the table did not exist when it was last read.
@@ -49,6 +50,7 @@ class _TableState:
 
     own_writes: OrderedDict[bytes, tuple[Offset, bytes | None]] = field(default_factory=OrderedDict)
     has_stale_reads: bool = False
+    has_lookup_failed: bool = False
     written_until: int = 0
     is_missing: bool = False
     confirmed_at: float = -math.inf
@@ -121,6 +123,8 @@ class TableCache:
                 break
             refresh.result()
             state = self._state(name)
+        if key is not None and name not in self.follower(name).rows:
+            await self._refresh_cached_row(name, on_lost, key, deadline)
         if (rows := self._known_rows(name, on_lost, key)) is None:
             return await self.read(name, on_lost, deadline), {}
         self._forget_applied(name, state := self._state(name))
@@ -128,6 +132,19 @@ class TableCache:
             # The row cache already has this client's writes.
             return rows, {}
         return rows, state.own_writes
+
+    async def _refresh_cached_row(
+        self, name: str, on_lost: OnLost, key: bytes, deadline: float
+    ) -> None:
+        """Update a cached row while its table loads, which takes long even without an outage."""
+        state, has_leader = self._state(name), self.follower(name).offset > 0
+        is_cached = not state.is_missing and self._known_rows(name, on_lost, key) is not None
+        if is_cached and has_leader and not state.has_lookup_failed:
+            until = min(deadline, self._log.now() + _REFRESH_S)
+            try:
+                await self._row_cache.get(name, on_lost, key, until)
+            except UnavailableError:
+                state.has_lookup_failed = True
 
     def _begin_stale_reads(self, name: str, on_lost: OnLost, state: _TableState) -> None:
         """Take over the cached rows that the follower lacks, as if this client had written them."""

@@ -11,6 +11,7 @@ from corfu.client.appends.packing import AnyRecord, Call, Queue, Submitted, data
 from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.reads.cache import ValueCache
+from corfu.config import ROW_CACHE_BYTES
 from corfu.embedded.groups import LocalCoordinator, LocalGroupConnection
 from corfu.embedded.index import LocalIndex
 from corfu.embedded.names import LocalNames
@@ -592,6 +593,7 @@ class LocalLog(Log):
         codec: EntryCodec | None = None,
         new_lock: Callable[[], AbstractContextManager[object]] = nullcontext,
         lease_clock: Callable[[], float] | None = None,
+        row_cache_bytes: int = ROW_CACHE_BYTES,
     ) -> None:
         """Create a log on an opened store. Programs use `corfu.local` instead.
 
@@ -607,6 +609,7 @@ class LocalLog(Log):
             codec: Encodes and decodes entries. By default they are not compressed.
             new_lock: Returns a lock for a group member that other threads use.
             lease_clock: The clock of group members. The default is that of `loop`.
+            row_cache_bytes: See `ClientSettings`.
         """
         self._backend = LocalBackend(
             store,
@@ -616,6 +619,7 @@ class LocalLog(Log):
             on_close=on_close,
             codec=codec or EntryCodec(Compression()),
         )
+        self._backend.row_cache_bytes = row_cache_bytes
         internals = LogInternals(
             self._backend,
             now=loop.time,

@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from corfu.config import ROW_CACHE_BYTES
 from corfu.embedded.folder import LOCK_NAME, open_store
 from corfu.embedded.local_log import LocalLog
 from corfu.embedded.store import LocalStore
@@ -43,12 +44,18 @@ class LocalLogOpener(LogOpener[LocalLog]):
     call = "corfu.local"
 
     def __init__(
-        self, path: Path, settings: JournalSettings, codec: EntryCodec, trace: Trace | None
+        self,
+        path: Path,
+        settings: JournalSettings,
+        codec: EntryCodec,
+        trace: Trace | None,
+        row_cache_bytes: int = ROW_CACHE_BYTES,
     ) -> None:
         self._path = path
         self._settings = settings
         self._codec = codec
         self._trace = trace
+        self._row_cache_bytes = row_cache_bytes
 
     async def _open(self) -> LocalLog:
         loop = asyncio.get_running_loop()
@@ -85,6 +92,7 @@ class LocalLogOpener(LogOpener[LocalLog]):
             codec=self._codec,
             new_lock=new_lock,
             lease_clock=time.monotonic,
+            row_cache_bytes=self._row_cache_bytes,
         )
         guard = UnclosedLogGuard(lambda: log.appending)
         log.lifetime = lifetime
@@ -102,6 +110,7 @@ def local(
     compression: CodecName | Compression | None = None,
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
     tracing: Tracing = False,
+    row_cache_bytes: int = ROW_CACHE_BYTES,
 ) -> LocalLogOpener:
     """Open an embedded log in a folder, creating it if needed. Only one process can use it.
 
@@ -115,9 +124,10 @@ def local(
         compression: See `corfu.connect`.
         dictionary: See `corfu.connect`.
         tracing: See `corfu.connect`.
+        row_cache_bytes: See `ClientSettings`.
 
     Raises:
-        UsageError: `file_bytes` or a dictionary is invalid, or a library for `compression` or
+        UsageError: A size or a dictionary is invalid, or a library for `compression` or
             `tracing` is not installed. When awaited: another process has the log open, or the
             folder holds unrelated files.
         CorruptionError: When awaited: the folder's files are damaged or inconsistent.
@@ -129,9 +139,13 @@ def local(
         raise UsageError(
             f"file_bytes must be a multiple of 4096, at least {_FILE_BYTES_MIN}, not {file_bytes!r}"
         )
+    if not isinstance(row_cache_bytes, int) or row_cache_bytes < 0:
+        raise UsageError(f"row_cache_bytes must be 0 or more, not {row_cache_bytes!r}")
     chosen = compression_of(Compression(), compression, dictionaries_of(dictionary))
     settings = JournalSettings(min(file_bytes, FILE_BYTES_MAX), _SPARES)
-    return LocalLogOpener(Path(path), settings, EntryCodec(chosen, native()), trace_of(tracing))
+    return LocalLogOpener(
+        Path(path), settings, EntryCodec(chosen, native()), trace_of(tracing), row_cache_bytes
+    )
 
 
 def _open_folder(path: Path, settings: JournalSettings) -> tuple[int, FileDisk, LocalStore]:

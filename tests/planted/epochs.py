@@ -145,7 +145,7 @@ BUGS = (
             edit(
                 ReplicaCore,
                 "_on_get_tail",
-                ("elif not message.linearizable:", "elif not message.linearizable or planted():"),
+                ("not message.linearizable:", "(not message.linearizable or planted()):"),
             ),
         ),
         options=_STALE_CLIENTS,

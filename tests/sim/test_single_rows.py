@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 import corfu
+from corfu import row_cache
 from corfu.client.settings import ClientSettings
 from corfu.errors import TrimmedError, UnavailableError
 from corfu.formats import conditions
@@ -157,6 +158,17 @@ async def test_stale_read_is_not_older_than_an_earlier_get(scenario):
 
 
 @cluster_test
+async def test_stale_read_is_recent_while_its_table_still_loads(scenario):
+    log, other = await scenario.log(), await scenario.log()
+    await fill(other)
+    await log.table("t").get("1")
+    await other.table("t").put("1", "new")
+    await asyncio.sleep(5)
+    log.internals.table_cache.follower("t")._read_from_start = lambda *_: asyncio.Event().wait()
+    assert await log.table("t").get("1", stale=True) == b"new"
+
+
+@cluster_test
 async def test_request_beyond_the_limits_is_rejected(scenario):
     log = await scenario.log()
     for wanted in (TableKeys("t", (b"",) * (MARK_KEYS_MAX + 1)), TableKeys("", ())):
@@ -283,7 +295,12 @@ async def test_table_on_old_units_is_scanned_once(scenario, monkeypatch):
 
 @pytest.mark.rule("scan-extends-rows")
 @archive_test(archivers=0, client=SMALL_CACHE)
-async def test_process_needs_few_lookups_for_new_keys_of_a_table_beyond_its_cache(scenario):
+async def test_process_needs_few_lookups_for_new_keys_of_a_table_beyond_its_cache(
+    scenario, monkeypatch
+):
+    monkeypatch.setattr(row_cache, "_EVICTED_LOOKUPS_WARNING", 5)
+    warnings = []
+    monkeypatch.setattr(row_cache.LOG, "warning", lambda text, *_: warnings.append(text))
     log = await scenario.log()
     inputs, table = log.stream("inputs"), log.table("t")
     await fill(log, 1000, "1")
@@ -293,5 +310,6 @@ async def test_process_needs_few_lookups_for_new_keys_of_a_table_beyond_its_cach
     async with log.group("g", streams=["inputs"], idle_timeout=2) as member:
         await member.process(lambda tx, record: increment(tx, table, record.key))
     assert len(lookups) < 100
+    assert sum("raise row_cache_bytes" in each for each in warnings) == 1
     assert log.internals.row_cache.cached("t", "raise").rows.size_bytes <= 600_000
     assert dict(await table.items()) == {b"%d" % n: b"%d" % (1 + (n < 10)) for n in range(3000)}

@@ -159,3 +159,14 @@ async def test_increments_beside_drops_count_from_one_in_each_table(tmp_path):
         assert len(values) == 160
         assert 1 < values.count(1) <= 21
         assert all(value in (1, before + 1) for before, value in pairwise(values))
+
+
+def test_table_larger_than_the_row_cache_keeps_all_rows(tmp_path):
+    with pytest.raises(UsageError, match="row_cache_bytes must be 0 or more"):
+        corfu.sync.local(tmp_path, row_cache_bytes=-1)
+    with corfu.sync.local(tmp_path, row_cache_bytes=2000, **SMALL) as log:
+        table, keys = log.table("t"), [b"%d" % n for n in range(30)]
+        for _ in range(2):
+            log.transact(lambda tx: [tx.put(table, k, tx.get(table, k, b"") + k) for k in keys])
+        assert [table.get(key) for key in keys] == [2 * key for key in keys]
+        assert log._log.internals.row_cache.cached("t", "raise").rows.size_bytes <= 2000
