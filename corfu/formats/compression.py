@@ -2,8 +2,8 @@
 
 This module does no I/O, except that it imports the codec libraries on first use. They are installed
 with the `compression` extra. A reader uses the codec that the entry's header names, regardless of
-its own settings. An entry is compressed once, by the client that creates it. Storage units never
-decompress it, and its digest covers the stored bytes.
+its own settings. An entry is compressed once, by the client that creates it. Storage units
+decompress only its labels, and its digest covers the stored bytes.
 """
 
 from __future__ import annotations

@@ -55,6 +55,12 @@ _COUNTERS = {
 }
 """Metric name and help text of each server counter."""
 
+_INDEX_GAUGES = {
+    "index_bytes": "Size of a unit's index by stream and key on disk.",
+    "index_memory_bytes": "Cached pages and buffered postings of a unit's index.",
+    "unindexed_offsets": "Closed offsets of a unit that filtered reads must scan.",
+}
+
 
 _VERSION = "version_"
 _COMMIT_WITHIN_US, _COMMIT_TOTAL_US = "commit_within_us_", "commit_total_us"
@@ -325,6 +331,18 @@ def _load_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
             "corfu_read_wait_seconds",
             "Time for which the next queued read of a server has waited.",
             [(name, each.read_wait_s) for name, each in servers if each.read_wait_s is not None],
+        ),
+        *(
+            (
+                f"corfu_{key}",
+                text,
+                [
+                    (name, each.counts[key])
+                    for name, each in servers
+                    if each.counts and key in each.counts
+                ],
+            )
+            for key, text in _INDEX_GAUGES.items()
         ),
         (
             "corfu_overloaded",

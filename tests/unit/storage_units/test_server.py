@@ -59,6 +59,7 @@ def test_format_can_be_retried_after_a_full_disk(
         ["start", "x", "--listen", "0.0.0.0:9710", "--advertise", "0.0.0.0:9710"],
         ["start", "x", "--listen", "127.0.0.1"],
         ["start", "x", "--listen", "127.0.0.1:70000"],
+        ["start", "x", "--listen", "127.0.0.1:9710", "--index-cache-mb", "-1"],
         ["start", "x", "--listen", "127.0.0.1:9710", "--scrub-mb-s", "0"],
         ["start", "x", "--listen", "127.0.0.1:9710", "--scrub-mb-s", "inf"],
         ["start", "x", "--listen", "127.0.0.1:9710", "--scrub-mb-s", "fast"],

@@ -74,6 +74,15 @@ def test_metrics_are_in_the_prometheus_text_format() -> None:
     assert {line.split("{")[0].split()[0] for line in samples} <= kinds.keys()
 
 
+def test_metrics_include_the_index_of_units_that_report_it() -> None:
+    lines = exposition(
+        snapshot_at(1.0, 300, {"index_bytes": 9, "unindexed_offsets": 0})
+    ).splitlines()
+    assert 'corfu_index_bytes{server="unit 1"} 9' in lines
+    assert 'corfu_unindexed_offsets{server="unit 1"} 0' in lines
+    assert not any(line.startswith("corfu_index_memory_bytes") for line in lines)
+
+
 def test_metrics_include_versions_tokens_and_commit_times() -> None:
     counts = {"version_0.1.0": 1, "compiled": 1, "tokens_issued": 70, "commit_total_us": 1_500_000}
     within = {"commit_within_us_100": 2, "commit_within_us_1000000": 3, "commit_within_us_inf": 4}

@@ -154,6 +154,8 @@ def _servers_json(
                 "commit_ms": each.commit_s * 1000 if each.commit_s else None,
                 "loop_delay_ms": None if each.loop_delay_s is None else each.loop_delay_s * 1000,
                 "reads_queued": each.reads_queued,
+                "index_bytes": (each.counts or {}).get("index_bytes"),
+                "unindexed_offsets": (each.counts or {}).get("unindexed_offsets"),
                 "overloaded": each.address in after.health.overloaded,
                 **rates,
             }

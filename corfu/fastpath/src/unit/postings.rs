@@ -13,6 +13,9 @@ const OFFSET_MASK: u64 = SPAN_MAX - 1;
 /// A full buffer drops one in this many of its offsets.
 const EVICT_DIVISOR: u64 = 8;
 
+/// Three for the terms of streams, and 32 for those of keys. More would cause more cache misses.
+const PARTITIONS: usize = 35;
+
 /// The postings of the entries from `start` on.
 #[derive(Debug)]
 pub struct PostingBuffer {
@@ -21,9 +24,11 @@ pub struct PostingBuffer {
     end: u64,
     count: usize,
     count_max: usize,
-    /// The postings by their first byte, so that a lookup scans few of them. Each queue is in offset
+    /// The postings by their highest bits, so that a lookup scans few of them. Each queue is in offset
     /// order, and has only the low bits of the offsets.
-    partitions: Box<[VecDeque<u64>; 256]>,
+    partitions: Box<[VecDeque<u64>; PARTITIONS]>,
+    /// Reused memory for the terms of one entry.
+    terms: Vec<u64>,
 }
 
 /// Returns the distance from `base` to the offset of a buffered posting.
@@ -31,15 +36,20 @@ fn distance(base: u64, posting: u64) -> u64 {
     posting.wrapping_sub(base) & OFFSET_MASK
 }
 
+fn posting(term: u64, offset: u64) -> u64 {
+    term << OFFSET_BITS | offset & OFFSET_MASK
+}
+
 fn partition_of(term: u64) -> usize {
-    usize::from((term >> 32) as u8)
+    let first = usize::from((term >> 32) as u8);
+    if first < 128 { first.min(2) } else { 3 + (first - 128) / 4 }
 }
 
 impl PostingBuffer {
     /// Creates a buffer for up to `count_max` postings.
     pub fn new(start: u64, count_max: usize) -> Self {
-        let partitions = Box::new([const { VecDeque::new() }; 256]);
-        Self { start, end: start, count: 0, count_max, partitions }
+        let partitions = Box::new([const { VecDeque::new() }; PARTITIONS]);
+        Self { start, end: start, count: 0, count_max, partitions, terms: Vec::new() }
     }
 
     /// Adds the postings of an entry, and drops the lowest offsets if necessary.
@@ -50,24 +60,39 @@ impl PostingBuffer {
         if offset - self.start >= SPAN_MAX {
             self.drop_below(offset - SPAN_MAX / 2);
         }
-        self.end = self.end.max(offset + 1);
-        let start = self.start;
-        let is_earlier = |posting: &u64| distance(start, *posting) <= offset - start;
-        entry_terms(entry, |term| {
-            let posting = term << OFFSET_BITS | offset & OFFSET_MASK;
-            let queue = &mut self.partitions[partition_of(term)];
-            match queue.back() {
-                Some(last) if *last == posting => return,
-                Some(last) if !is_earlier(last) => {
-                    let later = queue.iter().rev().take_while(|each| !is_earlier(each)).count();
-                    queue.insert(queue.len() - later, posting);
-                }
-                _ => queue.push_back(posting),
+        let mut terms = std::mem::take(&mut self.terms);
+        entry_terms(entry, |term| terms.push(term));
+        terms.dedup();
+        self.count += terms.len();
+        if offset < self.end {
+            self.insert(offset, &terms);
+        } else {
+            self.end = offset + 1;
+            for term in &terms {
+                self.partitions[partition_of(*term)].push_back(posting(*term, offset));
             }
-            self.count += 1;
-        });
+        }
+        terms.clear();
+        self.terms = terms;
         while self.count > self.count_max {
             self.drop_below(self.start + 1 + (self.end - 1 - self.start) / EVICT_DIVISOR);
+        }
+    }
+
+    /// Adds the postings of an entry that arrived after a later one.
+    fn insert(&mut self, offset: u64, terms: &[u64]) {
+        let (start, mut added) = (self.start, [0; PARTITIONS]);
+        for term in terms {
+            self.partitions[partition_of(*term)].push_back(posting(*term, offset));
+            added[partition_of(*term)] += 1;
+        }
+        let is_later = |each: &&u64| start + distance(start, **each) > offset;
+        let mut moved = Vec::new();
+        for (queue, added) in self.partitions.iter_mut().zip(added).filter(|each| each.1 > 0) {
+            let end = queue.len() - added;
+            let later = queue.range(..end).rev().take_while(is_later).count();
+            moved.extend(queue.drain(end - later..end));
+            queue.extend(moved.drain(..));
         }
     }
 
@@ -117,7 +142,7 @@ impl PostingBuffer {
         for queue in self.partitions.iter() {
             let relative = |each: &u64| each & !OFFSET_MASK | distance(start, *each);
             let postings: Vec<u64> = self.within(queue, start, end).map(relative).collect();
-            append_sorted(&postings, &mut encoded);
+            append_sorted(postings, &mut encoded);
         }
         encoded
     }
@@ -152,51 +177,62 @@ pub fn merge_postings(parts: &[(impl AsRef<[u8]>, u64)], low: u64, high: u64) ->
         postings.extend(all[all.partition_point(|each| shifted(each) < low)..].iter().map(shifted));
     }
     let mut encoded = Vec::with_capacity(8 * postings.len());
-    append_sorted(&postings, &mut encoded);
+    append_sorted(postings, &mut encoded);
     encoded
 }
 
-/// The largest bucket that is left to the insertion sort.
-const BUCKET_MAX: usize = 16;
+/// The bits of each of the two digits of `radix_sort`.
+const DIGIT_BITS: u32 = 10;
+const DIGITS: usize = 1 << DIGIT_BITS;
 
 /// Appends the distinct postings in ascending order.
-///
-/// Most terms are hashes, so a bucket sort leaves almost nothing to compare.
-fn append_sorted(postings: &[u64], encoded: &mut Vec<u8>) {
-    if postings.is_empty() {
-        return;
+fn append_sorted(mut postings: Vec<u64>, encoded: &mut Vec<u8>) {
+    if postings.len() < DIGITS / 4 {
+        postings.sort_unstable();
+    } else if !postings.is_sorted() {
+        radix_sort(&mut postings);
     }
+    postings.dedup();
+    let start = encoded.len();
+    encoded.resize(start + 8 * postings.len(), 0);
+    for (bytes, posting) in encoded[start..].as_chunks_mut().0.iter_mut().zip(postings) {
+        *bytes = posting.to_le_bytes();
+    }
+}
+
+/// Sorts postings by their two highest digits that differ, and then by comparison where those tie.
+///
+/// Most terms are hashes, and the offsets of a term arrive in order, so few comparisons remain.
+fn radix_sort(postings: &mut [u64]) {
     let (low, high) =
         postings.iter().fold((u64::MAX, 0), |(low, high), each| (low.min(*each), high.max(*each)));
-    let shift = ((high - low) | 1).ilog2().saturating_sub(postings.len().ilog2());
-    let bucket = |posting: u64| ((posting - low) >> shift) as usize;
-    let mut places = vec![0_u32; bucket(high) + 1];
-    for posting in postings {
-        places[bucket(*posting)] += 1;
-    }
-    let (mut total, mut large) = (0, Vec::new());
-    for place in &mut places {
-        let count = std::mem::replace(place, total as u32) as usize;
-        if count > BUCKET_MAX {
-            large.push(total..total + count);
+    let shift = (u64::BITS - (high - low).leading_zeros()).saturating_sub(2 * DIGIT_BITS);
+    let prefix = |posting: u64| ((posting - low) >> shift) as usize;
+    let mut scratch = vec![0; postings.len()];
+    sort_by_digit(postings, &mut scratch, prefix);
+    sort_by_digit(&scratch, postings, |posting| prefix(posting) >> DIGIT_BITS);
+    for at in 1..postings.len() {
+        if postings[at - 1] > postings[at] {
+            let ties = |each: &&u64| prefix(**each) == prefix(postings[at]);
+            let before = postings[..at].iter().rev().take_while(ties).count();
+            let after = postings[at..].iter().take_while(ties).count();
+            postings[at - before..at + after].sort_unstable();
         }
-        total += count;
     }
-    let mut sorted = vec![0; total];
-    for posting in postings {
-        let place = &mut places[bucket(*posting)];
-        sorted[*place as usize] = *posting;
+}
+
+/// A stable counting sort by the lowest digit of `key`.
+fn sort_by_digit(from: &[u64], to: &mut [u64], key: impl Fn(u64) -> usize) {
+    let (mut places, mut total) = ([0_u32; DIGITS], 0);
+    for posting in from {
+        places[key(*posting) % DIGITS] += 1;
+    }
+    for place in &mut places {
+        total += std::mem::replace(place, total);
+    }
+    for posting in from {
+        let place = &mut places[key(*posting) % DIGITS];
+        to[*place as usize] = *posting;
         *place += 1;
     }
-    for range in large {
-        sorted[range].sort_unstable();
-    }
-    for mut at in 1..total {
-        while at > 0 && sorted[at - 1] > sorted[at] {
-            sorted.swap(at - 1, at);
-            at -= 1;
-        }
-    }
-    sorted.dedup();
-    encoded.extend(sorted.into_iter().flat_map(u64::to_le_bytes));
 }

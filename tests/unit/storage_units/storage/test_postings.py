@@ -104,6 +104,15 @@ def test_buffers_and_merges_agree(base):
         assert native().merge_postings(parts, *bounds) == memory.merge_postings(parts, *bounds)
 
 
+def test_large_merge_sorts_hashes_and_repeated_terms(implementation):
+    rng = random.Random(0)
+    terms = [*range(50), *(rng.getrandbits(40) for _ in range(5000))]
+    parts = [sorted(term << OFFSET_BITS for term in rng.sample(terms, 3000)) for _ in range(5)]
+    encoded = [(array("Q", part).tobytes(), shift) for shift, part in enumerate(parts)]
+    merged = array("Q", implementation.merge_postings(encoded, 0, POSTING_MAX))
+    assert list(merged) == sorted(each + shift for shift, part in enumerate(parts) for each in part)
+
+
 def test_full_buffer_drops_its_lowest_offsets(implementation):
     buffer = implementation.PostingBuffer(0, 40)
     for offset in range(100):
