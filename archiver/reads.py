@@ -84,12 +84,14 @@ async def read_page(
     bytes_max: int,
 ) -> EntryPage:
     """Return the next page of a scan."""
-    streams = None if query.streams is None else (*query.streams, UNKNOWN_STREAM)
+    streams = None if query.streams is None else {*query.streams, UNKNOWN_STREAM}
     files, selections, end = plan
 
     def wants(contents: Contents) -> bool:
         if streams is None:
             return view.has_kept(contents)
+        if contents.streams.keys().isdisjoint(streams):
+            return False
         ranges = ((each, contents.streams.get(each)) for each in streams)
         return any(r and r.last >= max(query.start, view.start_of(each)) for each, r in ranges)
 

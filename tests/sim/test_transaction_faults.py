@@ -110,12 +110,16 @@ async def test_load_fails_if_a_unit_has_served_a_row_that_the_archive_has_droppe
         log.archive.prefer_archive_below(tail)
         raise EvictedError
 
-    # The client has heard only of an earlier eviction.
-    log.internals.backend.cluster.archived_until = put.offset
-    rules = ScanRules(tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
+    async def load(archived_until):
+        (backend := log.internals.backend).cluster.archived_until = archived_until
+        rules = ScanRules(tombstones=TombstoneCheck.SINCE_FIRST_PAGE)
+        lists = backend._tiers.scan(0, tail, lagging_unit, 10, None, rules)
+        return [each.offset async for values in lists for each in values]
+
     with pytest.raises(MissedTombstoneError):
-        async for _ in log.internals.backend._tiers.scan(0, tail, lagging_unit, 10, None, rules):
-            pass
+        await load(0)
+    # A client that has heard of an earlier eviction learns from its first page to avoid the unit.
+    assert put.offset not in await load(put.offset)
 
 
 @pytest.mark.more
