@@ -217,12 +217,19 @@ def test_readers_continue_into_a_segment_with_more_chains():
     run(steps, spares=2, goals=("add_chain",), goal_gap_s=0.3, change_gap_s=0.5)
 
 
-FILTERS = only(1), only(2, 3, slots=range(512)), only(*range(3, 90)), only(99)
+FILTERS = only(1), only(2, 3, slots=range(512)), only(*range(3, 90)), only(99), only(150)
+UNLISTED = range(100, 170)
+"""More streams than an entry's summary lists. Only an index can omit such an entry."""
+
+
+def without_false_positives(values, wanted):
+    is_wanted = not wanted.streams.isdisjoint(UNLISTED)
+    return [value for value in values if is_wanted or len(value.records) != len(UNLISTED)]
 
 
 async def write_forever(log, rng):
     while True:
-        streams = rng.choice([(), (1,), (2,), (2,), (2,), (3,), (3, 1), range(100, 170)])
+        streams = rng.choice([(), (1,), (2,), (2,), (2,), (3,), (3, 1), UNLISTED])
         size = rng.choice([1] * 20 + [20_000, 70_000]) if len(streams) == 1 else 1
         with suppress(UnavailableError, UnansweredError):
             grant = await token(log)
@@ -259,8 +266,11 @@ def test_readers_with_and_without_filter_agree_under_faults(seed, monkeypatch):
         assert any(value.headers for value in everything.values)
         for wanted, follower in zip(FILTERS, followers, strict=True):
             expected = [value for value in everything.values if wanted.wants(value.headers)]
-            assert [value for value in follower.values if value.offset < tail] == expected
-            assert (await Seen().read(reader, wanted, 0, tail, 120)).values == expected
+            expected = without_false_positives(expected, wanted)
+            followed = [value for value in follower.values if value.offset < tail]
+            scanned = (await Seen().read(reader, wanted, 0, tail, 120)).values
+            assert without_false_positives(followed, wanted) == expected
+            assert without_false_positives(scanned, wanted) == expected
 
     run(
         steps,
