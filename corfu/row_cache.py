@@ -53,6 +53,7 @@ class CachedTable:
     """The cached rows of a table, and the state of its scan.
 
     Attributes:
+        read_until: The tail at the last read. A trim beyond it fails all further reads.
         last_keys: The keys that the last transaction has read, which predict those of the next.
         scan_budget_s: How long the next scan may take. Lookups that it would have saved add to it.
         scan_needs_s: The budget at which it starts, which doubles after each unfinished scan.
@@ -62,6 +63,7 @@ class CachedTable:
     def __init__(self, source: TableSource, rows: RowVersions) -> None:
         self.stream, self.on_lost = source
         self.rows = rows
+        self.read_until = self.stream.start
         self.last_keys: Collection[bytes] = ()
         self.scan: asyncio.Task[None] | None = None
         self.scan_budget_s, self.scan_needs_s = 0.0, _SCAN_BUDGET_S_MIN
@@ -130,7 +132,7 @@ class RowCache:
     def apply_marks(
         self, source: TableSource, keys: Collection[bytes], marks: RowMarks
     ) -> CachedTable:
-        """Validate the cached rows of these keys. Raises TableDroppedError."""
+        """Validate the cached rows of these keys. Raises TableDroppedError and TrimmedError."""
         stream, name = source.stream, source.stream.name
         if not marks.table == stream == self._backend.guarded.get(name):
             raise TableDroppedError(f"the table {name} was dropped")
@@ -139,6 +141,13 @@ class RowCache:
             table = CachedTable(source, RowVersions(stream, self._evicted, first_read))
             self._tables.setdefault(name, {})[source.on_lost] = table
             self._counted[table], self.highest_id = 0, max(self.highest_id, stream.id)
+        trim_mark = self._backend.known.trim_mark
+        if source.on_lost != "skip" and table.read_until < min(trim_mark, marks.of_table):
+            # Rule `whole-or-error`.
+            error = TrimmedError(table.read_until, trim_mark)
+            explain_loss(error, name, SKIP_LOST_REMEDY)
+            raise error
+        table.read_until = max(table.read_until, marks.tail)
         table.rows.apply_table_mark(marks.of_table, marks.tail)
         table.rows.apply_row_marks(keys, marks.of_rows, marks.tail)
         self._limit_size(table)
@@ -227,8 +236,9 @@ class RowCache:
         while (other := self._reads.get(name)) is not None:
             await self._wait(other, deadline)
             # After an error, such as the other call's timeout, this call reads for itself.
-            if (result := other.result()) is not None:
-                return result
+            shared: _T | None = other.result()
+            if shared is not None:
+                return shared
         self._reads[name] = asyncio.get_running_loop().create_future()
         try:
             return (result := await read(deadline))

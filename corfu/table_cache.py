@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from corfu.errors import UnavailableError
+from corfu.errors import TrimmedError, UnavailableError
 from corfu.messages import DONE_PREFIX, GuardedInfo, is_droppable
 from corfu.places import OnLost
 from corfu.row_cache import RowCache
@@ -83,19 +83,28 @@ class TableCache:
         """Return True if even single rows of a table are read through its follower.
 
         Queues, gateways and mirrors need all rows of their tables anyway. So do stale reads, which
-        must not return older values than the reads before them.
+        must not return older values than the reads before them. After a trim, only a follower that
+        has loaded the table still has all rows.
         """
         if ":" in name:
             return not name.startswith(DONE_PREFIX)
-        return self._state(name).has_stale_reads
+        backend = self._log.backend
+        is_loaded = name in self.follower(name).rows
+        is_trimmed = is_loaded and backend.guarded[name].start < backend.known.trim_mark
+        return is_trimmed or self._state(name).has_stale_reads
 
     async def get(self, name: str, on_lost: OnLost, key: bytes, deadline: float) -> bytes | None:
         """Return a row's present value, or None."""
-        if self.is_followed(name):
-            return (await self.read(name, on_lost, deadline)).get(key)
-        value = await self._row_cache.get(name, on_lost, key, deadline)
-        self._state(name).is_missing = name not in self._log.backend.guarded
-        return value
+        if not self.is_followed(name):
+            try:
+                value = await self._row_cache.get(name, on_lost, key, deadline)
+            except TrimmedError:
+                if not self.is_followed(name):
+                    raise
+            else:
+                self._state(name).is_missing = name not in self._log.backend.guarded
+                return value
+        return (await self.read(name, on_lost, deadline)).get(key)
 
     async def read(self, name: str, on_lost: OnLost, deadline: float) -> Rows:
         """Return a table's present rows. See `TableFollower.read`."""

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from corfu.backend import RowMarks
-from corfu.errors import ChangedError, TableDroppedError
+from corfu.errors import ChangedError, TableDroppedError, TrimmedError
 from corfu.formats.conditions import ReadKeys
 from corfu.log_internals import LogInternals
 from corfu.places import OnLost
@@ -103,25 +103,35 @@ class TransactionReads:
         self, table: Table, key: bytes, deadline: float
     ) -> Mapping[bytes, bytes | None]:
         """Return a mapping that has a row's value, unless it is missing. Raises ChangedError."""
-        log, name = self._log, table._name
+        is_followed, name = self._log.table_cache.is_followed, table._name
         async with self._lock:
-            if name in self._followed_reads.keys or log.table_cache.is_followed(name):
-                return await self._read_followed(table, key, deadline)
-            marks = None
-            if (name, table._on_lost) not in self._single:
-                marks = await self._add_table(table, self._expected_keys(table, key), deadline)
-            cached, values = self._single[name, table._on_lost]
-            assert self._snapshot is not None
-            if not (values or self._followed) and len(self._single) == 1:
-                # Another task may have committed the row meanwhile.
-                self._snapshot = cached.rows.newest_snapshot(key, self._snapshot)
-            is_bulk = max(len(values), len(cached.last_keys)) >= self.scans.rows_min
-            factor = self.scans.factor if is_bulk else 0
-            row = await log.row_cache.read(cached, key, self._snapshot, deadline, marks, factor)
-            value = row.value
-            await self._advance(Offset(row.since), deadline)
-            values[key] = value
-            return values
+            if not (name in self._followed_reads.keys or is_followed(name)):
+                try:
+                    return await self._read_single(table, key, deadline)
+                except TrimmedError:
+                    if not is_followed(name):
+                        raise
+            return await self._read_followed(table, key, deadline)
+
+    async def _read_single(
+        self, table: Table, key: bytes, deadline: float
+    ) -> Mapping[bytes, bytes | None]:
+        log, name = self._log, table._name
+        marks = None
+        if (name, table._on_lost) not in self._single:
+            marks = await self._add_table(table, self._expected_keys(table, key), deadline)
+        cached, values = self._single[name, table._on_lost]
+        assert self._snapshot is not None
+        if not (values or self._followed) and len(self._single) == 1:
+            # Another task may have committed the row meanwhile.
+            self._snapshot = cached.rows.newest_snapshot(key, self._snapshot)
+        is_bulk = max(len(values), len(cached.last_keys)) >= self.scans.rows_min
+        factor = self.scans.factor if is_bulk else 0
+        row = await log.row_cache.read(cached, key, self._snapshot, deadline, marks, factor)
+        value = row.value
+        await self._advance(Offset(row.since), deadline)
+        values[key] = value
+        return values
 
     async def read_table(self, table: Table, deadline: float) -> Rows:
         """Return all rows of a table. Raises ChangedError."""

@@ -177,12 +177,18 @@ BUGS = (
             window_offsets_min=1, latency=DiskLatency(stall_probability=0.1)
         ),
     ),
-    _bug(
-        "plain-writer-admitted",
-        "A plain append may use the id of a guarded stream.",
-        *(GuardedDirectory, "update", "directory.guarded[each.name] = each"),
-        "directory.guarded[each.name], directory.permanent[each.name] = each, planted(each.id)",
-        **SMALL,
+    Bug(
+        name="plain-writer-admitted",
+        broken="A plain append may use the id of a guarded stream.",
+        edits=(
+            edit(
+                GuardedDirectory,
+                "update",
+                ("] = each\n", "], directory.permanent[each.name] = each, planted(each.id)\n"),
+            ),
+            edit(GuardedDirectory, "create", ("name in self._directory.permanent", "False")),
+        ),
+        options=transaction_options(**SMALL),
     ),
     _bug(
         "dropped-tombstone-unnoticed",
