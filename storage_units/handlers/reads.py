@@ -480,9 +480,11 @@ class FilteredReadHandler(BaseReadHandler):
     def _indexed(
         self, position: ChainPosition, message: Read, search: IndexSearch, most: int
     ) -> Candidates | None:
-        """Return candidates from the stream index, or None if it cannot pass the first offset."""
+        """Return candidates from the stream index, or None if a scan is needed or is cheaper."""
         start = max(message.offset, self._context.unit_state.trim_mark)
         offsets = position.offsets(start, message.end)
+        if search.is_dense(offsets):
+            return None
         found, end = search.forward(offsets, most)
         self._context.scheduler.charge(search.cost_us)
         return (found, end) if end > offsets.start else None

@@ -5,7 +5,8 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from itertools import chain
+from itertools import chain, repeat
+from operator import sub
 
 from xxhash import xxh3_64_intdigest
 
@@ -108,6 +109,22 @@ class IndexSearch:
             found = [each for each in found if each in offsets]
         return found, Offset(min(at + (offsets.start - at) % step, offsets.stop))
 
+    def is_dense(self, offsets: range) -> bool:
+        """Return True if a cached page table shows that hundreds of the first offsets all match."""
+        files = self._index.files_of(offsets)
+        at = place_of(files, offsets.start)
+        if at == len(files) or offsets.start not in (file := files[at]).offsets:
+            return False
+        table = self._index.cache.get((file, PAGE_TABLE)) or ()
+        for term in self._terms:
+            first = (term << OFFSET_BITS) + offsets.start - file.offsets.start
+            # The page that has this posting, and the next one.
+            for page in pages_between(table, first, first):
+                span = table[page + 2] - table[page] if page + 2 < file.pages else 0
+                if span == 2 * PAGE_POSTINGS * offsets.step:
+                    return True
+        return False
+
     def backward(self, offsets: range) -> Candidates:
         """Return the candidates in a suffix of a chain's offsets, and the suffix's start.
 
@@ -164,7 +181,10 @@ class IndexSearch:
             for number in pages[:pages_max]:
                 page = self._page((file, number), table[file.pages + number])
                 postings = page[bisect_left(page, low) : bisect_right(page, high)]
-                own += [Offset(posting - shift) for posting in postings]
+                own += map(sub, postings[: most + 1 - len(own)], repeat(shift))
+                if len(own) > most:
+                    end = own.pop()
+                    break
             if own:
                 matches.append(own)
                 self.cost_us += len(own) / 16

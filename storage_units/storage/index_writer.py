@@ -241,7 +241,7 @@ class IndexWriter:
             return False
         self._check_room(0)
         buffer: PostingBuffer = index.implementation.PostingBuffer(offsets.start, sys.maxsize)
-        done = 0
+        done = cost_bytes = 0
         for _ in range(_REBUILT_FILE_STEPS):
             count, cost_bytes = await self._index_entries(offsets[done:], buffer)
             done += count

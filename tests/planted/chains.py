@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from corfu.client.appends import write
 from corfu.client.reads.chain_reader import ChainReader
-from corfu.storage_units.handlers import fills, writes
+from corfu.storage_units.handlers import fills, reads, writes
 from corfu.storage_units.handlers.fills import FillHandler
-from corfu.storage_units.handlers.reads import BaseReadHandler
 from corfu.storage_units.handlers.selection import Selector
 from corfu.storage_units.handlers.writes import WriteHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
@@ -226,8 +225,8 @@ BUGS = (
             ),
             edit(ChainReader, "_read_parts", ("unit = span.tail_unit", "unit = span.head")),
             edit(
-                BaseReadHandler,
-                "_admit",
+                reads,
+                "admit_read",
                 (
                     "if position.next is not None:",
                     "if position.next is not None and not planted():",

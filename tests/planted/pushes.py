@@ -39,7 +39,7 @@ BUGS = (
         edits=(
             edit(
                 FilteredReadHandler,
-                "_serve",
+                "_answer_or_park",
                 (
                     "message = replace(message, end=found.end)",
                     "found = replace(found, end=planted(found.end + 1))",

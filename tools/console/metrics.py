@@ -337,7 +337,7 @@ def _load_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
                 f"corfu_{key}",
                 text,
                 [
-                    (name, each.counts[key])
+                    (name, float(each.counts[key]))
                     for name, each in servers
                     if each.counts and key in each.counts
                 ],

@@ -198,11 +198,17 @@ def test_term_with_many_pages_is_read_completely_after_a_merge_in_steps(monkeypa
     monkeypatch.setattr(index_writer, "_PYTHON_STEP_POSTINGS", 1024)
     unit = IndexedUnit()
     for number in range(4000):
-        unit.put((1, b"hot"), (2, b"%d" % (number % 500)))
+        unit.put((1, b"hot"), (2, b"%d" % (number % 500)), (3, b"%d" % bool(number % 9)))
     unit.close()
     unit.write_index()
     assert len(unit.names) == 1
     assert unit.scan(1, b"hot") == unit.expected(1)
+    assert unit.scan(3, b"1") == unit.expected(3, b"1")
+    unit.restart()
+    unit.last(1)
+    reads = record_reads(unit)
+    assert len(unit.scan(1, end=2000)) == 2000
+    assert unit.names[0] not in dict(reads), "a dense scan needs no pages"
     for number in range(500):
         assert list(unit.scan(2, b"%d" % number)) == list(range(number, 4000, 500))
         assert unit.last(1, b"hot", end=8 * number + 1) == {8 * number: DATA}
