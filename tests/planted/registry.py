@@ -8,6 +8,7 @@ from . import (
     clients,
     epochs,
     fan_out,
+    indexes,
     kafka,
     keys,
     large,
@@ -51,6 +52,7 @@ _MODULES = (
     pulsar,
     pushes,
     queues,
+    indexes,
 )
 
 BUGS: dict[str, Bug] = {bug.name: bug for part in _MODULES for bug in part.BUGS}

@@ -38,9 +38,10 @@ def with_some_keyed_reads(options: Options, seed: int) -> Options:
     if options.kinds not in (RESTORE_KINDS, OUTAGE_KINDS):
         faults = (INDEX_FAULT,) * (1 + len(options.kinds) // 8)
         options = replace(options, kinds=options.kinds + faults)
-    # Index files cover only closed offsets.
+    # Index files cover only closed offsets, and are written during housekeeping.
+    unit = structs.replace(options.unit, housekeeping_idle_s=0.1, housekeeping_rest_s=0.3)
     sequencer = structs.replace(options.sequencer, hole_sweep_s=0.1)
-    return replace(options, sequencer=sequencer, seconds=max(options.seconds, 1.0))
+    return replace(options, unit=unit, sequencer=sequencer, seconds=max(options.seconds, 1.5))
 
 
 def with_index_settings(options: Options, rng: random.Random) -> Options:
@@ -59,6 +60,8 @@ def with_index_settings(options: Options, rng: random.Random) -> Options:
         unit=structs.replace(
             unit,
             index_flush_offsets=rng.choice((1, 1, 16)),
+            # A slow rebuild leaves gaps between the files for readers to meet.
+            index_bytes_s=rng.choice((1e6, unit.index_bytes_s)),
             index_buffer_bytes_max=size(unit.index_buffer_bytes_max),
             index_cache_bytes_max=size(unit.index_cache_bytes_max),
         ),

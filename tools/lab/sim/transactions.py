@@ -211,18 +211,19 @@ class TransactionWorkload:
                 await recorded.read_tables([table_of(log, name) for name in TABLES])
         elif choice < 0.2:
             await self._append_input(log, key)
+        elif choice < 0.35 and log in self._row_readers:
+            await versions.append_after_last(self._new_name(), key, self._archive_delay_s(log))
         elif choice < 0.35:
-            append = versions.append_after_last if log in self._row_readers else versions.append
-            await append(self._new_name(), key)
+            await versions.append(self._new_name(), key)
         elif choice < 0.4:
             await recorded.get(table_of(log, TABLES[0]), key, timeout=TIMEOUT_S)
         elif choice < 0.55 and options.keyed_reads:
-            await self._get_concurrently(recorded, log)
+            await self._call_concurrently(recorded, log)
         else:
             await self._transact(recorded, log, writes=choice < 0.85)
 
-    async def _get_concurrently(self, recorded: TransactionRecorder, log: LogClient) -> None:
-        """Read rows in overlapping calls, which share the connection's cache."""
+    async def _call_concurrently(self, recorded: TransactionRecorder, log: LogClient) -> None:
+        """Run overlapping reads and transactions, which share the connection's cache."""
         rng, table = self._rng, table_of(log, self._rng.choice(TABLES))
 
         async def get(key: str) -> None:
@@ -231,8 +232,12 @@ class TransactionWorkload:
                 await recorded.get(table, key, timeout=TIMEOUT_S)
                 self._world.count("row reads")
 
+        async def transact(writes: bool) -> None:
+            with suppress(AppendError, UnavailableError):
+                await self._transact(recorded, log, writes)
+
         keys = *_KEYS, *self._short_lived[:1], *self._deleted[-2:]
-        await asyncio.gather(*map(get, rng.choices(keys, k=3)))
+        await asyncio.gather(*map(get, rng.choices(keys, k=3)), *map(transact, (False, True)))
 
     async def _transact(self, recorded: TransactionRecorder, log: LogClient, writes: bool) -> None:
         rng, options = self._rng, self._world.options
@@ -268,6 +273,11 @@ class TransactionWorkload:
         while not self._is_ending and (left := until - self._world.loop.now) > 1e-6:  # noqa: ASYNC110
             await asyncio.sleep(min(left, _POLL_S))
 
+    def _archive_delay_s(self, log: LogClient) -> float:
+        """Draw a delay after a read by key, in which the archive may pass the read's snapshot."""
+        is_eligible = self._world.options.archivers and log in self._row_readers
+        return self._rng.choice((0, 0, 1.5)) if is_eligible and not self._is_ending else 0
+
     async def _act(self, tx: RecordedTransaction, log: LogClient, writes: bool) -> None:
         """Read and write random rows."""
         rng = self._rng
@@ -281,7 +291,7 @@ class TransactionWorkload:
             reads_all = rng.random() < 0.15 and log not in self._row_readers
             await (tx.items(table) if reads_all else tx.get(table, rng.choice(_KEYS)))
             if rng.random() < 0.3:
-                await asyncio.sleep(rng.expovariate(100))
+                await asyncio.sleep(rng.expovariate(100) + self._archive_delay_s(log))
         for _ in range(rng.choice((1, 1, 2)) if writes else 0):
             value = None if rng.random() < 0.2 else self._new_name().decode()
             tx.put(table_of(log, rng.choice(TABLES)), rng.choice(_KEYS), value)
@@ -359,13 +369,13 @@ class _VersionWriter:
         data = name + b" after " + self._last.get(own, b"")
         await stream.append(data, key=own, unchanged_since=tail, timeout=TIMEOUT_S)
 
-    async def append_after_last(self, name: bytes, key: str) -> None:
+    async def append_after_last(self, name: bytes, key: str, delay_s: float) -> None:
         """Like `append`, but read only the key's last record, however old it is."""
         stream = self._log.stream(GUARDED, guarded=True)
         last = await stream.last(key=key, on_lost="skip", timeout=TIMEOUT_S)
         previous, since = b"", 0
         if last is not None:
             previous, since = (last.data or b"").split()[0], last.position.offset + 1
-        await asyncio.sleep(self._rng.expovariate(30))
+        await asyncio.sleep(self._rng.expovariate(30) + delay_s)
         data = name + b" after " + previous
         await stream.append(data, key=key, unchanged_since=since, timeout=TIMEOUT_S)

@@ -52,6 +52,9 @@ _MEMBER = MemberOptions(handle_s=0.002, slow_share=0.001)
 
 _DISTANT_SETTINGS = ClientSettings(spread_path_s=0.0)
 
+_ROW_CACHE_BYTES = 8000
+"""A client of the bank can cache only some of the accounts, so that rows are evicted."""
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -90,13 +93,14 @@ def _workload(
     if settings.are_members:
         return MemberWorkload(name, GROUP, partial(corfu.connect, cluster), recorder, _MEMBER, seed)
     ordered = name in settings.ordered
+    client = _DISTANT_SETTINGS if name in settings.far else ClientSettings()
     connect = partial(
         corfu.connect,
         cluster,
         ordered=ordered,
         compression=settings.compression,
         dictionary=settings.dictionaries,
-        settings=_DISTANT_SETTINGS if name in settings.far else None,
+        settings=msgspec.structs.replace(client, row_cache_bytes=_ROW_CACHE_BYTES),
     )
     if settings.bank is not None:
         return BankWorkload(name, connect, recorder, settings.bank, seed)
