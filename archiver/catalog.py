@@ -80,13 +80,17 @@ class FileReader(Protocol):
 
 
 class _WantedBlock(Struct, gc=False):
-    """The block `wanted[number]` of a file, its key in the cache, and its wanted offsets."""
+    """The block `wanted[number]` of a file, its key in the cache, and its wanted offsets.
+
+    `footer_index` is its number among all blocks of the file.
+    """
 
     file: DataFile
     wanted: Sequence[DataBlock]
     number: int
     key: tuple[str, int]
     offsets: Collection[Offset] | None
+    footer_index: int
 
     @property
     def block(self) -> DataBlock:
@@ -354,7 +358,7 @@ class Catalog:
         wanted = [blocks[n] for n in numbers]
         return [
             _WantedBlock(
-                file, wanted, at, (file.name, blocks[n].position), rows[n] if rows else None
+                file, wanted, at, (file.name, blocks[n].position), rows[n] if rows else None, n
             )
             for at, n in enumerate(numbers)
         ]
@@ -383,8 +387,13 @@ class Catalog:
         start: Offset,
         end: Offset,
         selections: Mapping[str, RowSelection],
-    ) -> None:
-        """Read the first footers and blocks that `runs` will need, concurrently. It never fails."""
+    ) -> Mapping[str, RowSelection]:
+        """Read the first footers and blocks that `runs` will need, concurrently.
+
+        Returns `selections` with the wanted blocks of those files, so that `runs` does not search
+        their footers again. Failures are left for `runs` to report.
+        """
+        selections = dict(selections)
         cache_bytes, blocks = self._caches.settings.cache_bytes, list[_WantedBlock]()
         footers = [
             (file.stored.size - file.footer_at, partial(self.blocks, file))
@@ -395,7 +404,9 @@ class Catalog:
         for file in files:
             if self._footers.get(file.name) is None or len(blocks) >= REQUESTS_IN_FLIGHT_MAX:
                 break
-            blocks += await self._wanted_blocks(file, wants, start, end, selections.get(file.name))
+            own = await self._wanted_blocks(file, wants, start, end, selections.get(file.name))
+            selections[file.name] = {each.footer_index: each.offsets for each in own}
+            blocks += own
         blocks.sort(key=lambda each: each.block.contents.first)
         loads = [
             (each.block.length, partial(self._load, each, 0))
@@ -403,6 +414,7 @@ class Catalog:
             if self._blocks.get(each.key) is None
         ]
         await self._read_concurrently(loads, cache_bytes // 16)
+        return selections
 
     async def _read_concurrently(
         self, reads: Sequence[tuple[int, Callable[[], Awaitable[object]]]], bytes_max: int

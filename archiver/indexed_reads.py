@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from itertools import islice
 from operator import attrgetter
@@ -33,7 +33,7 @@ class PagePlan(NamedTuple):
     """The files of a page that ends at `end`, and the rows of those that have an index, by name."""
 
     files: Sequence[DataFile]
-    selections: dict[str, RowSelection]
+    selections: Mapping[str, RowSelection]
     end: Offset
 
 

@@ -103,7 +103,7 @@ async def read_page(
     needs = partial(view.needs, query.streams or streams)
     if query.streams:
         first_files = _files_to_prefetch(catalog, view, query, plan, bytes_max)
-        await catalog.prefetch(first_files, wants, query.start, end, selections)
+        selections = await catalog.prefetch(first_files, wants, query.start, end, selections)
     runs = catalog.runs(
         files, wants, query.start, end, needs=needs, ahead_bytes=bytes_max, selections=selections
     )
