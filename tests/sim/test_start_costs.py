@@ -8,6 +8,7 @@ from functools import cache
 import pytest
 
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.state import partitions
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.tools.lab.sim.gateways import GatewayHost
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
@@ -155,6 +156,8 @@ def costs(place, entries):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(SimDisk, "read", counting_read)
+        # A Kafka consumer then needs an index page that must be reconstructed from the log.
+        patch.setattr(partitions, "PAGE_EXTENTS_MAX", len(DATA))
         return KinesisScenario(network=RELIABLE_NETWORK, unit_cache_bytes=20_000).play(measure)
 
 
