@@ -136,7 +136,9 @@ async def test_archive_stays_off_until_every_replica_and_unit_is_upgraded(tmp_pa
 
 def test_archive_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(tmp_path):
     folder = on_free_ports(unpacked("3368f5f5", tmp_path) / "cluster")
-    with dev(folder) as cluster, connect(cluster.cluster, key=folder / "admin.key") as log:
+    # The archiver lacks this dictionary, so it cannot decode all entries.
+    options = {"key": folder / "admin.key", "dictionary": tmp_path / "pages.dict"}
+    with dev(folder) as cluster, connect(cluster.cluster, **options) as log:
         eventually(lambda: cluster.with_key("admin", "status"), lambda done: done.returncode == 0)
         records = list(log.scan(streams=log.streams()))
         first_keys = {each.stream: each.key for each in reversed(records) if each.key}
