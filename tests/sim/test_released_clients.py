@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from corfu.storage_units.handlers.token_queries import TokenQuerier
-from corfu.transactions import Transaction
+from corfu.transaction_reads import TransactionReads
 from tests.planted.planting import edit, plant
 from tests.sim.released_clients import released_clients, run_seed
 
@@ -35,8 +35,9 @@ def test_unit_that_passes_the_tokens_of_released_clients_is_found():
 
 
 def test_cancelled_commit_that_loses_its_condition_is_found():
-    with plant([edit(Transaction, "_end", ("self._reads.has_changed = True", "pass"))]):
-        assert "serializable: " in first_problem(range(19, 100), ["transactions"])
+    change = "self._followed_reads.has_changed = True", "self._single = {}"
+    with plant([edit(TransactionReads, "end", change)]):
+        assert "serializable: " in first_problem(range(31, 100), ["transactions"])
 
 
 def first_problem(seeds, features=()):

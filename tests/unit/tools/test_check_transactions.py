@@ -240,5 +240,5 @@ def test_recorded_transactions_without_conditions_fail(tmp_path, monkeypatch):
     monkeypatch.setattr(
         "corfu.transactions.Condition", lambda _at, _read, written, _check: real.always(written)
     )
-    monkeypatch.setattr("corfu.transactions.Transaction._check_unchanged", lambda _self: None)
+    monkeypatch.setattr("corfu.transaction_reads.TransactionReads.check_unchanged", lambda _: None)
     assert asyncio.run(record_increments(tmp_path))[1] == {"serializable"}
