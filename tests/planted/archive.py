@@ -213,7 +213,7 @@ BUGS = (
                 "scan",
                 (
                     "return until_closed(self._tiers.scan_units(start, end, units))",
-                    "planted.when(self.archive.may_have(start))",
+                    "planted()",
                 ),
             ),
         ),
