@@ -237,6 +237,8 @@ def test_every_format_version_has_a_sample_folder_that_a_test_opens() -> None:
     folders = {name for name in stored if re.fullmatch(r"[0-9a-f]{7,8}(_retention)?", name)}
     assert {name for row in rows_of("Common to all") for name in row[3].split(", ")} == folders
     sources = "".join(path.read_text() for path in tests.glob("*.py"))
+    unit_tests = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
+    folders -= set(re.findall(r'unpacked\("(\w+)"', unit_tests))
     assert [name for name in folders if f'"{name}"' not in sources] == []
 
 
