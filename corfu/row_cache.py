@@ -54,6 +54,9 @@ class CachedTable:
 
     Attributes:
         read_until: The tail at the last read. A trim beyond it fails all further reads.
+        confirmed_at: The time of the last read that the leader has validated.
+        uncontended_commits: The number of consecutive transactions that began with a valid cached
+            row of this table, and committed writes.
         last_keys: The keys that the last transaction has read, which predict those of the next.
         scan_budget_s: How long the next scan may take. Lookups that it would have saved add to it.
         scan_needs_s: The budget at which it starts, which doubles after each unfinished scan.
@@ -64,6 +67,8 @@ class CachedTable:
         self.stream, self.on_lost = source
         self.rows = rows
         self.read_until = self.stream.start
+        self.confirmed_at = -math.inf
+        self.uncontended_commits = 0
         self.last_keys: Collection[bytes] = ()
         self.scan: asyncio.Task[None] | None = None
         self.scan_budget_s, self.scan_needs_s = 0.0, _SCAN_BUDGET_S_MIN
@@ -148,6 +153,7 @@ class RowCache:
             explain_loss(error, name, SKIP_LOST_REMEDY)
             raise error
         table.read_until = max(table.read_until, marks.tail)
+        table.confirmed_at = self._log.now()
         table.rows.apply_table_mark(marks.of_table, marks.tail)
         table.rows.apply_row_marks(keys, marks.of_rows, marks.tail)
         self._limit_size(table)

@@ -23,6 +23,9 @@ from corfu.types import Offset, StreamId
 
 CHANGED = "another transaction has changed a row that this one has read"
 
+UNCONTENDED_COMMITS_MIN, UNCONFIRMED_S_MAX = 16, 0.25
+"""After this many commits, a table's cached rows are used for this long after each validation."""
+
 
 class ScanPolicy(NamedTuple):
     """From how many rows of a table a scan may replace lookups. See `RowCache.read`."""
@@ -47,6 +50,12 @@ class TransactionReads:
 
     def __init__(self, log: LogInternals, scans: ScanPolicy) -> None:
         self.scans = scans
+        self.is_optimistic = False
+        """Whether the caller ends the attempt with a commit of writes, or else with `confirm`."""
+        self.is_unconfirmed = False
+        """Whether the snapshot may precede the call (rule `commit-confirms-snapshot`)."""
+        self._uncontended: CachedTable | None = None
+        """The table of the first read, if that row was cached, until the commit."""
         self._log = log
         self._snapshot: Offset | None = None
         self._highest_id = 0
@@ -79,6 +88,8 @@ class TransactionReads:
         """Like `read_row`, but return None if the read must wait."""
         if self._lock.locked() or self._followed_reads.has_changed:
             return None
+        if self._snapshot is None and self.is_optimistic:
+            self._begin_unconfirmed(table, key)
         if (single := self._single.get((table._name, table._on_lost))) is None:
             return self._cached_by_follower(table, key) if self._followed else None
         if key not in (values := single.values):
@@ -87,6 +98,43 @@ class TransactionReads:
                 return None
             values[key] = row.value
         return values
+
+    def _begin_unconfirmed(self, table: Table, key: bytes) -> None:
+        """Take the snapshot from a cached row, if no other client is likely to have changed it."""
+        log, name = self._log, table._name
+        cached = log.row_cache.cached(name, table._on_lost)
+        if (
+            cached is not None
+            and cached.uncontended_commits >= UNCONTENDED_COMMITS_MIN
+            and log.now() - cached.confirmed_at < UNCONFIRMED_S_MAX
+            and log.backend.has_write_marks
+            and not log.table_cache.is_followed(name)
+            and (row := cached.rows.get(key)) is not None
+        ):
+            self._snapshot, self.is_unconfirmed = Offset(row.until), True
+            self._single[name, table._on_lost] = _SingleRows(cached, {})
+            self._uncontended = cached
+
+    async def confirm(self, deadline: float) -> None:
+        """Advance an unconfirmed snapshot to a confirmed tail. Raises ChangedError."""
+        async with self._lock:
+            await self._confirm(deadline)
+
+    async def _confirm(self, deadline: float) -> None:
+        if not self.is_unconfirmed:
+            return
+        log, ((table, values),) = self._log, self._single.values()
+        highest_id = log.row_cache.highest_id
+        marks = await log.backend.write_marks(table.stream.name, values, deadline)
+        log.row_cache.apply_marks(TableSource(table.stream, table.on_lost), values, marks)
+        self._snapshot = await self.check_log(Offset(0), marks.tail, deadline)
+        self._highest_id, self.is_unconfirmed = highest_id, False
+
+    def on_committed(self) -> None:
+        """Record that the attempt has committed its writes."""
+        if self._uncontended is not None:
+            self._uncontended.uncontended_commits += 1
+            self._uncontended = None
 
     def _cached_by_follower(self, table: Table, key: bytes) -> Rows | None:
         for follower, sources in self._followed.items():
@@ -105,6 +153,7 @@ class TransactionReads:
         """Return a mapping that has a row's value, unless it is missing. Raises ChangedError."""
         is_followed, name = self._log.table_cache.is_followed, table._name
         async with self._lock:
+            await self._confirm(deadline)
             if not (name in self._followed_reads.keys or is_followed(name)):
                 try:
                     return await self._read_single(table, key, deadline)
@@ -125,6 +174,10 @@ class TransactionReads:
         if not (values or self._followed) and len(self._single) == 1:
             # Another task may have committed the row meanwhile.
             self._snapshot = cached.rows.newest_snapshot(key, self._snapshot)
+            if (known := cached.rows.get(key)) is not None and known.until >= self._snapshot:
+                self._uncontended = cached
+            else:
+                cached.uncontended_commits = 0
         is_bulk = max(len(values), len(cached.last_keys)) >= self.scans.rows_min
         factor = self.scans.factor if is_bulk else 0
         row = await log.row_cache.read(cached, key, self._snapshot, deadline, marks, factor)
@@ -136,6 +189,7 @@ class TransactionReads:
     async def read_table(self, table: Table, deadline: float) -> Rows:
         """Return all rows of a table. Raises ChangedError."""
         async with self._lock:
+            await self._confirm(deadline)
             return await self._read_followed(table, None, deadline)
 
     async def prepare(self, table: Table, keys: Collection[bytes], deadline: float) -> None:
@@ -244,6 +298,8 @@ class TransactionReads:
 
     def continue_after(self, earlier: TransactionReads, tail: Offset) -> None:
         """Use the unconfirmed tail of a lease as the snapshot (rule `retry-keeps-tail`)."""
+        if earlier.is_unconfirmed:
+            return
         # Only a confirmed tail shows that several tables of single rows exist at the same time.
         if earlier._snapshot is None or (earlier._single and len(earlier.table_names) > 1):
             return
@@ -256,6 +312,8 @@ class TransactionReads:
         """Stop tracking the reads. Any thread may call this."""
         # The append of a cancelled call continues, and must no longer advance its snapshot.
         self._followed_reads.has_changed = True
+        if (uncommitted := self._uncontended) is not None:
+            uncommitted.uncontended_commits = 0
         for follower in list(self._followed):
             follower.read_sets.pop(self._followed_reads, None)
         for table, values in list(self._single.values()):

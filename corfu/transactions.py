@@ -170,6 +170,10 @@ class Transaction:
         """See `TransactionReads.prepare`."""
         await self._read(self._reads.prepare(table, keys, self._deadline()))
 
+    async def _confirm(self) -> None:
+        """See `TransactionReads.confirm`."""
+        await self._read(self._reads.confirm(self._deadline()))
+
     def _savepoint(self) -> tuple[int, int]:
         return len(self._undo), len(self._appends)
 
@@ -202,6 +206,8 @@ class Transaction:
         log, backend, tables = self._log, self._log.backend, self._written_tables
         rows = [tables[name]._record(key, value) for (name, key), value in self._writes.items()]
         if not (records := (*rows, *self._appends)):
+            if self._reads.is_unconfirmed:
+                await self._confirm()
             await self._reads.confirm_tables(self._deadline())
             return
         self._has_ended = True
@@ -230,6 +236,7 @@ class Transaction:
             raise
         if dropped := [each.name for each in streams if backend.guarded.get(each.name) != each]:
             self._writes = {row: v for row, v in self._writes.items() if row[0] not in dropped}
+        self._reads.on_committed()
         log.table_cache.on_written(first.offset, self._writes)
         if self._lock is not None:
             self._lock.on_committed(condition)
@@ -343,6 +350,7 @@ async def run_transaction(
     deadline, next_pause_s = await caller.in_loop(begin())
     lock = TransactionLock(log.locks)
     tx, attempts = Transaction(log, deadline, None if is_nested() else lock), 0
+    tx._reads.is_optimistic = True
     try:
         while True:
             attempts, result = attempts + 1, None
@@ -350,6 +358,9 @@ async def run_transaction(
                 with tx._running():
                     result = await caller.call(function, tx, *args)
             except Exception:
+                if tx._failure is None and tx._reads.is_unconfirmed:
+                    with suppress(ChangedError):
+                        await caller.in_loop(tx._confirm())
                 if not isinstance(tx._failure, ChangedError):
                     raise
             with suppress(ChangedError):

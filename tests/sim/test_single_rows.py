@@ -1,12 +1,13 @@
 """Reads of single rows through the row cache, in a simulated cluster."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 from msgspec.structs import replace
 
 import corfu
-from corfu import row_cache
+from corfu import row_cache, transaction_reads
 from corfu.client.settings import ClientSettings
 from corfu.errors import TrimmedError, UnavailableError
 from corfu.formats import conditions
@@ -323,3 +324,47 @@ async def test_process_needs_few_lookups_for_new_keys_of_a_table_beyond_its_cach
     assert sum("raise row_cache_bytes" in each for each in warnings) == 1
     assert log.internals.row_cache.cached("t", "raise").rows.size_bytes <= 600_000
     assert dict(await table.items()) == {b"%d" % n: b"%d" % (1 + (n < 10)) for n in range(3000)}
+
+
+async def commit_without_conflicts(log):
+    """Update row 1 until a transaction needs no validation, and return its value."""
+    validations = calls_of(log.internals.backend, "write_marks")
+    for value in range(1, 30):
+        validations.clear()
+        await log.transact(increment, log.table("t"), "1")
+        if not validations:
+            return b"%d" % value
+    raise AssertionError("each transaction was validated twice")
+
+
+@pytest.mark.rule("commit-confirms-snapshot")
+@pytest.mark.parametrize("change", ["put", "drop", "none"])
+@pytest.mark.parametrize("ending", ["write", "return", "raise", "row", "items", "other table"])
+@cluster_test
+async def test_unconfirmed_snapshot_never_decides_a_result(scenario, monkeypatch, change, ending):
+    monkeypatch.setattr(transaction_reads, "UNCONFIRMED_S_MAX", 60)
+    log, other, seen = await scenario.log(), await scenario.log(), []
+    await fill(other)
+    table, cached = log.table("t"), await commit_without_conflicts(log)
+    if change == "drop":
+        await other.table("t").drop()
+    if change != "none":
+        await other.table("t").put("1", "new")
+    await other.table("t").put("499", "new")
+    await other.table("u").put("499", "new")
+
+    async def function(tx):
+        seen.append(await tx.get(table, "1"))
+        if ending == "write":
+            tx.put(log.table("u"), "copy", seen[-1])
+        elif ending == "items":
+            assert (b"499", b"new") in await tx.items(table)
+        elif ending in ("row", "other table"):
+            assert await tx.get(table if ending == "row" else log.table("u"), "499") == b"new"
+        elif ending == "raise":
+            raise KeyError
+
+    with pytest.raises(KeyError) if ending == "raise" else nullcontext():
+        await log.transact(function)
+    assert seen == ([cached] if change == "none" else [cached, b"new"])
+    assert await other.table("u").get("copy") == (seen[-1] if ending == "write" else None)
