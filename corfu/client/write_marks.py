@@ -9,6 +9,8 @@ from collections.abc import Collection
 from itertools import accumulate, islice
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from corfu.backend import RowMarks
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.guarded_directory import GuardedDirectory
@@ -26,7 +28,11 @@ from corfu.messages import (
     TableKeys,
     WriteMarksAre,
 )
+from corfu.runtime.event_loop import retrieve_error, wait_until_done
 from corfu.types import Address, Epoch, Offset
+
+_FEATURES_AFTER_S = 0.01
+"""A replica is asked for its features only if its first reply takes this long."""
 
 
 class _Call(NamedTuple):
@@ -127,9 +133,21 @@ class WriteMarkClient:
         endpoint = self._cluster.endpoint
         replica = self._cluster.layout.epoch, endpoint.resolve(to)
         if self._support[0] != replica:
-            reply = await endpoint.ask(to, GetFeatures(endpoint.new_request()), budget_s)
-            features = reply.features if isinstance(reply, FeaturesAre) else 0
-            self._support = replica, bool(features & FEATURE_WRITE_MARKS)
+            # A retry may begin before this task's cancellation, so it needs its own request id.
+            first = replace(message, request=endpoint.new_request())
+            asking = asyncio.ensure_future(endpoint.ask(to, first, budget_s))
+            asking.add_done_callback(retrieve_error)
+            try:
+                if await wait_until_done(asking, _FEATURES_AFTER_S):
+                    reply, self._support = asking.result(), (replica, True)
+                    return reply
+                reply = await endpoint.ask(to, GetFeatures(endpoint.new_request()), budget_s)
+                features = reply.features if isinstance(reply, FeaturesAre) else 0
+                self._support = replica, bool(features & FEATURE_WRITE_MARKS)
+                if self._support[1]:
+                    return await asking
+            finally:
+                asking.cancel()
         if not self._support[1]:
             # An old follower then names the leader, which may be new.
             message = GetTail(endpoint.new_request(), False)

@@ -105,6 +105,8 @@ async def test_inexact_marks_hide_no_change(scenario, monkeypatch, fault):
         monkeypatch.setattr(conditions, "HASH_MASK", 1)
     if fault == "old leader":
         monkeypatch.setattr(replica, "FEATURE_WRITE_MARKS", 0)
+        monkeypatch.setattr(replica, "is_within_limits", lambda _: False)
+        monkeypatch.setattr(replica.ReplicaCore, "reject", lambda *_: None)
     writer, log = await scenario.log(), await scenario.client(role=Role.READER)[0].open()
     keys = ["497", "498", "499", "n" * 40_000]
     await fill(writer)
