@@ -90,13 +90,20 @@ def test_entry_of_a_killed_client_is_shown_half_written_and_completed(site: Site
     with subprocess.Popen(
         appending, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=site.operator.environment
     ) as client:
-        assert client.stdin is not None
-        client.stdin.write(b"half\n")
-        client.stdin.flush()
         found: list[dict[str, Any] | None] = []
-        site.until(lambda: found.append(_hole(site)) or found[-1])
-        site.operator.signal("KILL", "client")
-    site.of(second).output("nft", "delete", "table", "inet", "cut")
+
+        def shows_hole():
+            # On a busy machine, the cluster may complete an entry before `corfu holes` has started.
+            client.stdin.write(b"half\n")
+            client.stdin.flush()
+            found.append(_hole(site))
+            return found[-1] and found[-1]["state"] == "half-written"
+
+        try:
+            site.until(shows_hole)
+            site.operator.signal("KILL", "client")
+        finally:
+            site.of(second).output("nft", "delete", "table", "inet", "cut")
     hole = found[-1]
     assert hole is not None
     assert (hole["state"], hole["waits_for"]) == ("half-written", second)
