@@ -236,7 +236,7 @@ def test_peer_that_is_named_and_missing_is_an_error(tmp_path: Path) -> None:
         (
             ("--with", "nats", "--work", "mixed"),
             "unknown --work value 'mixed': expected one of producer, serial, read, backlog, "
-            "everyday, group, latency",
+            "everyday, group, latency, serial-fsync, producer-fsync, parallel, parallel-latency",
         ),
         (
             ("--with", "nats", "--size", "1k"),
