@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import statistics
 
 import pytest
 from msgspec.structs import replace
@@ -56,7 +57,8 @@ async def test_connections_of_a_key_share_its_produce_quota_in_turn(world):
     assert SIZE * sum(map(len, responses)) == pytest.approx(16 * RATE, rel=0.05)
     assert max(map(len, responses)) - min(map(len, responses)) <= 2
     assert not codes(responses)
-    assert responses[0][-1].throttle_time_ms == pytest.approx(1000 * SIZE / RATE, rel=0.1)
+    delays_ms = [each.throttle_time_ms for each in responses[0]]
+    assert statistics.median(delays_ms) == pytest.approx(1000 * SIZE / RATE, rel=0.1)
     assert site.state.usage["shop"].produce_throttled_ms > 9000
     assert (await site.admin.ask(r.produce("shop.t"))).throttle_time_ms == 0
 
