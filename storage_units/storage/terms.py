@@ -52,6 +52,9 @@ def has_term(entry: bytes, terms: Sequence[int]) -> bool:
 
 def entry_terms(entry: bytes) -> set[int]:
     """Return the terms of an entry. Accepts malformed entries."""
+    # An entry without headers has no streams. Reading their length here saves three calls.
+    if len(entry) > ENTRY_HEAD_BYTES and entry[0] == FORMAT_VERSION and not any(entry[4:6]):
+        return set()
     streams, slots = streams_in(entry)[:2]
     if not slots:
         return set()
