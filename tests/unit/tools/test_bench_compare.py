@@ -231,6 +231,22 @@ async def test_warm_up_that_is_cut_short_is_not_called_stable(tmp_path, options,
     assert (len(warmup.rounds), warmup.is_stable) == (rounds, False)
 
 
+@pytest.mark.usefixtures("events")
+async def test_paced_rate_is_half_of_kafkas_top_rate_also_in_the_warm_up(tmp_path, monkeypatch):
+    top_rates, paced = {"kafka": iter([20, 40, 90, 60, 80])}, []
+
+    async def run_trial(_testbed, job, case):
+        if case.work == "parallel":
+            return trial(0, "", next(top_rates[job.peer]), case.work)
+        paced.append((job.peer, job.rate))
+        return trial(0, "", job.rate, case.work)
+
+    monkeypatch.setattr(comparison, "run_trial", run_trial)
+    results = await compare(tmp_path, ["corfu", "kafka"], ("parallel-latency",), warmup_rounds=2)
+    assert paced == [("kafka", 10), ("kafka", 20), *[("corfu", 40), ("kafka", 40)] * 2]
+    assert any(line.endswith(" B: at 40 records/s") for line in note_lines(results))
+
+
 async def test_kills_follow_all_other_rounds(tmp_path, events):
     await compare(tmp_path, ["kafka"], ("kill", "serial"), warmup_rounds=1)
     assert events[1:-1] == ["serial kafka"] * 3 + ["kill kafka"] * 2

@@ -122,10 +122,22 @@ def is_stable(rounds: Sequence[Sequence[Trial]]) -> bool:
 
 
 def _unpaced(case: Case) -> Case:
-    """Return `parallel` for `parallel-latency`, and any other case unchanged."""
-    if case.work != "parallel-latency":
-        return case
+    """Return the case that measures the top rate for a case of `parallel-latency`."""
     return replace(case, work="parallel", seconds=case.seconds / 2)
+
+
+def _warmup_cases(case: Case) -> list[Case]:
+    """Return what a warm-up round runs for a case."""
+    match case.work:
+        case "idle" | "kill":
+            return []
+        case "serial" | "serial-fsync":
+            seconds = max(case.seconds, min(_WARMUP_SERIAL_S, 5 * case.seconds))
+            return [replace(case, seconds=seconds)]
+        case "parallel-latency":
+            return [_unpaced(case), case]
+        case _:
+            return [case]
 
 
 @dataclass(slots=True)
@@ -163,26 +175,25 @@ class Comparison:
     async def _warm_up(self, side: Side) -> None:
         plan, started = self.plan, time.monotonic()
         warmup = self.results.warmups[side.name] = Warmup()
-        cases = [
-            replace(case, seconds=max(case.seconds, min(_WARMUP_SERIAL_S, 5 * case.seconds)))
-            if case.work == "serial"
-            else _unpaced(case)
-            for case in side.cases
-            if case.work not in ("idle", "kill")
-        ]
+        cases = [each for case in side.cases for each in _warmup_cases(case)]
         while cases and (
             not warmup.is_stable and warmup.seconds < plan.warmup_s_max
             if plan.warmup_rounds is None
             else len(warmup.rounds) < plan.warmup_rounds
         ):
             self.show_status(f"warm-up round {len(warmup.rounds) + 1}: {side.name}")
-            testbed = self._warm[side.name]
-            warmup.rounds.append([await self._measure(side, testbed, case, 0) for case in cases])
+            trials = []
+            for case in cases:
+                trials.append(await self._measure(side, self._warm[side.name], case, 0))
+                if case.work == "parallel":
+                    self._top_rates[case.size] = trials[-1].speed
+            warmup.rounds.append(trials)
             warmup.seconds = time.monotonic() - started
             warmup.is_stable = is_stable(warmup.rounds)
 
     async def _find_top_rates(self) -> None:
         """Measure the top rates for `parallel-latency` on Kafka, or else on the first side."""
+        self._top_rates.clear()
         for side in sorted(self.plan.sides, key=lambda side: side.contender != "kafka"):
             for case in side.cases:
                 is_needed = case.work == "parallel-latency" and case.size not in self._top_rates

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 from rich.table import Table
@@ -11,7 +11,7 @@ from rich.table import Table
 from corfu.tools.cli.common.tables import counted, plain_table
 
 from .comparison import ComparisonResults
-from .peers.base import Workload
+from .peers.base import FSYNC_WORKLOADS, Workload
 from .peers.registry import PEERS
 from .trials import RATE, Trial, value_text
 
@@ -102,6 +102,14 @@ def _ratio_text(ratio: Spread | None) -> str:
     return "" if ratio is None else f"{ratio.median:.2f} ({ratio.least:.2f} to {ratio.most:.2f})"
 
 
+def _workload_notes(trials: Sequence[Trial]) -> Iterator[str]:
+    for (work, size), trial in {(each.work, each.size): each for each in trials}.items():
+        if work in FSYNC_WORKLOADS:
+            yield f"{work}, {size:,} B: with --sync always, or flush.messages=1 in Kafka"
+        elif work == "parallel-latency":
+            yield f"{work}, {size:,} B: at {trial.records_per_s:,.0f} records/s"
+
+
 def note_lines(results: ComparisonResults) -> list[str]:
     """Return lines on each side's servers, warm-up and failure, and on the machine's load."""
     before, after = results.load
@@ -109,6 +117,7 @@ def note_lines(results: ComparisonResults) -> list[str]:
     return [
         "CPU: the client + the servers, or the client + the gateways + their cluster",
         *(f"{name}: {text}" for name, text in results.durability.items()),
+        *_workload_notes(results.trials),
         *(
             f"{name}: warmed up for {counted(len(each.rounds), 'round')} in {each.seconds:.0f} s; "
             + ("its figures were stable" if each.is_stable else "its figures may still improve")

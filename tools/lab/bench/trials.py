@@ -176,6 +176,9 @@ def _job(common: PeerJob, case: Case) -> PeerJob:
         return structs.replace(job, work=FSYNC_WORKLOADS[case.work], needs_fsync=True)
     if case.work in PARALLEL_WORKLOADS:
         size, inflight = max(job.size, STAMP_BYTES), job.inflight or _PARALLEL_INFLIGHT
+        if case.work == "parallel-latency" and job.warm_s:
+            # The first requests to hundreds of new replicas would otherwise determine the p99.
+            job = structs.replace(job, warm_s=max(job.warm_s, job.seconds / 2))
         return structs.replace(job, size=size, partitions=PARALLEL_PARTITIONS, inflight=inflight)
     if case.work in ("everyday", "group"):
         partitions = max(job.partitions, EVERYDAY_PARTITIONS)

@@ -35,6 +35,9 @@ _ADMIN_S = 30.0
 _DELETION_S = 0.3
 """Pause after deleting a topic, so that the removal of its files does not slow the next trial."""
 
+_DELETION_PAUSES_MAX = 30
+"""The pause is repeated up to this often while brokers that were started here have such files."""
+
 
 def java_for(libs: Path) -> tuple[str, ...]:
     """Return the java command with Kafka's class path. Raises CommandError."""
@@ -178,7 +181,10 @@ class KafkaServers(PeerServers):
             await self._administer(
                 lambda admin: admin.delete_topics([name], request_timeout=_ADMIN_S)[name].result()
             )
-            await asyncio.sleep(_DELETION_S)
+            for _ in range(_DELETION_PAUSES_MAX):
+                await asyncio.sleep(_DELETION_S)
+                if not any(self.folder.glob(f"kafka-*/{name}-*")):
+                    break
 
     async def _administer(self, call: Callable[[AdminClient], Result]) -> Result:
         """Run an admin call in a thread, because it blocks on the brokers."""
