@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 import corfu
-from corfu.archiver.manifest import MANIFEST, stored_file
+from corfu.archiver.manifest import MANIFEST, PartitionCutoff, stored_file
 from corfu.generations import generation_of
 from corfu.journal.format import spare_name
 from corfu.keys import Role
@@ -201,6 +201,27 @@ async def test_uncommitted_manifest_with_one_copy_is_not_adopted(world):
     assert progress_of((await recovery.plan()).directory).manifest == committed.file
     await archives[1].put(file.name, later.encode())
     assert progress_of((await recovery.plan()).directory).manifest == file
+
+
+@archive_test(**SHAPE | {"archivers": 2})
+async def test_manifest_that_only_deletes_is_adopted_once_its_commit_is_certain(world):
+    log, operator = await world.archive_on(), RecoveryOperator(world)
+    await log.append(b"archived")
+    await world.run_archive(log)
+    kill(*world.replicas, *world.archivers)
+    archives = list(map(operator.folder_of, world.archivers))
+    old = await find_archive(archives, world.cluster)
+    recovery = operator.replica_recovery(world.replicas[0], archives)
+    number = old.manifest.number + 1
+    for change in ({"files": ()}, {"partition_cutoffs": {(1, 0): PartitionCutoff(1)}}):
+        file, data = replace(old.manifest, number=number, **change).stored(world.cluster)
+        for archive in archives:
+            await archive.put(file.name, data)
+        assert progress_of((await recovery.plan()).directory).manifest == old.file
+        assert (await find_archive(archives, world.cluster)).file == old.file
+    assert (await find_archive(archives, world.cluster, committed=number)).manifest.number == number
+    await archives[0].delete(old.file.name)
+    assert progress_of((await recovery.plan()).directory).number == number
 
 
 @keyed_test()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from xxhash import xxh3_64_intdigest
@@ -66,12 +66,14 @@ async def find_archive(
     stores: Sequence[ArchiveStore],
     cluster: ClusterId,
     suffices: Callable[[Manifest], bool] = lambda _: False,
+    committed: int = 0,
 ) -> FoundArchive:
     """Return the archive in an object store, or in the folders of some archivers.
 
     The newest manifest may never have been committed. It is valid all the same, because it was
     made from the last committed one and from closed offsets. But it may lack its second copy (rule
     `stored-before-named`), so an older one is preferred if that has one, and `suffices`.
+    A manifest after number `committed` is also ignored if its commit may have been refused.
 
     Raises:
         RecoveryError: There are manifests, but none can be used.
@@ -91,6 +93,12 @@ async def find_archive(
                 problems.append(error)
     if problems and not found:
         raise RecoveryError(f"{problems[0]}: give the folders of all archivers, with --archive")
+    found = [
+        each
+        for each in found
+        if each.manifest.number <= committed
+        or not any(_may_be_refused(each, previous, listings) for previous in found)
+    ]
     empty = FoundArchive(stores, None, Manifest())
     copied = [
         each
@@ -100,6 +108,23 @@ async def find_archive(
     ]
     complete = [each for each in found if names >= each.names]
     return (copied or complete or found or [empty])[0]
+
+
+def _may_be_refused(
+    new: FoundArchive, previous: FoundArchive, listings: Sequence[Mapping[str, int]]
+) -> bool:
+    """Return True if `new` only rewrites `previous`, whose files no archiver has deleted since.
+
+    It may then remove records by a policy that changed before its commit (rule `commit-compares`).
+    Ignoring it loses nothing, because the worker repeats the step if the policies still allow it.
+    """
+    after, before = new.manifest, previous.manifest
+    holders = [each for each in listings if new.file is not None and new.file.name in each]
+    return (
+        (after.number, after.end) == (before.number + 1, before.end)
+        and (after.files, after.partition_cutoffs) != (before.files, before.partition_cutoffs)
+        and all(listing.keys() >= previous.names for listing in holders)
+    )
 
 
 def _verified(name: str, data: bytes, cluster: ClusterId) -> tuple[StoredFile, Manifest]:

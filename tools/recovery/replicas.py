@@ -171,14 +171,14 @@ class ReplicaRecovery:
         survivor = self.survivor
         is_on = survivor.directory.has_archive
         is_on |= any(unit.report.uses_archive for unit in view.members.values())
+        committed = progress_of(survivor.directory).number
 
         def suffices(manifest: Manifest) -> bool:
             end = max(manifest.end, mark_of(survivor.directory, LOG_START))
-            is_current = manifest.number >= progress_of(survivor.directory).number
-            return is_on and is_current and end >= view.trim_mark
+            return is_on and manifest.number >= committed and end >= view.trim_mark
 
         if self.archives:
-            archive = await find_archive(self.archives, survivor.state.cluster, suffices)
+            archive = await find_archive(self.archives, survivor.state.cluster, suffices, committed)
             if is_on or archive.file is not None:
                 return archive
         if is_on:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.store import ArchiveStore, BadFileError
 from corfu.messages import CHECKPOINTS_STREAM, StoredFile
-from corfu.sequencer.state.archive import ArchiveProgress, store_progress
+from corfu.sequencer.state.archive import ArchiveProgress, progress_of, store_progress
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.groups import highest_fence, restart_groups
 from corfu.sequencer.state.machine import LOST_RANGES_MAX, join_ranges
@@ -122,7 +122,8 @@ class Salvage:
         self, directory: Directory, stores: Sequence[ArchiveStore], hints: DirectoryHints
     ) -> FoundArchive | None:
         if stores:
-            return await find_archive(stores, self._cluster)
+            committed = progress_of(directory).number
+            return await find_archive(stores, self._cluster, committed=committed)
         if (start := self._units.offsets.start) and not hints.is_trimmed:
             raise unexplained_trim(start)
         if not directory.has_archive:
