@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from corfu import row_cache
+from corfu import row_cache, transaction_reads
 from corfu.archiver.manifest import KEY_INDEX
 from corfu.formats import record_keys
 from corfu.storage_units.storage.posting_file import POSTINGS_PREFIX
@@ -67,19 +67,23 @@ def with_index_settings(options: Options, rng: random.Random) -> Options:
         ),
         archiver=structs.replace(archiver, key_index_bytes=size(archiver.key_index_bytes)),
         client=structs.replace(client, row_cache_bytes=size(client.row_cache_bytes)),
+        uncontended_commits_min=rng.choice((0, 1, options.uncontended_commits_min)),
     )
 
 
 @contextmanager
 def index_constants(options: Options) -> Iterator[None]:
-    """Set the width of the key hashes and the size of a small table, for all processes of a run."""
+    """Set the width of the key hashes and the row cache's thresholds, for all processes."""
     before = record_keys.HASH_MASK, row_cache._SMALL_TABLE_BYTES
+    commits_before = transaction_reads.UNCONTENDED_COMMITS_MIN
+    transaction_reads.UNCONTENDED_COMMITS_MIN = options.uncontended_commits_min
     record_keys.HASH_MASK = 2**options.key_hash_bits - 1
     row_cache._SMALL_TABLE_BYTES = options.small_table_bytes
     try:
         yield
     finally:
         record_keys.HASH_MASK, row_cache._SMALL_TABLE_BYTES = before
+        transaction_reads.UNCONTENDED_COMMITS_MIN = commits_before
 
 
 def is_index_file(name: str) -> bool:

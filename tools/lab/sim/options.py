@@ -11,6 +11,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.workload.members import MemberOptions
 from corfu.tools.lab.workload.options import WorkloadOptions
+from corfu.transaction_reads import UNCONTENDED_COMMITS_MIN
 from corfu.types import SyncMode
 
 from .disk_worker import DiskLatency
@@ -282,6 +283,9 @@ class Options:
 
     small_table_bytes: int = 64 << 10
     """A client scans a table of up to this size once, after its first lookup of a row."""
+
+    uncontended_commits_min: int = UNCONTENDED_COMMITS_MIN
+    """After this many commits, only the commit validates a transaction's cached rows."""
 
     members: int = 0
     """Number of concurrent consumer group members, divided among one or two `groups`."""
