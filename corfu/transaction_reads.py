@@ -123,10 +123,9 @@ class TransactionReads:
     async def _confirm(self, deadline: float) -> None:
         if not self.is_unconfirmed:
             return
-        log, ((table, values),) = self._log, self._single.values()
-        highest_id = log.row_cache.highest_id
-        marks = await log.backend.write_marks(table.stream.name, values, deadline)
-        log.row_cache.apply_marks(TableSource(table.stream, table.on_lost), values, marks)
+        (rows,) = self._single.values()
+        highest_id = self._log.row_cache.highest_id
+        marks = await self._validate(rows, deadline)
         self._snapshot = await self.check_log(Offset(0), marks.tail, deadline)
         self._highest_id, self.is_unconfirmed = highest_id, False
 
@@ -256,13 +255,16 @@ class TransactionReads:
 
     async def _revalidate(self, until: Offset, deadline: float) -> None:
         """Make `until` the snapshot, if the rows are unchanged and their tables still exist."""
-        log = self._log
-        for table, values in self._single.values():
-            name, source = table.stream.name, TableSource(table.stream, table.on_lost)
-            marks = await log.backend.write_marks(name, values, deadline)
-            log.row_cache.apply_marks(source, values, marks)
+        for rows in self._single.values():
+            await self._validate(rows, deadline)
         await self.check_log(Offset(0), until, deadline)
         self._snapshot = until
+
+    async def _validate(self, rows: _SingleRows, deadline: float) -> RowMarks:
+        table, values = rows
+        marks = await self._log.backend.write_marks(table.stream.name, values, deadline)
+        self._log.row_cache.apply_marks(TableSource(table.stream, table.on_lost), values, marks)
+        return marks
 
     async def check_log(self, start: Offset, until: Offset, deadline: float) -> Offset:
         """See `CheckLog`. A follower has already checked everything below its offset."""

@@ -210,8 +210,15 @@ class Transaction:
                 await self._confirm()
             await self._reads.confirm_tables(self._deadline())
             return
-        self._has_ended = True
-        check_one_append(records, large=large or backend.allows_large)
+        try:
+            check_one_append(records, large=large or backend.allows_large)
+        except TooLargeError:
+            # The writes may be this large only because the function has read outdated rows.
+            if self._reads.is_unconfirmed:
+                await self._confirm()
+            raise
+        finally:
+            self._has_ended = True
         deadline = self._deadline()
         try:
             await self._open_streams(deadline)
