@@ -11,7 +11,6 @@ from typing import NamedTuple, Protocol
 from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.client.reads.cache import ValueCache
-from corfu.config import ROW_CACHE_BYTES
 from corfu.errors import UnwrittenError, UsageError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition
@@ -164,7 +163,7 @@ class Backend(abc.ABC):
     """Whether `append` accepts records that need a large append (`corfu.formats.large`)."""
     has_write_marks = False
     """Whether `write_marks` can validate cached rows."""
-    row_cache_bytes = ROW_CACHE_BYTES
+    row_cache_bytes: int | None = None
     """See `ClientSettings`."""
     is_read_only = False
     """Whether the log was opened with a reader's key."""

@@ -16,9 +16,6 @@ ENTRY_BYTES_MAX = 1 << 20
 BURST_BYTES_MAX = 64 << 10
 """A message up to this size is sent in one burst. Larger ones use an acknowledged transfer."""
 
-ROW_CACHE_BYTES = 128 << 20
-"""The default size of a log's cache of single rows."""
-
 PART_BYTES_MAX = BURST_BYTES_MAX - 256
 """The maximum payload of one part of a Read reply, so that the part fits in one burst.
 

@@ -21,6 +21,7 @@ from corfu.places import OnLost
 from corfu.row_versions import ROW_OVERHEAD_BYTES, EvictedKeys, RowVersion, RowVersions
 from corfu.runtime.event_loop import background_task, wait_until_done
 from corfu.runtime.loggers import LOG
+from corfu.runtime.memory import spare_memory_bytes
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.table_reader import (
@@ -35,6 +36,9 @@ from corfu.table_reader import (
 from corfu.types import Offset
 
 _T = TypeVar("_T")
+
+_DEFAULT_BYTES, _GROWTH_BYTES, _GROWTH_RETRY_S = 128 << 20, 16 << 20, 1.0
+"""The default size, the step in which it grows, and the pause after finding too little memory."""
 
 _SMALL_TABLE_BYTES = 64 << 10
 """A table whose records need less memory is read once as a whole, for stale reads in an outage."""
@@ -90,7 +94,10 @@ class RowCache:
         self._tables: dict[str, dict[OnLost, CachedTable]] = {}
         """Rows that were read despite a loss are kept apart (rule `whole-or-error`)."""
         self._written_until: dict[str, int] = {}
-        self._evicted = EvictedKeys(self._backend.row_cache_bytes // 16)
+        chosen_bytes = self._backend.row_cache_bytes
+        self._bytes_max = _DEFAULT_BYTES if chosen_bytes is None else chosen_bytes
+        self._may_grow, self._growth_failed_at = False, -math.inf
+        self._evicted = EvictedKeys(self._bytes_max // 16)
         self._counted: dict[CachedTable, int] = {}
         self._size_bytes = self._evicted_lookups = 0
         self._reads: dict[Hashable, asyncio.Future[Any]] = {}
@@ -182,6 +189,8 @@ class RowCache:
             TrimmedError, LostError: The row's last version may be missing from the log.
             TableDroppedError: The table was dropped.
         """
+        if scan_factor:
+            self._may_grow = self._backend.row_cache_bytes is None
         if not self._backend.has_write_marks:
             scan_factor = max(scan_factor, _SCAN_FACTOR_WITHOUT_MARKS)
         row = table.rows.get(key)
@@ -210,7 +219,7 @@ class RowCache:
             LOG.warning(
                 "the rows in use of table %s exceed the row cache, so they are read one at a time: "
                 "raise row_cache_bytes above %d to read them faster",
-                *(table.stream.name, self._backend.row_cache_bytes),
+                *(table.stream.name, self._bytes_max),
             )
 
     async def has_changed(
@@ -423,15 +432,25 @@ class RowCache:
 
         Without an index, each evicted row would cost a scan, so such tables do not count.
         """
-        counted, bytes_max = self._counted, self._backend.row_cache_bytes
+        counted = self._counted
         while table in counted:
             size = table.rows.size_bytes if table.has_index else 0
             self._size_bytes += size - counted[table]
             counted[table] = size
-            if self._size_bytes <= bytes_max:
+            if (excess := self._size_bytes - self._bytes_max) <= 0 or self._grow(excess):
                 return
             table = max(counted, key=counted.__getitem__)
-            table.rows.evict(counted[table] - (self._size_bytes - bytes_max) - bytes_max // 1024)
+            table.rows.evict(counted[table] - excess - self._bytes_max // 1024)
+
+    def _grow(self, excess_bytes: int) -> bool:
+        """Try to raise the default size, because lookups would slow a reader of many rows."""
+        if not self._may_grow or self._log.now() < self._growth_failed_at + _GROWTH_RETRY_S:
+            return False
+        if spare_memory_bytes() < _GROWTH_BYTES:
+            self._growth_failed_at = self._log.now()
+            return False
+        self._bytes_max += excess_bytes + _GROWTH_BYTES
+        return True
 
 
 def _start(work: Coroutine[object, object, None]) -> asyncio.Task[None]:

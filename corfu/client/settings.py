@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from corfu.config import ENTRY_BYTES_MAX, ROW_CACHE_BYTES
+from corfu.config import ENTRY_BYTES_MAX
 from corfu.formats.compression import Compression
 
 _PART_BYTES_MAX = 1_000_000
@@ -128,8 +128,12 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     cache_bytes: int = 16 << 20
     """Size of the in-memory cache of values that were read; 0 disables it."""
 
-    row_cache_bytes: int = ROW_CACHE_BYTES
-    """Size of the cache of the rows that `Table.get` and `Transaction.get` have read."""
+    row_cache_bytes: int | None = None
+    """Size of the cache of the rows that `Table.get` and `Transaction.get` have read.
+
+    By default it has 128 MiB. For `process` and other readers of many rows, it then grows while
+    half of the host's or container's memory is available.
+    """
 
     def __post_init__(self) -> None:
         if not 1024 <= self.entry_bytes_target <= ENTRY_BYTES_MAX:
@@ -149,7 +153,7 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("timeout_s, entries_in_flight_max and ahead_bytes must be above 0")
         if self.stream_reads_max < 1:
             raise ValueError(f"stream_reads_max must be 1 or more, not {self.stream_reads_max}")
-        if self.row_cache_bytes < 0:
+        if (self.row_cache_bytes or 0) < 0:
             raise ValueError(f"row_cache_bytes must be 0 or more, not {self.row_cache_bytes}")
         if self.cache_bytes < 0:
             raise ValueError(f"cache_bytes must be 0 or more, not {self.cache_bytes}")

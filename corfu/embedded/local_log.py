@@ -11,7 +11,6 @@ from corfu.client.appends.packing import AnyRecord, Call, Queue, Submitted, data
 from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.reads.cache import ValueCache
-from corfu.config import ROW_CACHE_BYTES
 from corfu.embedded.groups import LocalCoordinator, LocalGroupConnection
 from corfu.embedded.index import LocalIndex
 from corfu.embedded.names import LocalNames
@@ -593,7 +592,7 @@ class LocalLog(Log):
         codec: EntryCodec | None = None,
         new_lock: Callable[[], AbstractContextManager[object]] = nullcontext,
         lease_clock: Callable[[], float] | None = None,
-        row_cache_bytes: int = ROW_CACHE_BYTES,
+        row_cache_bytes: int | None = None,
     ) -> None:
         """Create a log on an opened store. Programs use `corfu.local` instead.
 

@@ -9,7 +9,6 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from corfu.config import ROW_CACHE_BYTES
 from corfu.embedded.folder import LOCK_NAME, open_store
 from corfu.embedded.local_log import LocalLog
 from corfu.embedded.store import LocalStore
@@ -49,7 +48,7 @@ class LocalLogOpener(LogOpener[LocalLog]):
         settings: JournalSettings,
         codec: EntryCodec,
         trace: Trace | None,
-        row_cache_bytes: int = ROW_CACHE_BYTES,
+        row_cache_bytes: int | None = None,
     ) -> None:
         self._path = path
         self._settings = settings
@@ -110,7 +109,7 @@ def local(
     compression: CodecName | Compression | None = None,
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
     tracing: Tracing = False,
-    row_cache_bytes: int = ROW_CACHE_BYTES,
+    row_cache_bytes: int | None = None,
 ) -> LocalLogOpener:
     """Open an embedded log in a folder, creating it if needed. Only one process can use it.
 
@@ -139,7 +138,7 @@ def local(
         raise UsageError(
             f"file_bytes must be a multiple of 4096, at least {_FILE_BYTES_MIN}, not {file_bytes!r}"
         )
-    if not isinstance(row_cache_bytes, int) or row_cache_bytes < 0:
+    if not isinstance(row_cache_bytes, int | None) or (row_cache_bytes or 0) < 0:
         raise UsageError(f"row_cache_bytes must be 0 or more, not {row_cache_bytes!r}")
     chosen = compression_of(Compression(), compression, dictionaries_of(dictionary))
     settings = JournalSettings(min(file_bytes, FILE_BYTES_MAX), _SPARES)

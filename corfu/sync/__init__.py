@@ -23,7 +23,7 @@ import corfu.embedded.opening
 from corfu.address_map import GivenAddressMap
 from corfu.addresses import GivenAddresses
 from corfu.client.settings import ClientSettings
-from corfu.config import ROW_CACHE_BYTES, LinkSettings
+from corfu.config import LinkSettings
 from corfu.formats.compression import CodecName, Compression
 from corfu.keys import AccessKey
 from corfu.opening import Dictionary, Tracing
@@ -76,7 +76,7 @@ def local(
     compression: CodecName | Compression | None = None,
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
     tracing: Tracing = False,
-    row_cache_bytes: int = ROW_CACHE_BYTES,
+    row_cache_bytes: int | None = None,
 ) -> SyncLog:
     """Open the embedded log in a folder. See `corfu.local`."""
     opening = corfu.embedded.opening.local(

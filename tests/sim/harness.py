@@ -40,3 +40,14 @@ def passing_run(seed, options):
     report = simulate(seed, options)
     assert report.problem is None, seed
     return report
+
+
+def before_next_call(owner, method, action):
+    """Await `action()` once, before the next call of an object's asynchronous method."""
+
+    async def delayed(*arguments):
+        delattr(owner, method)
+        await action()
+        return await getattr(owner, method)(*arguments)
+
+    setattr(owner, method, delayed)

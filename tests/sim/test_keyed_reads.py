@@ -21,6 +21,7 @@ from tests.keyed_reads import append_keys, check_keys, listed
 from tests.sim import pulsar_clients
 from tests.sim.archive import archive_test, lose_the_chain
 from tests.sim.filtered_reads import run
+from tests.sim.harness import before_next_call
 from tests.sim.inspection import values
 from tests.sim.kafka_transactions import started
 from tests.sim.kinesis import kinesis_test
@@ -56,18 +57,6 @@ async def first_call(world, call):
         record_requests(log, ROUND_TRIP_S)
         began = world.loop.now
         return await call(log), int((world.loop.now - began) / ROUND_TRIP_S)
-
-
-def before_search(log, action):
-    """Run `action` once, after `last` has its tail and before it reads."""
-    backend = log.internals.backend
-
-    async def read_last(*arguments):
-        del backend.read_last
-        await action()
-        return await backend.read_last(*arguments)
-
-    backend.read_last = read_last
 
 
 @pytest.mark.parametrize(("chains", "codec"), [(1, None), (2, "zstd")])
@@ -243,7 +232,7 @@ async def test_last_finds_a_record_that_replaces_its_result_during_the_call(scen
         else:
             await (log if deletion == "log trim" else stream).trim(position.offset)
 
-    before_search(reader, replace_record)
+    before_next_call(reader.internals.backend, "read_last", replace_record)
     assert (await reader.stream("s").last(key="k", timeout=200)).data == b"new"
 
 

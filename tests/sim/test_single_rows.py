@@ -24,6 +24,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import policies
 from corfu.storage_units import unit
 from tests.sim.archive import archive_test
+from tests.sim.harness import before_next_call
 
 pytestmark = pytest.mark.more
 
@@ -50,17 +51,6 @@ def calls_of(owner, method):
 
     setattr(owner, method, counted)
     return calls
-
-
-def before_next_lookup(log, action):
-    scanner = log.internals.scanner
-
-    async def late(*arguments):
-        del scanner.last_record
-        await action()
-        return await scanner.last_record(*arguments)
-
-    scanner.last_record = late
 
 
 async def hold_token(log, name, key):
@@ -217,7 +207,7 @@ async def test_row_that_is_replaced_and_compacted_during_its_lookup_is_found(sce
         await fill(other, value="1")
         await scenario.run_archive(other)
 
-    before_next_lookup(log, replace_rows)
+    before_next_call(log.internals.scanner, "last_record", replace_rows)
     assert await log.table("t").get("1", timeout=120) == b"1"
 
 
@@ -328,6 +318,26 @@ async def test_process_needs_few_lookups_for_new_keys_of_a_table_beyond_its_cach
     assert dict(await table.items()) == {b"%d" % n: b"%d" % (1 + (n < 10)) for n in range(3000)}
 
 
+@pytest.mark.parametrize("spare_bytes", [0, 1 << 30])
+@cluster_test
+async def test_default_cache_grows_only_for_process_and_within_spare_memory(
+    scenario, monkeypatch, spare_bytes
+):
+    monkeypatch.setattr(row_cache, "_DEFAULT_BYTES", 3000)
+    monkeypatch.setattr(row_cache, "spare_memory_bytes", lambda: spare_bytes)
+    log, keys = await scenario.log(), [str(n) for n in range(40)]
+    inputs, table = log.stream("inputs"), log.table("t")
+    await fill(log)
+    await asyncio.gather(*map(table.get, keys))
+    rows = log.internals.row_cache.cached("t", "raise").rows
+    assert rows.size_bytes <= 3000
+    await inputs.append_many([inputs.record(b"", key=key) for key in keys])
+    async with log.group("g", streams=["inputs"], idle_timeout=2) as member:
+        await member.process(lambda tx, record: increment(tx, table, record.key))
+    assert (rows.size_bytes > 3000) == bool(spare_bytes)
+    assert set(await asyncio.gather(*map(table.get, keys))) == {b"1"}
+
+
 async def commit_without_conflicts(log):
     """Update row 1 until a transaction needs no validation, and return its value."""
     validations = calls_of(log.internals.backend, "write_marks")
@@ -370,3 +380,19 @@ async def test_unconfirmed_snapshot_never_decides_a_result(scenario, monkeypatch
         await log.transact(function)
     assert seen == ([cached] if change == "none" else [cached, b"new"])
     assert await other.table("u").get("copy") == (seen[-1] if ending == "write" else None)
+
+
+@cluster_test
+async def test_unconfirmed_snapshot_does_not_cause_a_size_error(scenario, monkeypatch):
+    monkeypatch.setattr(transaction_reads, "UNCONFIRMED_S_MAX", 60)
+    log, other = await scenario.log(), await scenario.log()
+    table, cached = log.table("t"), await commit_without_conflicts(log)
+    await other.table("t").put("1", "new")
+
+    async def function(tx):
+        size = 600_000 if await tx.get(table, "1") == cached else 1
+        for key in "ab":
+            tx.put(table, key, b"x" * size)
+
+    await log.transact(function)
+    assert await table.get("a") == b"x"

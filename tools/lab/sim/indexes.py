@@ -66,7 +66,7 @@ def with_index_settings(options: Options, rng: random.Random) -> Options:
             index_cache_bytes_max=size(unit.index_cache_bytes_max),
         ),
         archiver=structs.replace(archiver, key_index_bytes=size(archiver.key_index_bytes)),
-        client=structs.replace(client, row_cache_bytes=size(client.row_cache_bytes)),
+        client=structs.replace(client, row_cache_bytes=size(1 << 30)),
         uncontended_commits_min=rng.choice((0, 1, options.uncontended_commits_min)),
     )
 
