@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache, cached_property, lru_cache
 from itertools import islice
 
@@ -24,6 +25,7 @@ from corfu.formats.archived_entry import (
     encode_joined,
     joined_head,
 )
+from corfu.formats.batch_search import find_expanded_time
 from corfu.formats.compression import Compression, EntryCodec, MissingCodec
 from corfu.formats.entry import (
     CODEC_LZ4,
@@ -56,6 +58,7 @@ from corfu.formats.value import Value
 from corfu.gateway.kafka.state.partitions import native_slices, time_ms_of
 from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM
+from corfu.steps import finish
 from corfu.stream_records import batches_in, expand_counted
 from corfu.types import StreamId
 
@@ -237,6 +240,14 @@ class RecordGroup:
             for n in self.indexes
         ]
 
+    def find_time(self, start: int, time_ms: int) -> tuple[int, int]:
+        """Return a record's number and timestamp; see `corfu.formats.batch_search.find_time`."""
+        _, _, _, _, times, _ = self.entry.columns
+        if times is None:
+            return start, self.entry.value.timestamp_us // 1000
+        found = enumerate([time_ms_of(times[n]) for n in self.indexes[start:]], start)
+        return max(found, key=lambda each: min(each[1], time_ms))
+
     def kafka_batch(self) -> bytes:
         """Return the batch for Kafka's consumers, with an arbitrary base offset."""
         assert self.span is not None
@@ -271,10 +282,15 @@ class BatchGroup(RecordGroup):
 
     @cached_property
     def _decoded(self) -> tuple[batches.Fields, int | None]:
+        with self._expanded() as expanded:
+            return batches.fields_of(expanded), expanded.stamp_ms
+
+    @contextmanager
+    def _expanded(self) -> Iterator[batches.ExpandedBatch]:
+        """Provide the decompressed batch, and turn decoding errors into UnreadableError."""
         value = self.entry.value
         try:
-            expanded = expand_counted(value, value.records[self.number], len(self.indexes))
-            return batches.fields_of(expanded), expanded.stamp_ms
+            yield expand_counted(value, value.records[self.number], len(self.indexes))
         except (WireError, ConflictError, MissingCodecError) as error:
             raise UnreadableError(
                 f"offset {value.offset} has an unreadable batch: {error}"
@@ -294,6 +310,11 @@ class BatchGroup(RecordGroup):
     def kafka_records(self) -> list[batches.Row]:
         """See `RecordGroup`."""
         return list(zip(*self._decoded[0], strict=True))
+
+    def find_time(self, start: int, time_ms: int) -> tuple[int, int]:
+        """See `RecordGroup`."""
+        with self._expanded() as expanded:
+            return finish(find_expanded_time(expanded, start, time_ms))
 
     def _whole_batch(self) -> bytes:
         return self.entry.value.records[self.number]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 
 from corfu.formats.archive_results import FoundOffset, PartitionPage
 from corfu.formats.archived_entry import KafkaSpan, Row
+from corfu.formats.batch_search import TIME_MAX
 from corfu.formats.batches import at_offset
 from corfu.formats.compression import EntryCodec
 from corfu.gateway.kafka.state.topics import stream_of
@@ -131,11 +133,11 @@ class PartitionReader:
         files = [file for file in self._files if self._newest_ms(file) > found.time]
         async with aclosing(self._kept_spans(files, may_improve)) as spans:
             async for row, span in spans:
-                for offset, time_ms in self._times(row, span, query.start):
-                    if time_ms > found.time:
-                        found = FoundOffset(offset, time_ms)
-                        if query.time_ms is not None:
-                            return found
+                best = self._search(row, span, query.start, query.time_ms)
+                if best is not None and best.time > found.time:
+                    found = best
+                    if query.time_ms is not None:
+                        break
         return found
 
     async def _newest_of_best_block(self, start: int) -> FoundOffset:
@@ -148,15 +150,22 @@ class PartitionReader:
         spans = self._kept_spans(files, lambda each: each.end > start and each.newest_ms >= bound)
         async with aclosing(spans):
             async for row, span in spans:
-                if times := self._times(row, span, start):
-                    return FoundOffset(*max(times, key=lambda each: each[1]))
+                if (best := self._search(row, span, start, None)) is not None:
+                    return best
         return FoundOffset(None)
 
-    def _times(self, row: Row, span: KafkaSpan, start: int) -> list[tuple[int, int]]:
-        """Return the Kafka offset and timestamp of a span's records from `start` on."""
+    def _search(
+        self, row: Row, span: KafkaSpan, start: int, time_ms: int | None
+    ) -> FoundOffset | None:
+        """Like `seek`, within a span. Returns None if the span has no such record."""
         group = OpenEntry(row, self._codec).group_of(span)
-        pairs = zip(group.deltas, group.kafka_records(), strict=True)
-        return [(span.offset + d, record[3]) for d, record in pairs if span.offset + d >= start]
+        deltas = group.deltas
+        if (first := bisect_left(deltas, start - span.offset)) == len(deltas):
+            return None
+        number, found_ms = group.find_time(first, TIME_MAX if time_ms is None else time_ms)
+        if time_ms is not None and found_ms < time_ms:
+            return None
+        return FoundOffset(span.offset + deltas[number], found_ms)
 
     def _kept_spans(
         self, files: Sequence[DataFile], is_wanted: Wanted

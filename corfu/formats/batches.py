@@ -85,8 +85,7 @@ _ITEM_US = 3
 
 _HEADERS_PER_STEP = 256
 
-_DECODED_BYTES_MAX = 1 << 20
-"""Records up to this size are turned into objects in one step, if the fast path is built."""
+_MALFORMED = "a batch whose records are malformed, or not as many as it says"
 
 
 class Codec(enum.IntEnum):
@@ -243,16 +242,19 @@ def check_batch_steps(
 
 
 def _check_record_sizes(expanded: ExpandedBatch, bytes_max: int) -> Steps[None]:
-    at = expanded.at
-    for _ in range(expanded.records):
-        yield 1
-        length, at = _read_varint(expanded.data, at)
-        if length > bytes_max:
-            raise BadBatchError(
-                f"a record of {length:,} bytes exceeds max.decompressed.message.bytes "
-                f"({bytes_max:,})"
-            )
-        at += length
+    longest, at = 0, expanded.at
+    if (module := native()) is not None:
+        yield expanded.records // 256
+        longest = module.longest_record(*expanded[:3])
+    else:
+        for _ in range(expanded.records):
+            yield 1
+            length, at = _read_varint(expanded.data, at)
+            longest, at = max(longest, length), at + length
+    if longest > bytes_max:
+        raise BadBatchError(
+            f"a record of {longest:,} bytes exceeds max.decompressed.message.bytes ({bytes_max:,})"
+        )
 
 
 def expand_batch(batch: bytes) -> ExpandedBatch:
@@ -262,33 +264,17 @@ def expand_batch(batch: bytes) -> ExpandedBatch:
         BadBatchError: The batch is malformed, or expands beyond the limit.
         ImportError: The codec's library is not installed.
     """
-    return finish(_expand(batch, _head_of(batch)))
+    return finish(expand_steps(batch))
+
+
+def expand_steps(batch: bytes) -> Steps[ExpandedBatch]:
+    """Like `expand_batch`, but in steps."""
+    return _expand(batch, _head_of(batch))
 
 
 def open_batch(batch: bytes) -> list[BatchRecord]:
     """Decode the records of a batch. Raises the same errors as `expand_batch`."""
     return list(map(BatchRecord, *fields_of(expand_batch(batch))))
-
-
-def visit_records(batch: bytes, visit: Callable[[int, bytes | None, int], object]) -> Steps[None]:
-    """Call `visit` with the index, key and timestamp of each record, in steps.
-
-    Raises the same errors as `expand_batch`.
-    """
-    expanded = yield from _expand(batch, _head_of(batch))
-    if native() is not None and len(expanded.data) <= _DECODED_BYTES_MAX:
-        yield len(expanded.data) // 64
-        keys, _, _, times = fields_of(expanded)
-        for index, (key, time_ms) in enumerate(zip(keys, times, strict=True)):
-            yield 1
-            visit(index, key, time_ms)
-        return
-    index, stamp_ms = 0, expanded.stamp_ms
-    for record in _decode_steps(*expanded[:4]):
-        yield _cost_us(record)
-        if record is not None:
-            visit(index, record.key, record.time_ms if stamp_ms is None else stamp_ms)
-            index += 1
 
 
 def fields_of(expanded: ExpandedBatch) -> Fields:
@@ -324,7 +310,7 @@ def make_sparse_batch(records: Sequence[Row], deltas: Sequence[int], offsets: in
 
     `deltas` has each record's offset relative to the batch. Only Kafka clients can decode it.
     """
-    raw, newest_ms = encode_records(records, deltas)
+    raw, newest_ms = _call_native(encode_records, records, deltas)
     after_crc = _AFTER_CRC.pack(0, offsets - 1, records[0][3], newest_ms, -1, -1, -1, len(records))
     return _with_crc(0, after_crc, raw)
 
@@ -466,7 +452,15 @@ def _call_native(function: Callable[[*Args], T], *args: *Args) -> T:
     found: T | None = getattr(native(), function.__name__, function)(*args)
     if found is None:
         # The Python fallback would give a more precise error, but could take seconds to find it.
-        raise BadBatchError("a batch whose records are malformed, or not as many as it says")
+        raise BadBatchError(_MALFORMED)
+    return found
+
+
+def _run_native(search: Callable[..., T | None], batch: ExpandedBatch, *args: object) -> Steps[T]:
+    """Run one of the fast path's searches over a batch's records, as one step."""
+    yield batch.records // 64 + len(batch.data) // _COPIED_BYTES_PER_US
+    if (found := search(*batch[:4], *args)) is None:
+        raise BadBatchError(_MALFORMED)
     return found
 
 

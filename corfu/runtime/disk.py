@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from corfu.fastpath import native
 from corfu.runtime.portability import sync_data, sync_file
 from corfu.runtime.threads import new_reentrant_lock
 
@@ -81,6 +82,9 @@ class FileDisk:
         file = self._open.get(name)
         if file is None or not hasattr(os, "RWF_NOWAIT"):
             return None
+        if (module := native()) is not None:
+            data: bytes | None = module.read_cached(file.descriptor, position, length)
+            return data
         # Unlike a bytearray, this buffer becomes a bytes object without a copy.
         buffer = io.BytesIO(bytes(length))
         try:

@@ -326,8 +326,6 @@ class ChainReader:
         end = self._add_entries(reply, found)
         for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))[:1]):
             found.values.setdefault(offset, Value(offset, State.TRIMMED))
-        if reply.entries and reply.entries[-1].state is State.EMPTY:
-            found.written_ahead = reply.entries[-1].offset
         return end
 
     def decode_intact(self, reply: Entries) -> tuple[dict[Offset, Value], int] | None:
@@ -338,32 +336,41 @@ class ChainReader:
         # A stop entry is not decoded, because it has no valid format.
         decoded: tuple[dict[Offset, Value], int] | None
         if decoded := native.decode_values(reply.entries, start, reply.end):
-            cluster.saw(reply.entries[-1].offset)
+            cluster.saw(max(decoded[0]))
         return decoded
 
     def _add_entries(self, reply: Entries, found: ReadResult) -> Offset:
         end, native = reply.end, self._native
-        if (mark := stop_mark(reply)) is not None:
-            self._cluster.archived_until = max(self._cluster.archived_until, mark)
-            raise EvictedError
-        decoded = native and native.decode_values(reply.entries, reply.offset, end)
+        # This case accesses no item of `reply.entries`, for which the fast path would copy them.
+        decoded = (
+            native and reply.entries and native.decode_values(reply.entries, reply.offset, end)
+        )
         if decoded and found.size + decoded[1] <= _UNCOMPRESSED_BYTES_MAX:
             found.values.update(decoded[0])
             found.size += decoded[1]
-        else:
-            for entry in reply.entries:
-                if reply.offset <= entry.offset < end:
-                    _add_entry(found, entry, self._value_of)
-                    self._cluster.has_seen_loss |= entry.state is State.LOST
-                    if found.size > _UNCOMPRESSED_BYTES_MAX:
-                        end = Offset(entry.offset + 1)
-        if reply.entries:
-            # Any offset that is not EMPTY has been granted. Entries are listed in order.
-            last = reply.entries[-1].offset
-            if last in found.values:
-                self._cluster.saw(last)
+            self._cluster.saw(max(decoded[0]))
+        elif reply.entries:
+            end = self._add_each_entry(reply, found)
         if reply.trim_mark > self._cluster.trim_mark:
             self._cluster.trim_mark = reply.trim_mark
+        return end
+
+    def _add_each_entry(self, reply: Entries, found: ReadResult) -> Offset:
+        if (mark := stop_mark(reply)) is not None:
+            self._cluster.archived_until = max(self._cluster.archived_until, mark)
+            raise EvictedError
+        end, last = reply.end, reply.entries[-1]
+        for entry in reply.entries:
+            if reply.offset <= entry.offset < end:
+                _add_entry(found, entry, self._value_of)
+                self._cluster.has_seen_loss |= entry.state is State.LOST
+                if found.size > _UNCOMPRESSED_BYTES_MAX:
+                    end = Offset(entry.offset + 1)
+        # Any offset that is not EMPTY has been granted. Entries are listed in order.
+        if last.offset in found.values:
+            self._cluster.saw(last.offset)
+        if last.state is State.EMPTY:
+            found.written_ahead = last.offset
         return end
 
     async def settle(

@@ -45,6 +45,11 @@ pub fn decode_records(
     rest.is_empty().then_some(())
 }
 
+/// Returns the length of the longest encoded record, or None if the lengths are malformed.
+pub fn longest_record(mut rest: &[u8], count: u32) -> Option<usize> {
+    (0..count).try_fold(0, |longest, _| Some(take_bytes(&mut rest)??.len().max(longest)))
+}
+
 #[inline(always)]
 fn take_number(rest: &mut &[u8], bits: u32) -> Option<i64> {
     let (mut found, mut shift) = (0_u64, 0);

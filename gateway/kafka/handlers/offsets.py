@@ -6,10 +6,11 @@ Every response reflects all appends and trims that completed before the request 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from corfu.errors import UnavailableError
-from corfu.formats.batches import BadBatchError, visit_records
+from corfu.formats.batch_search import TIME_MAX, find_time
+from corfu.formats.batches import BadBatchError
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
@@ -201,13 +202,6 @@ class OffsetHandler:
         time_ms: int,
         budget: WorkBudget,
     ) -> _TimestampAndOffset | None:
-        found: _TimestampAndOffset | None = None
-
-        def visit(record_ms: int, offset: int) -> None:
-            nonlocal found
-            if found is None and record_ms >= time_ms:
-                found = record_ms, offset
-
         for extent in extents:
             if extent.end <= start or extent.newest_ms < time_ms:
                 continue
@@ -215,8 +209,8 @@ class OffsetHandler:
                 children = await self._cache.read_page(led, extent)
                 found = await self._first_at_or_after(led, children, start, time_ms, budget)
             else:
-                await self._visit_times(led, extent, start, visit, budget)
-            if found:
+                found = await self._search_batch(led, extent, start, time_ms, budget)
+            if found and found[0] >= time_ms:
                 return found
         return None
 
@@ -225,41 +219,29 @@ class OffsetHandler:
     ) -> int:
         # An extent's timestamp is only an upper bound: its newest record may be deleted or lost.
         newest_ms = NO_TIME
-
-        def visit(record_ms: int, _offset: int) -> None:
-            nonlocal newest_ms
-            newest_ms = max(newest_ms, record_ms)
-
         for extent in sorted(extents, key=lambda each: -each.newest_ms):
             if extent.end <= start or extent.newest_ms <= newest_ms:
                 continue
             if isinstance(extent, IndexPage):
                 children = await self._cache.read_page(led, extent)
-                visit(await self._newest_ms(led, children, start, budget), extent.offset)
-            else:
-                await self._visit_times(led, extent, start, visit, budget)
+                newest_ms = max(newest_ms, await self._newest_ms(led, children, start, budget))
+            elif found := await self._search_batch(led, extent, start, TIME_MAX, budget):
+                newest_ms = max(newest_ms, found[0])
         return newest_ms
 
-    async def _visit_times(
-        self,
-        led: LedPartition,
-        extent: LeafExtent,
-        start: int,
-        visit: Callable[[int, int], None],
-        budget: WorkBudget,
-    ) -> None:
-        """Call `visit` with the timestamp and offset of an extent's records from `start` on."""
-
-        def visit_record(index: int, _key: bytes | None, time_ms: int) -> None:
-            if extent.offset + index >= start:
-                visit(time_ms, extent.offset + index)
-
+    async def _search_batch(
+        self, led: LedPartition, extent: LeafExtent, start: int, time_ms: int, budget: WorkBudget
+    ) -> _TimestampAndOffset | None:
+        """Apply `find_time` to an extent's records from `start` on; None if they are lost."""
         await budget.spend(_PARTITION_US)
-        if (batch := await self._cache.read_batch(led, extent)) is not None:
-            try:
-                await budget.run_limited(visit_records(batch, visit_record))
-            except BadBatchError as error:
-                raise self._cache.storage_error(led, error) from error
+        if (batch := await self._cache.read_batch(led, extent)) is None:
+            return None
+        try:
+            search = find_time(batch, max(0, start - extent.offset), time_ms)
+            index, found_ms = await budget.run_limited(search)
+        except BadBatchError as error:
+            raise self._cache.storage_error(led, error) from error
+        return found_ms, extent.offset + index
 
     async def _delete(
         self, name: str, requested: DeleteRecordsRequest.Partition

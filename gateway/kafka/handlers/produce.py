@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import UnavailableError
+from corfu.formats.batch_search import find_invalid_records
 from corfu.formats.batches import (
     BATCH_BYTES_MAX,
     EXPANDED_BYTES_MAX,
@@ -31,7 +32,6 @@ from corfu.formats.batches import (
     Codec,
     check_batch_steps,
     stamped,
-    visit_records,
 )
 from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS, BatchLabel
 from corfu.gateway.core.access import Principal
@@ -547,31 +547,15 @@ def _validate_batch(
     if not limits.uses_append_time and (
         checked.oldest_ms < oldest_ms or checked.newest_ms > newest_ms
     ):
-        bad = yield from _find_records(
-            batch, lambda _, ms: ms != NO_TIME and not oldest_ms <= ms <= newest_ms
-        )
+        bad = yield from find_invalid_records(batch, _RECORD_ERRORS_MAX, (oldest_ms, newest_ms))
         if bad:
             text = f"timestamp outside [{oldest_ms}, {newest_ms}]: see message.timestamp.*.max.ms"
             raise _BadRecordsError(Code.INVALID_TIMESTAMP, text, bad)
     if checked.keyless and limits.needs_keys:
-        bad = yield from _find_records(batch, lambda key, _: key is None)
+        bad = yield from find_invalid_records(batch, _RECORD_ERRORS_MAX, needs_keys=True)
         text = "Compacted topic cannot accept message without key"
         raise _BadRecordsError(Code.INVALID_RECORD, text, bad)
     return checked
-
-
-def _find_records(
-    batch: bytes | memoryview, is_bad: Callable[[bytes | None, int], bool]
-) -> Steps[list[int]]:
-    """Return the indexes of the first records whose key and timestamp satisfy `is_bad`."""
-    found: list[int] = []
-
-    def visit(index: int, key: bytes | None, time_ms: int) -> None:
-        if len(found) < _RECORD_ERRORS_MAX and is_bad(key, time_ms):
-            found.append(index)
-
-    yield from visit_records(bytes(batch), visit)
-    return found
 
 
 def _label_of(led: LedPartition, checked: BatchInfo, size: int, version: int) -> BatchLabel:

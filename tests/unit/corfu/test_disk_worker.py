@@ -193,6 +193,7 @@ def test_only_a_read_that_is_wholly_cached_bypasses_the_thread(
 
     loop, disk, threads, found = Loop(), FileDisk(tmp_path), [], []
     read = disk.read
+    monkeypatch.setattr("corfu.runtime.disk.native", lambda: None)
     monkeypatch.setattr(os, "RWF_NOWAIT", 8, raising=False)
     monkeypatch.setattr(os, "preadv", preadv, raising=False)
     monkeypatch.setattr(disk, "read", lambda *at: threads.append(at) or read(*at))
@@ -204,3 +205,14 @@ def test_only_a_read_that_is_wholly_cached_bypasses_the_thread(
     worker.close()
     disk.close()
     assert (found, len(threads)) == ([b"bcde"], thread_reads)
+
+
+def test_cached_read_on_the_fast_path_equals_the_fallback(tmp_path, monkeypatch):
+    disk = FileDisk(tmp_path)
+    disk.write("file", 0, b"abcdef")
+    disk.write("file", 1 << 32, b"ghi")
+    ranges = [(1, 4), (2, 1), (1 << 32, 3), (1 << 32, 4), (1 << 33, 1)]
+    found = [disk.read_cached("file", *each) for each in ranges]
+    monkeypatch.setattr("corfu.runtime.disk.native", lambda: None)
+    assert found == [disk.read_cached("file", *each) for each in ranges]
+    disk.close()

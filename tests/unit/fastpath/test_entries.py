@@ -140,3 +140,24 @@ def test_record_view_has_the_bytes_of_the_record(fast_path):
     assert [records.view(index) for index in range(3)] == [b"a", b"", b"bc"]
     with pytest.raises(IndexError):
         records.view(3)
+
+
+@pytest.mark.parametrize(("size", "is_copied"), [(30_000, True), (60_000, False)])
+def test_received_entry_is_verified_and_outlives_later_datagrams(fast_path, size, is_copied):
+    endpoint = fast_path.Endpoint(
+        CLUSTER, datagram_bytes_max=1200, reassembly_bytes_max=1 << 20, reassembly_s_max=1.0
+    )
+
+    def receive(record, flipped=0):
+        data, found = encode_entry([record], 5), []
+        listed = Entry(0, State.DATA, bytes(16), xxh3_64_intdigest(data) ^ flipped, data)
+        reply = Entries(RequestId(b"client-incarnati", 7), 1, 0, 1, 0, (listed,))
+        endpoint.receive(codec.encode_whole(codec.encode(reply), CLUSTER), UNIT)
+        endpoint.process(0.0, lambda message, *_: found.append(message) or True)
+        return fast_path.decode_values(found[0].entries, 0, 1)
+
+    records = [bytes([number]) * size for number in range(3)]
+    views = [receive(record)[0][0].records.view(0) for record in records]
+    assert receive(bytes(size), flipped=1) is None
+    assert views == records
+    assert all(view.readonly and isinstance(view.obj, bytes) == is_copied for view in views)

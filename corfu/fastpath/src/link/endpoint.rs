@@ -53,9 +53,9 @@ pub struct Unhandled {
 
 impl Unhandled {
     /// Returns the header and body if this is one complete message.
-    pub fn message(&self) -> Option<(Head, &[u8])> {
+    pub fn message(&self) -> Option<(Head, Bytes)> {
         let start = |head: Head| if head.fragments > 1 { 0 } else { frame::HEADER_BYTES };
-        self.head.map(|head| (head, &self.data[start(head)..]))
+        self.head.map(|head| (head, self.data.slice(start(head)..)))
     }
 
     /// Returns the frames. A reassembled body is encoded as a single frame.

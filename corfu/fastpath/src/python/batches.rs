@@ -4,7 +4,7 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString, PyTuple};
 
-use crate::batches::{Record, decode_records, encode_record};
+use crate::batches::{self, Record, decode_records, encode_record};
 
 type Bytes<'py> = Option<Bound<'py, PyBytes>>;
 type Row<'py> = (Bytes<'py>, Bytes<'py>, Vec<(Bound<'py, PyString>, Bytes<'py>)>, i64);
@@ -46,10 +46,17 @@ pub fn record_fields<'py>(
 }
 
 #[pyfunction]
-pub fn encode_records(records: &Bound<'_, PyAny>) -> PyResult<(Vec<u8>, i64)> {
+pub fn longest_record(data: &[u8], at: usize, count: u32) -> Option<usize> {
+    batches::longest_record(data.get(at..)?, count)
+}
+
+#[pyfunction]
+#[pyo3(signature = (records, deltas = Vec::new()))]
+pub fn encode_records(records: &Bound<'_, PyAny>, deltas: Vec<i64>) -> PyResult<(Vec<u8>, i64)> {
     let (mut own, mut out) = (Vec::new(), Vec::new());
     let (mut first_ms, mut newest_ms) = (None, i64::MIN);
-    for (number, row) in (0..).zip(records.try_iter()?) {
+    for (index, row) in records.try_iter()?.enumerate() {
+        let number = deltas.get(index).copied().unwrap_or(index as i64);
         let (key, data, pairs, time_ms): Row<'_> = row?.extract()?;
         let headers = pairs.iter().map(|each| Ok((each.0.to_str()?.as_bytes(), slice(&each.1))));
         let headers = &headers.collect::<PyResult<Vec<_>>>()?;

@@ -143,12 +143,12 @@ impl Endpoint {
         socket: Option<&Bound<'_, Socket>>,
     ) -> PyResult<Option<bool>> {
         let py = slf.py();
-        let (mut touched, mut reply) = (false, None::<entries::Entries<'_>>);
+        let (mut touched, mut reply) = (false, None::<entries::Entries>);
         let (mut parts, mut expects_more) = (0, false);
         let deliver = |item: Bound<'_, PyAny>, sender| {
             fallback.call1((item, address::to_python(py, sender)?, now))?.is_truthy()
         };
-        let deliver_reply = |reply: Option<entries::Entries<'_>>| match reply {
+        let deliver_reply = |reply: Option<entries::Entries>| match reply {
             Some(reply) => {
                 let sender = reply.sender;
                 deliver(reply.into_message(py)?, sender)
@@ -360,15 +360,12 @@ impl Endpoint {
 
     /// Decodes an `Entries` message, which is large and frequent. Returns None for anything else,
     /// which Python decodes.
-    fn decoded<'py>(
-        slf: &Bound<'py, Self>,
-        unhandled: &Unhandled,
-    ) -> PyResult<Option<entries::Entries<'py>>> {
+    fn decoded(slf: &Bound<'_, Self>, unhandled: &Unhandled) -> PyResult<Option<entries::Entries>> {
         let Some((head, body)) = unhandled.message().filter(|(head, _)| head.kind == ENTRIES)
         else {
             return Ok(None);
         };
-        let message = entries::decode(slf.py(), head, body, unhandled.sender)?;
+        let message = entries::decode(slf.py(), head, &body, unhandled.sender)?;
         if message.is_some() {
             let counters = &mut slf.borrow_mut().endpoint.counters;
             counters.frames += 1;

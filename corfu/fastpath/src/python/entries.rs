@@ -1,11 +1,15 @@
-//! Decodes `Entries` messages, the replies to reads, into the same objects as `corfu/codec.py`.
+//! Decodes `Entries` messages, the replies to reads, into objects that equal those of
+//! `corfu/codec.py`.
 
 use std::net::SocketAddr;
 
+use bytes::Bytes;
+use pyo3::basic::CompareOp;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyBytes, PyTuple, PyType};
+use pyo3::types::{PyBytes, PyIterator, PyTuple, PyType};
 
+use super::entry_bytes::EntryBytes;
 use super::tuples::named;
 use crate::link::data_messages::OFFSET_MAX;
 use crate::link::frame::{Fields, Head};
@@ -16,17 +20,88 @@ static ENTRIES: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static STATES: PyOnceLock<Vec<Py<PyAny>>> = PyOnceLock::new();
 
+/// Returns the members of `corfu.types.State`, by value.
+pub fn states(py: Python<'_>) -> PyResult<&'static Vec<Py<PyAny>>> {
+    STATES.get_or_try_init(py, || {
+        let members = py.import("corfu.types")?.getattr("State")?.try_iter()?;
+        members.map(|state| Ok(state?.unbind())).collect()
+    })
+}
+
+/// The fields of `corfu.messages.Entry`.
+pub struct Entry {
+    pub offset: u64,
+    pub state: u8,
+    pub entry_id: [u8; 16],
+    pub digest: u64,
+    pub entry: EntryBytes,
+}
+
+/// The entries of a reply, as a sequence that behaves like a tuple of `corfu.messages.Entry`.
+///
+/// Accessing an item creates that tuple, and copies the entries. `decode_values` does neither.
+#[pyclass(frozen, sequence)]
+pub struct EntryList {
+    pub entries: Vec<Entry>,
+    tuple: PyOnceLock<Py<PyTuple>>,
+}
+
+impl EntryList {
+    fn tuple<'py>(&self, py: Python<'py>) -> PyResult<&Bound<'py, PyAny>> {
+        let tuple = self.tuple.get_or_try_init(py, || {
+            let (class, states) = (ENTRY.import(py, "corfu.messages", "Entry")?, states(py)?);
+            let items = self.entries.iter().map(|each| {
+                let (state, id) = (&states[each.state as usize], PyBytes::new(py, &each.entry_id));
+                named(class, (each.offset, state, id, each.digest, each.entry.to_object(py)))
+            });
+            PyTuple::new(py, items.collect::<PyResult<Vec<_>>>()?).map(Bound::unbind)
+        })?;
+        Ok(tuple.bind(py))
+    }
+}
+
+#[pymethods]
+impl EntryList {
+    fn __len__(&self) -> usize {
+        self.entries.len()
+    }
+
+    fn __getitem__<'py>(&self, index: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        self.tuple(index.py())?.get_item(index)
+    }
+
+    fn __iter__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyIterator>> {
+        self.tuple(py)?.try_iter()
+    }
+
+    fn __richcmp__<'py>(
+        &self,
+        other: &Bound<'py, PyAny>,
+        compared: CompareOp,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        self.tuple(other.py())?.rich_compare(other, compared)
+    }
+
+    fn __hash__(&self, py: Python<'_>) -> PyResult<isize> {
+        self.tuple(py)?.hash()
+    }
+
+    fn __repr__(&self, py: Python<'_>) -> PyResult<String> {
+        Ok(self.tuple(py)?.repr()?.to_string())
+    }
+}
+
 /// One part of a reply, or several consecutive parts.
-pub struct Entries<'py> {
+pub struct Entries {
     /// The sender's address.
     pub sender: SocketAddr,
     head: Head,
     end: u64,
     trim_mark: u64,
-    entries: Vec<Bound<'py, PyAny>>,
+    entries: Vec<Entry>,
 }
 
-impl<'py> Entries<'py> {
+impl Entries {
     /// Appends `next` if it continues this range of the same reply, and otherwise returns it.
     ///
     /// Python then handles all parts that arrived together in one step. A part with an empty range
@@ -43,20 +118,21 @@ impl<'py> Entries<'py> {
     }
 
     /// Returns the Python message.
-    pub fn into_message(self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let (head, entries) = (self.head, PyTuple::new(py, self.entries)?);
+    pub fn into_message(self, py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
+        let head = self.head;
+        let entries = EntryList { entries: self.entries, tuple: PyOnceLock::new() };
         let fields = (head.request, head.epoch, head.offset, self.end, self.trim_mark, entries);
         ENTRIES.import(py, "corfu.messages", "Entries")?.call1(fields)
     }
 }
 
 /// Returns the decoded message, or None if it is malformed.
-pub fn decode<'py>(
-    py: Python<'py>,
+pub fn decode(
+    py: Python<'_>,
     head: Head,
-    body: &[u8],
+    body: &Bytes,
     sender: SocketAddr,
-) -> PyResult<Option<Entries<'py>>> {
+) -> PyResult<Option<Entries>> {
     let Some((front, rest)) = body.split_at_checked(HEAD_BYTES) else { return Ok(None) };
     let mut front = Fields(front);
     let (end, trim_mark, count) = (front.u64(), front.u64(), front.u32() as usize);
@@ -64,26 +140,22 @@ pub fn decode<'py>(
     if head.offset.max(end).max(trim_mark) > OFFSET_MAX {
         return Ok(None);
     }
-    let states = STATES.get_or_try_init(py, || {
-        let members = py.import("corfu.types")?.getattr("State")?.try_iter()?;
-        members.map(|state| Ok(state?.unbind())).collect::<PyResult<_>>()
-    })?;
-    let class = ENTRY.import(py, "corfu.messages", "Entry")?;
+    let state_count = states(py)?.len();
     let mut entries = Vec::with_capacity(count);
     for row in rows.chunks_exact(ROW_BYTES) {
         let mut row = Fields(row);
         let (offset, state, entry_id) = (row.u64(), row.u8(), row.array::<16>());
         let (digest, length) = (row.u64(), row.u32() as usize);
-        let known = states.get(state as usize);
-        let (Some(known), Some((entry, after))) = (known, data.split_at_checked(length)) else {
+        let Some((entry, after)) = data.split_at_checked(length) else {
             return Ok(None);
         };
-        if offset > OFFSET_MAX || length > 0 && u64::from(state) > DATA {
+        let is_known = usize::from(state) < state_count;
+        if !is_known || offset > OFFSET_MAX || length > 0 && u64::from(state) > DATA {
             return Ok(None);
         }
         data = after;
-        let (id, entry) = (PyBytes::new(py, &entry_id), PyBytes::new(py, entry));
-        entries.push(named(class, (offset, known, id, digest, entry))?);
+        let entry = EntryBytes::new(py, body, entry);
+        entries.push(Entry { offset, state, entry_id, digest, entry });
     }
     if !data.is_empty() {
         return Ok(None);

@@ -2,6 +2,7 @@
 
 mod address;
 mod batch_iterator;
+mod batch_search;
 mod batches;
 mod cipher;
 mod client;
@@ -12,11 +13,13 @@ mod disk_thread;
 mod early_notices;
 mod endpoint;
 mod entries;
+mod entry_bytes;
 mod grants;
 mod index;
 mod json;
 mod labels;
 mod objects;
+mod page_cache;
 mod panics;
 mod parked;
 mod postings;
@@ -102,6 +105,10 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(batches::survey_records, module)?)?;
     module.add_function(wrap_pyfunction!(batches::record_fields, module)?)?;
     module.add_function(wrap_pyfunction!(batches::encode_records, module)?)?;
+    module.add_function(wrap_pyfunction!(batches::longest_record, module)?)?;
+    module.add_function(wrap_pyfunction!(batch_search::find_time, module)?)?;
+    module.add_function(wrap_pyfunction!(batch_search::find_invalid_records, module)?)?;
+    module.add_function(wrap_pyfunction!(page_cache::read_cached, module)?)?;
     module.add("Submitted", submitted::Submitted::class(module.py())?)?;
     module.add_class::<disk_thread::DiskThread>()?;
     module.add_class::<disk_thread::CommitCallback>()?;

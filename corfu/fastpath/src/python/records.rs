@@ -9,9 +9,10 @@ use pyo3::basic::CompareOp;
 use pyo3::exceptions::PyIndexError;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyBytes, PyDict, PyMemoryView, PySlice, PyTuple, PyType};
+use pyo3::types::{PyBytes, PyDict, PySlice, PyTuple, PyType};
 
 use self::pool::RecordPool;
+use super::entry_bytes::EntryBytes;
 use super::objects::Objects;
 use crate::entry;
 
@@ -23,7 +24,7 @@ pub fn decode_entry<'py>(data: &Bound<'py, PyBytes>) -> PyResult<Bound<'py, PyAn
     let py = data.py();
     match entry::records(data.as_bytes()) {
         Some((timestamp_us, places)) => {
-            let records = Records::new(data.clone().unbind(), places);
+            let records = Records::new(EntryBytes::Object(data.clone().unbind()), places);
             BODY.import(py, "corfu.formats.entry", "EntryBody")?.call1((timestamp_us, records))
         }
         // The Python version raises the specific error.
@@ -34,14 +35,14 @@ pub fn decode_entry<'py>(data: &Bound<'py, PyBytes>) -> PyResult<Bound<'py, PyAn
 /// The records of an entry, as a sequence that behaves like a tuple of bytes.
 #[pyclass(frozen, sequence)]
 pub struct Records {
-    entry: Py<PyBytes>,
+    entry: EntryBytes,
     /// The start of each record, and the end of the last.
     places: Vec<u32>,
 }
 
 impl Records {
     /// Wraps a valid entry, given the result of `entry::records`.
-    pub fn new(entry: Py<PyBytes>, places: Vec<u32>) -> Self {
+    pub fn new(entry: EntryBytes, places: Vec<u32>) -> Self {
         Self { entry, places }
     }
 
@@ -90,7 +91,7 @@ impl Records {
             return Err(PyIndexError::new_err("record index out of range"));
         };
         let range = PySlice::new(py, start as isize, end as isize, 1);
-        PyMemoryView::from(self.entry.bind(py))?.get_item(range)
+        self.entry.view(py)?.get_item(range)
     }
 
     fn __iter__(slf: Bound<'_, Self>) -> RecordIter {
