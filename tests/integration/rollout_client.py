@@ -1,6 +1,6 @@
 """Programs that run beside a rolling restart, until their stdin is closed.
 
-`append` and `fill` also run with release 3368f5f5.
+`append`, `pipeline` and `fill` also run with release 3368f5f5.
 """
 
 import asyncio
@@ -38,6 +38,42 @@ async def append():
     assert written
     assert [each for each in read if each[1].startswith(b"rollout")] == written
     say(f"{len(written)} appends, of which the slowest took {slowest_s:.2f} s")
+
+
+async def pipeline():
+    """Pass records through `process` and a queue. Each must be counted once, and become a job."""
+    sent, done = [], set()
+    async with corfu.connect(CLUSTER, timeout=60, compression="zstd") as log:
+        inputs, outputs, counts = log.stream("inputs"), log.stream("outputs"), log.table("counts")
+        await asyncio.gather(inputs.create(), outputs.create(), counts.create())
+
+        async def count(tx, record):
+            tx.put(counts, "all", str(int(await tx.get(counts, "all", b"0")) + 1))
+            tx.append(outputs, record.data, key=record.key)
+
+        async def work(queue):
+            async for job in queue:
+                done.add(job.data)
+                job.ack()
+
+        async with (
+            log.group("counter", streams=["inputs"]) as member,
+            log.queue("worker", streams=["outputs"]) as queue,
+            asyncio.TaskGroup() as tasks,
+        ):
+            tasks.create_task(member.process(count))
+            tasks.create_task(work(queue))
+            say("appending")
+            while not is_stopped() or done != set(sent):
+                if not is_stopped():
+                    sent.append(b"%d" % len(sent))
+                    await inputs.append(sent[-1], key="k")
+                await asyncio.sleep(0.05)
+            member.stop()
+            queue.stop()
+        assert [each.data async for each in outputs.scan()] == sent
+        assert int(await counts.get("all")) == len(sent)
+    say(f"{len(sent)} records were processed")
 
 
 async def fill(megabytes):

@@ -1,0 +1,129 @@
+"""A released cluster with all features is upgraded as docs/upgrades.md says, while its clients run.
+
+The native clients, the mirror and the backup keep the old version throughout.
+"""
+
+import asyncio
+import contextlib
+import signal
+import sys
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from corfu.tools.cli.local.local_cluster import free_base_port, open_cluster
+from corfu.tools.lab.nemesis.services import GatewayLoad, add_servers
+from tests.integration.deployments import ROLLOUT_CLIENT, appending
+from tests.integration.releases import RELEASED, RELEASES, SETTINGS, old_environment
+from tests.integration.running import (
+    background,
+    command,
+    dev,
+    eventually,
+    healthy_status,
+    output_of,
+    program_output,
+    remove_journals,
+    require_no_traceback,
+    shape_options,
+    succeeded,
+)
+from tests.integration.store_release import SERVERS_MAX, SOURCE
+from tests.integration.test_released_features import FEATURES, STEP_S_MAX
+
+pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(1800)]
+
+SHAPE = "--keys --sequencers 3 --chains 1 --replicas 3 --journal-mb 4"
+PROTOCOLS = "kafka", "kinesis", "pulsar"
+ORDER = "sequencer", "storage", "archiver", "gateway", "kinesis", "pulsar"
+
+
+@contextlib.asynccontextmanager
+async def old_cluster(folder, old):
+    """Run all kinds of server with the old version. Yield the cluster and its new programs."""
+    with dev(folder, *shape_options(free_base_port(6), *SHAPE.split()), "--archive", env=old):
+        pass
+    with contextlib.closing(open_cluster(folder, lambda known: known, SETTINGS[1::2])) as cluster:
+        add_servers(cluster, PROTOCOLS, archive=True)
+        new = sorted(cluster.programs(), key=lambda each: ORDER.index(each.role))
+        prefix = "env", f"PYTHONPATH={old['PYTHONPATH']}", "PYTHONSAFEPATH=1"
+        programs = [replace(each, argv=(*prefix, *each.argv)) for each in cluster.programs()]
+        cluster.programs = lambda: programs
+        try:
+            await cluster.start()
+            yield cluster, new
+        finally:
+            await cluster.stop()
+
+
+@contextlib.contextmanager
+def native_load(cluster, other, folder, old):
+    """Run old clients during a block, and check their results. `other` is the mirror's target."""
+    old = old | {"CORFU_CLUSTER": cluster.cluster, "CORFU_KEY": str(cluster.key)}
+    client, log = (sys.executable, ROLLOUT_CLIENT), folder / "clients.log"
+    lines = (
+        "verify --seconds 3600 --processes 1 --rate 30 --transactions 1",
+        f"backup {folder / 'backup'} --follow",
+        f"mirror run west --from {cluster.cluster} --from-key {cluster.key} --streams outputs "
+        f"--cluster {other.cluster} --key {other.key_file('admin')}",
+    )
+    with contextlib.ExitStack() as stack:
+        with appending(client, "pipeline", env=old):
+            verify, *services = (
+                stack.enter_context(background(command(*each.split()), log, env=old))
+                for each in lines
+            )
+            yield
+            verify.send_signal(signal.SIGINT)
+            assert verify.wait(STEP_S_MAX) == 130, log.read_text()
+        outputs = output_of(cluster, "read", "--stream", "outputs")
+        copied = partial(other.with_key, "admin", "read --stream west.outputs")
+        eventually(copied, lambda done: succeeded(done) == outputs)
+        assert [each.poll() for each in services] == [None, None], log.read_text()
+
+
+async def upgrade(cluster, program):
+    process, is_unit = cluster.process(program.role, program.id), program.role == "storage"
+    if is_unit:
+        output_of(cluster, "maintenance", "start", program.id)
+    assert await process.terminate() == 0
+    process.program = program
+    await cluster.restart(process)
+    if is_unit:
+        output_of(cluster, "maintenance", "end", program.id)
+    healthy_status(cluster, STEP_S_MAX)
+
+
+async def require_progress(gateways):
+    for client in gateways.clients:
+        await asyncio.wait_for(gateways.progressed(client), STEP_S_MAX)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_clients_keep_working_during_an_upgrade(release, tmp_path, monkeypatch):
+    old = old_environment(release, tmp_path / "old")
+    argv = sys.executable, RELEASED / f"{release}_program.py"
+    step = partial(program_output, None, *argv, cwd=tmp_path, env=old, seconds=STEP_S_MAX)
+    options = shape_options(free_base_port(SERVERS_MAX), *SOURCE.split())
+    async with contextlib.AsyncExitStack() as stack:
+        other = stack.enter_context(dev(tmp_path / "source", *options, env=old))
+        cluster, programs = await stack.enter_async_context(old_cluster(tmp_path / "cluster", old))
+        monkeypatch.setenv("CORFU_KEY", str(cluster.key))
+        step("write")
+        gateways = GatewayLoad(cluster, PROTOCOLS)
+        stack.push_async_callback(gateways.kill)
+        await gateways.start()
+        with native_load(cluster, other, tmp_path, old):
+            for program in programs:
+                await require_progress(gateways)
+                await upgrade(cluster, program)
+            output_of(cluster, "gateway", "upgrade")
+            await require_progress(gateways)
+            assert await gateways.finish() == []
+        step("check", *FEATURES)
+        step("resume", *FEATURES)
+        output_of(None, "backup", "verify", tmp_path / "backup")
+        assert not cluster.deaths()
+    remove_journals(tmp_path)
+    require_no_traceback(cluster.folder)
