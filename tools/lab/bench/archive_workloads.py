@@ -1,4 +1,4 @@
-"""The workloads of `corfu bench archive`. docs/reference/benchmarks.md describes them."""
+"""The workloads of `corfu bench archive`, whose help describes them."""
 
 from __future__ import annotations
 
