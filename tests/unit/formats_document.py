@@ -116,6 +116,13 @@ def hex_of(name: str) -> bytes:
     return parts_of(name)[""]
 
 
+def field_text(name: str, kind: str) -> str:
+    """Return the document's notation for a field. It omits `int`, and a name that is the type's."""
+    if kind == "int":
+        return name
+    return kind if kind.removesuffix("Id") == name.capitalize() else f"{name} {kind}"
+
+
 def rows_of(heading: str) -> list[list[str]]:
     """Return the cells of the first table below a heading, without its header row."""
     section = re.split(rf"^#+ {re.escape(heading)}$", DOCUMENT, maxsplit=1, flags=re.MULTILINE)[1]

@@ -42,7 +42,7 @@ from corfu.sequencer.paxos import storage
 from corfu.sequencer.state import directory
 from corfu.sequencer.state import model as state
 from corfu.storage_units.storage.posting_file import POSTINGS_PREFIX
-from tests.unit.formats_document import DATA_MESSAGES, DOCUMENT, rows_of
+from tests.unit.formats_document import DATA_MESSAGES, DOCUMENT, field_text, rows_of
 
 U64 = struct.Struct("<Q")
 LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
@@ -109,18 +109,15 @@ def _fields(kind: Any) -> list[tuple[str, Any]]:
 
 
 def _shape(members: list[tuple[str, Any]]) -> str:
-    return ", ".join(f"{name} {_text(kind)}" for name, kind in members) or "none"
+    return ", ".join(field_text(name, _text(kind)) for name, kind in members) or "none"
 
 
-def message_rows() -> list[list[str]]:
-    rows = []
-    for number, message in KINDS.items():
-        if message not in DATA_MESSAGES:
-            inner = [m for m in _fields(message) if m[0] not in ("request", "epoch", "offset")]
-            named = [m[0] for m in _fields(message) if m[0] in ("epoch", "offset")]
-            form = "packed" if codec.shape_of(message).packed else "CBOR"
-            rows.append([str(number), message.__name__, form, ", ".join(named), _shape(inner)])
-    return rows
+def message_rows(*, packed: bool) -> list[list[str]]:
+    return [
+        [str(number), message.__name__, _shape([m for m in _fields(message) if m[0] != "request"])]
+        for number, message in KINDS.items()
+        if message not in DATA_MESSAGES and bool(codec.shape_of(message).packed) == packed
+    ]
 
 
 def command_rows() -> list[list[str]]:
@@ -157,7 +154,8 @@ def value_rows() -> list[list[str]]:
 
 
 def test_shapes_of_control_messages_are_those_of_the_code() -> None:
-    assert rows_of("Control messages") == message_rows()
+    assert rows_of("Packed messages") == message_rows(packed=True)
+    assert rows_of("CBOR messages") == message_rows(packed=False)
 
 
 def test_shapes_of_commands_are_those_of_the_code() -> None:

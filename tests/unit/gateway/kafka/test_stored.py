@@ -6,6 +6,7 @@ from msgspec import inspect
 
 from corfu.gateway.kafka.state.commands import COMMAND_TYPES
 from corfu.gateway.kafka.state.model import GatewayState
+from tests.unit.formats_document import field_text
 
 TEXT = (Path(__file__).parents[4] / "docs" / "reference" / "formats.md").read_text()
 
@@ -35,7 +36,8 @@ def named(kind, values):
 
 
 def fields(kind, values):
-    return ", ".join(f"{each.name} {named(each.type, values)}" for each in kind.fields) or "none"
+    texts = (field_text(each.name, named(each.type, values)) for each in kind.fields)
+    return ", ".join(texts) or "none"
 
 
 def tables():
