@@ -342,6 +342,7 @@ class ChainReader:
     def _add_entries(self, reply: Entries, found: ReadResult) -> Offset:
         end, native = reply.end, self._native
         # This case accesses no item of `reply.entries`, for which the fast path would copy them.
+        # It never applies to a stop entry, which has no valid format.
         decoded = (
             native and reply.entries and native.decode_values(reply.entries, reply.offset, end)
         )

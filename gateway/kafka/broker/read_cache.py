@@ -229,6 +229,8 @@ class ReadCache:
 
     def start(self, led: LedPartition) -> int:
         """Return a partition's start offset, or a lower bound if that would need a read."""
+        if not self._broker.trim_mark:
+            return led.partition.start
         if self._broker.has_evicted:
             return max(led.partition.start, self.archived.known_start(led.key))
         return self._find_start(led)[0]
