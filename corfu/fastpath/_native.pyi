@@ -7,10 +7,10 @@ interface as that fallback.
 import asyncio
 from array import array
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import Protocol, final
+from typing import Generic, Protocol, TypeVar, final
 
 from corfu.codec import Encoded
-from corfu.formats.batches import Fields, Row
+from corfu.formats.batches import BatchInfo, Fields, Row
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import EntryBody
 from corfu.formats.filters import Filter
@@ -26,6 +26,8 @@ from corfu.stats import IntervalFields
 from corfu.streams import StreamRecord
 from corfu.types import Address, ClusterId, Offset, Position, Range, Record, RequestId, StreamId
 
+_Header = TypeVar("_Header")
+_Request = TypeVar("_Request")
 _Future = asyncio.Future[Position]
 _Labelled = tuple[str, bytes | None, bytes | None, Headers, int | None]
 _Call = tuple[list[bytes | _Labelled], float, _Future, float]
@@ -720,3 +722,14 @@ class TokenRequester:
     def expire(self, budget_ns: int) -> int: ...
     def cancel(self, sequence: int) -> bool: ...
     def take_latencies_ns(self) -> list[int]: ...
+
+@final
+class ProduceCodec(Generic[_Header, _Request]):
+    def __new__(
+        cls, header: type[_Header], request: type[_Request]
+    ) -> ProduceCodec[_Header, _Request]: ...
+    def read_request(self, frame: memoryview) -> tuple[_Header, _Request, int] | None: ...
+    def check_batch(self, batch: bytes) -> BatchInfo | None: ...
+    def write_response(
+        self, version: int, correlation_id: int, response: object
+    ) -> bytes | None: ...

@@ -358,6 +358,11 @@ def at_offset(batch: bytes | memoryview, offset: int) -> tuple[bytes, memoryview
     ]
 
 
+def is_compressed(batch: bytes | memoryview) -> bool:
+    """Return True if a batch, whose header must be complete, names a codec."""
+    return bool(batch[_THROUGH_CRC.size + 1] & _CODEC)
+
+
 def is_transactional(batch: bytes | memoryview) -> bool:
     """Return True if a valid batch belongs to a transaction."""
     return bool(batch[_THROUGH_CRC.size + 1] & _TRANSACTIONAL)

@@ -105,6 +105,9 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
         self.offered = {kind.api_key: kind for kind in offered}
         self.handle = handle
         self.accepted = 0
+        self.produce_codec = (
+            wire.produce_codec() if ProduceRequest in self.offered.values() else None
+        )
 
 
 class _DecodingRequest(Struct):
@@ -370,6 +373,12 @@ class ClientConnection(asyncio.BufferedProtocol):
         if not self._in_flight:
             self._budget.refill()
         try:
+            codec = None if self.session.sends_bare_sasl else self._manager.produce_codec
+            if codec is not None and (decoded := codec.read_request(frame)) is not None:
+                header, produce, items = decoded
+                if self._budget.try_spend(_REQUEST_US + items):
+                    self._handle(header, produce, reserved)
+                    return
             header = _BARE_SASL if self.session.sends_bare_sasl else wire.read_header(frame)
             request = self._budget.start(self._read(header, frame))
             if isinstance(request, asyncio.Task):
@@ -464,12 +473,26 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _encoded(self, in_flight: _InFlightRequest) -> list[Buffer] | None:
         """Return a completed request's encoded response, or None while it is being encoded."""
         if in_flight.encoding is None:
+            if (frame := self._encode_on_fast_path(in_flight)) is not None:
+                return [frame]
             written = self._budget.start(self._encode_response(in_flight))
             if not isinstance(written, asyncio.Task):
                 return written
             in_flight.encoding = written
             written.add_done_callback(self.advance)
         return in_flight.encoding.result() if in_flight.encoding.done() else None
+
+    def _encode_on_fast_path(self, in_flight: _InFlightRequest) -> bytes | None:
+        """Return the encoded response to a successful Produce that no quota applies to, or None."""
+        request, header, codec = in_flight.request, in_flight.header, self._manager.produce_codec
+        if codec is None or type(request) is not ProduceRequest or not request.acks:
+            return None
+        principal = self.session.principal
+        if in_flight.response.exception() or (principal is not None and principal.is_metered):
+            return None
+        return codec.write_response(
+            header.version, header.correlation_id, in_flight.response.result()
+        )
 
     def _encode_response(self, in_flight: _InFlightRequest) -> Steps[list[Buffer]]:
         request = in_flight.request

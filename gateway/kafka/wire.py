@@ -19,7 +19,7 @@ import itertools
 import struct
 import typing
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kio.index import load_request_schema, load_response_schema
 from kio.schema.api_versions.v3 import response as api_versions
@@ -28,6 +28,7 @@ from kio.serial import entity_writer
 from kio.static.primitive import i16, i32Timedelta, i64
 from msgspec import Struct
 
+from corfu.fastpath import native
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.steps import Steps, finish
 
@@ -43,9 +44,13 @@ from .messages import (
     LeaveGroupResponse,
     OffsetFetchResponse,
     PartlyEncoded,
+    ProduceRequest,
     Request,
     Response,
 )
+
+if TYPE_CHECKING:
+    from corfu.fastpath._native import ProduceCodec
 
 ITEMS_MAX = 200_000
 """Limit on all list items in one message. One byte on the wire can become a 100-byte object."""
@@ -90,6 +95,16 @@ class RequestHeader(Struct, frozen=True):
     client_id: str
     end: int
     """The frame offset at which the header fields common to all versions end."""
+
+
+def produce_codec() -> ProduceCodec[RequestHeader, ProduceRequest] | None:
+    """Return the fast path for Produce, if it is available.
+
+    Its methods return None for invalid or unusual input. Their Python fallbacks are `read_request`,
+    `write_response` and `corfu.formats.batches.check_batch`.
+    """
+    module = native()
+    return None if module is None else module.ProduceCodec(RequestHeader, ProduceRequest)
 
 
 def read_header(frame: memoryview) -> RequestHeader:

@@ -14,7 +14,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Container, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -26,11 +26,13 @@ from corfu.errors import UnavailableError
 from corfu.formats.batch_search import find_invalid_records
 from corfu.formats.batches import (
     BATCH_BYTES_MAX,
+    BATCH_HEAD_BYTES,
     EXPANDED_BYTES_MAX,
     BadBatchError,
     BatchInfo,
     Codec,
     check_batch_steps,
+    is_compressed,
     stamped,
 )
 from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS, BatchLabel
@@ -52,6 +54,7 @@ from corfu.gateway.kafka.state.deferred import DeferredOperation
 from corfu.gateway.kafka.state.errors import Code, LevelTooLowError, RefusedError
 from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
+from corfu.gateway.kafka.wire import produce_codec
 from corfu.steps import Steps
 
 from .config_defs import TOPIC_CONFIGS, timestamp_defaults
@@ -69,6 +72,10 @@ _RECORD_ERRORS_MAX = 10_000
 
 _LOOKUP_US, _BATCH_US = 2, 15
 """Estimated costs of finding a partition, and of queueing a batch apart from validating it."""
+
+_CHECKED_BYTES_PER_US = 3072
+"""Estimated speed of copying and validating an uncompressed batch on the fast path."""
+
 
 _ZSTD_SINCE, _JOINS_SINCE = 7, 12
 """The Produce versions that introduced zstd, and implicit joining of transactions."""
@@ -164,6 +171,7 @@ class ProduceHandler:
         self._broker = broker
         self._cache = cache
         self._loop = asyncio.get_running_loop()
+        self._codec = produce_codec()
         self._refused = RefusedBatches(broker)
         self._queues: dict[PartitionKey, deque[_QueuedBatch]] = {}
         """The queues of the partitions that are ready or have an entry in flight."""
@@ -190,6 +198,8 @@ class ProduceHandler:
         """Handle Produce. Respond once every batch is durable or rejected, whatever `acks` is."""
         loop, before, budget = self._loop, self._delayed.get(context.session), context.budget
         pending = _PendingRequest(loop.create_future(), ProduceResponse([]))
+        if before is None and self._enqueue_single(request, context, pending):
+            return pending.done
         queueing, tenant = None, context.session.tenant
         lookups = sum([1 + len(topic.partition_data) for topic in request.topic_data])
         if before is None and budget.try_spend(_LOOKUP_US * lookups):
@@ -214,6 +224,61 @@ class ProduceHandler:
             return await pending.done
 
         return loop.create_task(delayed())
+
+    def _enqueue_single(
+        self, request: ProduceRequest, context: RequestContext, pending: _PendingRequest
+    ) -> bool:
+        """Queue the only batch of a request on the fast path, or return False."""
+        if len(request.topic_data) != 1 or len(request.topic_data[0].partition_data) != 1:
+            return False
+        (topic,) = request.topic_data
+        (data,) = topic.partition_data
+        led = self._find(request, topic.name, data, context.session.tenant)
+        response = ProduceResponse.Partition(data.index)
+        if not self._enqueue_on_fast_path(led, data, response, context, pending, is_single=True):
+            return False
+        pending.response.responses = [ProduceResponse.Topic(topic.name, [response])]
+        pending.left -= 1
+        return True
+
+    def _enqueue_on_fast_path(
+        self,
+        led: LedPartition | Code,
+        data: ProduceRequest.Partition,
+        response: ProduceResponse.Partition,
+        context: RequestContext,
+        pending: _PendingRequest,
+        *,
+        is_single: bool,
+    ) -> bool:
+        """Queue a valid uncompressed batch in one step, or return False. Nothing is refused."""
+        view = data.records
+        if self._codec is None or view is None or isinstance(led, Code):
+            return False
+        topic, size = led.topic, len(view)
+        limits = _limits_from(*topic.configs.items())
+        if (
+            not BATCH_HEAD_BYTES <= size <= BATCH_BYTES_MAX
+            or size > limits.bytes_max
+            or limits.uses_append_time
+            or topic.is_read_only
+            or is_compressed(view)
+            or not context.budget.try_spend(_BATCH_US + size // _CHECKED_BYTES_PER_US)
+        ):
+            return False
+        checked, now_ms = self._codec.check_batch(batch := bytes(view)), self._broker.wall_ms()
+        if (
+            checked is None
+            or checked.oldest_ms < now_ms - limits.before_ms_max
+            or checked.newest_ms > now_ms + limits.after_ms_max
+            or (checked.keyless and limits.needs_keys)
+            or (checked.is_transactional and checked.producer < 0)
+        ):
+            return False
+        response.log_start_offset, data.records = self._cache.start(led), None
+        label = _label_of(led, checked, size, context.version)
+        self._put(led.key, _QueuedBatch(label, batch if is_single else view, response, pending))
+        return True
 
     def _find(
         self,
@@ -281,6 +346,10 @@ class ProduceHandler:
                     authorize_batch(
                         tenant.check, self._broker.state, request, topic.name, each.records
                     )
+                if len(found) > 1 and self._enqueue_on_fast_path(
+                    led, each, response, context, pending, is_single=False
+                ):
+                    continue
                 batch: bytes | memoryview = each.records or b""
                 if len(found) == 1 and len(batch) <= ENTRY_BYTES_MAX:
                     # Validation and the read cache share this copy, and the request is freed.
@@ -305,7 +374,7 @@ class ProduceHandler:
             response.error_code = led
             return
         response.log_start_offset = self._cache.start(led)
-        limits = _limits_from(led.topic.configs) if led.topic.configs else _DEFAULT_LIMITS
+        limits = _limits_from(*led.topic.configs.items())
         now_ms = self._broker.wall_ms()
         try:
             check_writable(led.topic)
@@ -317,13 +386,16 @@ class ProduceHandler:
         if limits.uses_append_time:
             batch, checked = stamped(bytes(batch), now_ms), replace(checked, newest_ms=now_ms)
             response.log_append_time_ms = now_ms
-        if led.key not in self._queues:
-            self._queues[led.key] = deque()
-            self._ready.append(led.key)
-            self._wake()
         label = _label_of(led, checked, len(batch), context.version)
-        self._queues[led.key].append(_QueuedBatch(label, batch, response, pending))
-        pending.left += 1
+        self._put(led.key, _QueuedBatch(label, batch, response, pending))
+
+    def _put(self, key: PartitionKey, batch: _QueuedBatch) -> None:
+        if (queue := self._queues.get(key)) is None:
+            queue = self._queues[key] = deque()
+            self._ready.append(key)
+            self._wake()
+        queue.append(batch)
+        batch.pending.left += 1
 
     def _wake(self) -> None:
         if self._idle and not self._is_waking and not self._idle[-1].cancelled():
@@ -503,7 +575,9 @@ def _follows(label: BatchLabel, before: BatchLabel) -> bool:
     return label.sequence == sequence_after(before.sequence, before.count)
 
 
-def _limits_from(own: dict[str, str]) -> _BatchLimits:
+@lru_cache(maxsize=256)
+def _limits_from(*items: tuple[str, str]) -> _BatchLimits:
+    own = dict(items)
     configs = TOPIC_CONFIGS | timestamp_defaults(own) | own
     return _BatchLimits(
         int(configs["max.message.bytes"]),
@@ -513,9 +587,6 @@ def _limits_from(own: dict[str, str]) -> _BatchLimits:
         int(configs["message.timestamp.after.max.ms"]),
         int(configs.get("max.decompressed.message.bytes", EXPANDED_BYTES_MAX)),
     )
-
-
-_DEFAULT_LIMITS = _limits_from({})
 
 
 def _check_size(size: int, limits: _BatchLimits, level: int) -> None:

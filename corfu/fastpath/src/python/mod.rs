@@ -23,6 +23,7 @@ mod page_cache;
 mod panics;
 mod parked;
 mod postings;
+mod produce;
 mod ready;
 mod recent;
 mod records;
@@ -129,6 +130,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;
+    module.add_class::<produce::ProduceCodec>()?;
     module.add_class::<selection::Selection>()?;
     module.add_class::<selection::EncodedReply>()?;
     module.add_class::<clock::Clock>()?;
