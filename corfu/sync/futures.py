@@ -2,27 +2,54 @@
 
 A `concurrent.futures.Future` costs several microseconds to create and resolve, because it has its
 own condition variable. A `SubmittedFuture` is only a batch and an index until the program needs
-more: until it waits, cancels, adds a callback, or passes it to `wait` or `as_completed`.
+more: until it waits, cancels, adds a callback, or passes it to `wait` or `as_completed`. Even
+then it creates only the attributes that are read, and `wait` needs just a lock, a state and a list.
 """
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import heapq
 import operator
+import threading
 from bisect import bisect_left
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
+from concurrent.futures._base import CANCELLED, FINISHED, PENDING, RUNNING
 from copy import copy
+from typing import Any
 
 from corfu.client.appends.record_buffer import AnyBuffer
-from corfu.runtime.threads import new_reentrant_lock
+from corfu.runtime.threads import new_reentrant_lock, unpatched, uses_gevent
 from corfu.types import Offset, Position
 
 RunCallback = Callable[[Callable[[], None]], None]
 """See `LogThread.run_callback`."""
 
 _new_tuple = tuple.__new__
+
+
+class _LazyCondition(unpatched(_thread, "RLock")):  # type: ignore[misc]
+    """A reentrant lock that creates its condition variable only while a thread waits.
+
+    Futures cannot share one, because concurrent calls of `wait` lock them in order of id.
+    """
+
+    _variable: threading.Condition | None = None
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """See `threading.Condition`."""
+        if self._variable is None:
+            self._variable = threading.Condition(self)
+        return self._variable.wait(timeout)
+
+    def notify_all(self) -> None:
+        """See `threading.Condition`."""
+        if self._variable is not None:
+            self._variable.notify_all()
+            # It refers to this lock, and the cycle would last until a garbage collection.
+            self._variable = None
 
 
 class SubmittedBatch:
@@ -41,7 +68,7 @@ class SubmittedBatch:
     __slots__ = (
         *("_cancelled", "_lock", "_observed", "_on_cancel", "_on_unobserved", "_outcome"),
         *("_resolved", "_watched", "_withdrawn", "append", "appended", "buffer", "count"),
-        *("failure", "first", "offset", "timeout"),
+        *("_new_condition", "_watched_indexes", "failure", "first", "offset", "timeout"),
     )
 
     def __init__(
@@ -73,8 +100,11 @@ class SubmittedBatch:
         self._outcome: Position | BaseException | None = None
         self._resolved = 0
         """Futures below this index are done."""
-        self._watched: list[tuple[int, SubmittedFuture]] = []
-        """Heap of the unresolved futures that have their own state, by index."""
+        self._watched: dict[int, SubmittedFuture] = {}
+        """The unresolved futures that have their own state, by index."""
+        self._watched_indexes: list[int] = []
+        """Heap of the keys of `_watched`."""
+        self._new_condition = threading.Condition if uses_gevent() else _LazyCondition
         self._cancelled: list[int] = []
         """Indexes of cancelled records that `withdraw_cancelled` has not seen yet."""
         self._withdrawn: list[int] = []
@@ -118,18 +148,22 @@ class SubmittedBatch:
         run(self._resolve_all)
 
     def _resolve_all(self) -> None:
-        is_contiguous = isinstance(self._outcome, Position)
+        is_contiguous = is_appended = isinstance(self._outcome, Position)
         interruption: BaseException | None = None
+        indexes = self._watched_indexes
         while True:
             with self._lock:
-                index, future = heapq.heappop(self._watched) if self._watched else (None, None)
-                self._resolved = self.count if index is None else index
+                index = self._resolved = heapq.heappop(indexes) if indexes else self.count
                 if is_contiguous:
-                    self.appended = self._resolved
-            if future is None:
-                break
+                    self.appended = index
+                if index == self.count:
+                    break
+                future = self._watched.pop(index)
             try:
-                self._resolve(future, self._resolved)
+                if is_appended:
+                    future._set_appended()
+                else:
+                    self._fail(future)
             except InvalidStateError:
                 # It was cancelled, so later records may have moved up in the entry.
                 is_contiguous = False
@@ -149,43 +183,74 @@ class SubmittedBatch:
 
     def watch(self, future: SubmittedFuture) -> None:
         """Give a future the state of an ordinary one, and resolve it now or in `complete`."""
-        state: Future[Position] = Future()
+        index, attributes = future._index, future.__dict__
+        state = {"_condition": self._new_condition(), "_state": PENDING, "_waiters": []}
         with self._lock:
-            if vars(future).keys() >= _STATE:
+            if "_state" in attributes:
                 return
-            if future._index < self._resolved:
-                self._resolve(state, future._index)
+            if index >= self._resolved:
+                self._watched[index] = future
+                heapq.heappush(self._watched_indexes, index)
+            elif isinstance(self._outcome, Position):
+                state["_state"] = FINISHED
             else:
-                state.add_done_callback(self._on_done)
-                heapq.heappush(self._watched, (future._index, future))
-            vars(future).update(vars(state))
+                failed: Future[Position] = Future()
+                self._fail(failed)
+                state = vars(failed)
+            # One step, because other threads read the attributes without this lock.
+            attributes |= state
+
+    def position_of(self, index: int) -> Position | None:
+        """Return the position of the record at `index`, or None unless the append succeeded."""
+        outcome = self._outcome
+        if not isinstance(outcome, Position):
+            return None
+        return _new_tuple(Position, (outcome.offset, outcome.index + self._index_in_call(index)))
+
+    def cancel(self, index: int) -> None:
+        """Have the record at `index` withdrawn, because its future was cancelled."""
+        self.observe(index)
+        with self._lock:
+            self._cancelled.append(index)
+        self._on_cancel(self)
 
     def _index_in_call(self, index: int) -> int:
         return index - bisect_left(self._withdrawn, index)
 
-    def _resolve(self, future: Future[Position], index: int) -> None:
-        outcome = self._outcome
-        if isinstance(outcome, Position):
-            future.set_result(Position(outcome.offset, outcome.index + self._index_in_call(index)))
-        elif outcome is not None:
+    def _fail(self, future: Future[Position]) -> None:
+        """Give a future the batch's failure, or cancel it if there is none."""
+        if self.failure is not None:
             # Each future gets its own exception object, so that they do not share a traceback.
-            future.set_exception(outcome if self.count == 1 else copy(outcome))
+            future.set_exception(self.failure if self.count == 1 else copy(self.failure))
         elif future.cancel() and not isinstance(future, SubmittedFuture):
-            future.set_running_or_notify_cancel()
-
-    def _on_done(self, future: Future[Position]) -> None:
-        if future.cancelled():
-            assert isinstance(future, SubmittedFuture)
-            self.observe(future._index)
-            with self._lock:
-                self._cancelled.append(future._index)
-            self._on_cancel(self)
-            # `wait` and `as_completed` count a cancelled future as done only after this call.
             future.set_running_or_notify_cancel()
 
     def __del__(self) -> None:
         if self.failure is not None and len(self._observed) < self.count:
             self._on_unobserved(self.failure)
+
+
+class _OnFirstUse:
+    """An attribute that `Future.__init__` would set, and that `SubmittedBatch.watch` sets here."""
+
+    def __set_name__(self, _owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, future: SubmittedFuture | None, _owner: type) -> object:
+        if future is None:
+            return self
+        future._batch.watch(future)
+        return future.__dict__[self._name]
+
+
+class _Default:
+    """An attribute that is computed from its future unless it was set."""
+
+    def __init__(self, compute: Callable[[SubmittedFuture], object]) -> None:
+        self._compute = compute
+
+    def __get__(self, future: SubmittedFuture | None, _owner: type) -> object:
+        return self if future is None else self._compute(future)
 
 
 class SubmittedFuture(Future[Position]):
@@ -195,6 +260,14 @@ class SubmittedFuture(Future[Position]):
 
     _batch: SubmittedBatch
     _index: int
+
+    # The attributes of `Future`. `wait` and `as_completed` use the first three directly.
+    _condition: Any = _OnFirstUse()
+    _state: Any = _OnFirstUse()
+    _waiters: Any = _OnFirstUse()
+    _result: Any = _Default(lambda future: future._batch.position_of(future._index))
+    _done_callbacks = _Default(lambda future: vars(future).setdefault("_done_callbacks", []))
+    _exception = None
 
     def done(self) -> bool:
         """See `concurrent.futures.Future`."""
@@ -220,6 +293,26 @@ class SubmittedFuture(Future[Position]):
         self._batch.observe(self._index)
         return failure
 
+    def _set_appended(self) -> None:
+        """Do what `set_result` does, without creating the position or the list of callbacks."""
+        condition = self._condition
+        with condition:
+            if self._state not in (PENDING, RUNNING):
+                raise InvalidStateError(self._state)
+            self._state = FINISHED
+            for waiter in self._waiters:
+                waiter.add_result(self)
+            condition.notify_all()
+        if "_done_callbacks" in self.__dict__:
+            self._invoke_callbacks()
+
+    def _invoke_callbacks(self) -> None:
+        if self._state == CANCELLED:
+            self._batch.cancel(self._index)
+            # `wait` and `as_completed` count a cancelled future as done only after this call.
+            self.set_running_or_notify_cancel()
+        super()._invoke_callbacks()  # type: ignore[misc]
+
 
 class FastPathFuture(SubmittedFuture):
     """A future that the fast path creates, and whose `result` it replaces with a native one."""
@@ -227,23 +320,3 @@ class FastPathFuture(SubmittedFuture):
     __slots__ = ()
 
     _result_in_python = SubmittedFuture.result
-
-
-class _OnFirstUse:
-    """An attribute that `Future.__init__` would set. Reading it sets all of them."""
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-
-    def __get__(self, future: SubmittedFuture | None, _owner: type) -> object:
-        if future is None:
-            return self
-        future._batch.watch(future)
-        return vars(future)[self._name]
-
-
-_STATE = frozenset(vars(Future()))
-"""The names of a future's attributes, which `wait` and `as_completed` also use directly."""
-
-for _name in _STATE:
-    setattr(SubmittedFuture, _name, _OnFirstUse(_name))

@@ -13,6 +13,7 @@ import pytest
 import corfu.sync
 from corfu.errors import NotAppendedError, UsageError
 from corfu.messages import GetToken, Write
+from corfu.sync.futures import SubmittedBatch
 from corfu.types import Position
 from tests.submitting import Submitting
 from tests.unit.corfu.client_world import DROP, NATIVE, records_written, run
@@ -241,6 +242,40 @@ def test_futures_work_with_the_standard_library(tmp_path):
         assert "finished" in repr(late[0])
         assert not late[1].cancel()
         assert asyncio.run(outcomes(late[2:]))[0] < after
+
+
+def batch_of(count):
+    batch = SubmittedBatch(None, None, lambda _: None, lambda _: None)
+    batch.count = count
+    return batch, [batch.future(index) for index in range(count)]
+
+
+def test_future_has_every_attribute_of_a_standard_one():
+    for name in vars(concurrent.futures.Future()):
+        assert hasattr(batch_of(1)[1][0], name)
+
+
+def test_wait_creates_no_result_and_no_list_of_callbacks():
+    batch, futures = batch_of(4)
+    assert not concurrent.futures.wait(futures[:2], 0).done
+    batch.complete(Position(7, 1))
+    assert not concurrent.futures.wait(futures, 0).not_done
+    assert all(vars(each).keys() == {"_condition", "_state", "_waiters"} for each in futures)
+    assert list(map(concurrent.futures.Future.result, futures)) == [(7, n) for n in range(1, 5)]
+
+
+@pytest.mark.parametrize("outcome", [Position(7, 0), NotAppendedError("refused"), None])
+def test_every_waiting_thread_is_woken_by_any_outcome(outcome):
+    batch, futures = batch_of(50)
+    with pytest.raises(TimeoutError):
+        futures[3].result(0)
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        results = [pool.submit(futures[3].result, 30) for _ in range(2)]
+        waits = [pool.submit(concurrent.futures.wait, futures[n:], 30) for n in range(2)]
+        batch.complete(outcome)
+        assert [len(each.result(10).done) for each in waits] == [50, 49]
+        found = {type(each.exception(10) or each.result()) for each in results}
+    assert found == {type(outcome or concurrent.futures.CancelledError())}
 
 
 def test_threads_keep_their_order_and_close_resolves_every_future(tmp_path):

@@ -7,7 +7,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import asdict, dataclass, replace
 from itertools import cycle, islice, product
 from typing import Any, TypeVar
@@ -52,7 +52,11 @@ _CODEC_SAMPLE_RECORDS = 500
 
 @dataclass(frozen=True, slots=True)
 class Combination:
-    """The options of a producer. `threads` selects the blocking API, `corfu.sync`."""
+    """The options of a producer.
+
+    `threads` selects the blocking API, `corfu.sync`. With `wait`, it passes its futures to
+    `concurrent.futures.wait` instead of asking each for its result.
+    """
 
     streams: int = 0
     keys: bool = False
@@ -61,6 +65,7 @@ class Combination:
     codec: CodecName | None = None
     ordered: bool = False
     threads: bool = False
+    wait: bool = False
 
     def __str__(self) -> str:
         streams = {0: "", 1: "stream"}.get(self.streams, f"{self.streams} streams")
@@ -96,6 +101,7 @@ def combinations(*, every: bool) -> list[Combination]:
         Combination(codec="zstd"),
         Combination(ordered=True),
         Combination(threads=True),
+        Combination(threads=True, wait=True),
         full,
         replace(full, streams=_MANY_STREAMS),
         replace(full, threads=True),
@@ -157,6 +163,10 @@ def _produce_blocking(
         began = time.process_time()
         window = deque(islice(results, _IN_FLIGHT))
         on_start()
+        while combination.wait and window:
+            wait(window)
+            window[-1].result()
+            window = deque(islice(results, _IN_FLIGHT))
         for future in results:
             window.append(future)
             window.popleft().result()
