@@ -28,6 +28,12 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     cache_bytes_max: int = 64 << 20
     """Size of the cache of the newest entries, which serves tailing readers."""
 
+    upstream_cache_bytes_max: int = 1 << 20
+    """Limit on that cache in a unit that has a successor, and so serves no readers.
+
+    Such a unit then receives entries into memory that is still in the CPU cache.
+    """
+
     index_cache_bytes_max: int = 32 << 20
     """Size of the cache of the stream index's pages."""
 

@@ -175,6 +175,7 @@ class ControlHandler:
             if not store.has_room(len(record.body), reserve=True):
                 return self.refuse(message, context.no_room_reason(), sender)
             unit_state.install_layout(layout)
+            self._resize_cache()
             store.index.expect_step(unit_state.step)
             store.put_other(record)
             store.bound_doubt(layout.first_offset)
@@ -187,6 +188,14 @@ class ControlHandler:
             message.request, unit_state.sealed, unit_state.unit, unit_state.incarnation
         )
         return [Send(sender, installed)]
+
+    def _resize_cache(self) -> None:
+        """Size the entry cache for the unit's position in its newest chain."""
+        context = self._context
+        positions, size = context.unit_state.chain_positions, context.settings.cache_bytes_max
+        if positions and positions[-1].next is not None:
+            size = min(size, context.settings.upstream_cache_bytes_max)
+        context.store.memory.resize(size)
 
     def _install_refusal(self, layout: Layout) -> Reason | None:
         unit_state = self._context.unit_state

@@ -59,6 +59,11 @@ class EntryCache:
         if self._cache_bytes > self._cache_bytes_max:
             self._evict()
 
+    def resize(self, cache_bytes_max: int) -> None:
+        """Change the limit in bytes."""
+        self._cache_bytes_max = cache_bytes_max
+        self._evict()
+
     def committed(self, done: int) -> None:
         """Record that the first `done` commits are durable."""
         commits = self._commits

@@ -28,6 +28,7 @@ NAMES = entries().map(lambda held: held.name)
 CALLS = st.one_of(
     st.tuples(st.just("put"), st.tuples(OFFSETS, entries(), st.booleans())),
     st.tuples(st.just("committed"), st.just(())),
+    st.tuples(st.just("resize"), st.tuples(st.sampled_from([0, 1500, 5000]))),
     st.tuples(st.just("remember"), st.tuples(OFFSETS, NAMES)),
     st.tuples(st.just("forget_name"), st.tuples(OFFSETS)),
     st.tuples(st.just("closed"), st.tuples(st.integers(0, 12).map(Offset))),

@@ -36,6 +36,10 @@ impl EntryCache {
         self.0.with(|memory| memory.put(offset, stored, commit, closed));
     }
 
+    fn resize(&self, cache_bytes_max: u64) {
+        self.0.with(|memory| memory.resize(cache_bytes_max));
+    }
+
     fn committed(&self, done: i64) {
         self.0.with(|memory| memory.committed(done));
     }

@@ -1,5 +1,7 @@
 //! Bindings of the journal's tail.
 
+use std::io::Write;
+
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
@@ -91,9 +93,12 @@ impl JournalTail {
     }
 
     #[pyo3(signature = (*, clean = false))]
-    fn take<'py>(&self, py: Python<'py>, clean: bool) -> (u64, Bound<'py, PyBytes>) {
+    fn take<'py>(&self, py: Python<'py>, clean: bool) -> PyResult<(u64, Bound<'py, PyBytes>)> {
         let (position, data) = self.0.with(|tail| tail.take(clean));
-        (position, PyBytes::new(py, &data.into_vec()))
+        let bytes = PyBytes::new_with(py, data.len(), |mut rest| {
+            Ok(data.pieces().try_for_each(|piece| rest.write_all(&piece))?)
+        })?;
+        Ok((position, bytes))
     }
 
     fn begin_commit(&self) -> PyResult<()> {

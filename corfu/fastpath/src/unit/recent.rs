@@ -92,6 +92,12 @@ impl EntryCache {
         self.evict();
     }
 
+    /// Changes the byte limit.
+    pub fn resize(&mut self, cache_bytes_max: u64) {
+        self.cache_bytes_max = cache_bytes_max;
+        self.evict();
+    }
+
     /// Records that `done` commits are durable.
     pub fn committed(&mut self, done: i64) {
         self.done = done;

@@ -28,6 +28,7 @@ from tests.unit.storage_units.unit_bench import (
     CLUSTER,
     LEADER,
     OTHER,
+    SETTINGS,
     Bench,
     control_refusal,
     entry_id,
@@ -77,6 +78,19 @@ def test_blocks_begin_at_closed_until_and_count_junk(bench: Bench) -> None:
     assert isinstance(answer, Sealed)
     (block,) = answer.blocks
     assert block.digest == held_digest(Offset(5), JUNK_ID)
+
+
+def test_only_a_tail_unit_uses_the_whole_entry_cache() -> None:
+    bench = Bench.fresh(1, replace(SETTINGS, upstream_cache_bytes_max=0))
+    for epoch, chain in enumerate(([1, 2], [1], [1, 2]), 1):
+        bench.seal(epoch)
+        assert isinstance(bench.install(layout(epoch, chain)), Installed)
+        bench.give(write(epoch, epoch, epoch))
+        # The cache learns of the commit with the next message.
+        bench.seal(epoch)
+        memory = bench.unit.store.memory
+        assert memory.name(Offset(epoch)) is not None
+        assert (memory.entry(Offset(epoch)) is not None) == (chain == [1])
 
 
 def test_lower_seal_is_stale(bench: Bench) -> None:
