@@ -70,6 +70,8 @@ class FastPathBinding(NamedTuple):
     native: ModuleType
     endpoint: FastPathEndpoint
     link: LinkSettings
+    is_real_time: bool = False
+    """Whether the endpoint's clock follows the kernel's, so that its readings may be cached."""
 
 
 class PendingLoad(NamedTuple):
@@ -188,6 +190,7 @@ class FastPathAppender:
             wake=self._wake,
             fallback=otherwise,
             failed=failed,
+            is_real_time=compiled.is_real_time,
         )
         self._fast_handler = self.client.handler()
         self._loop: asyncio.AbstractEventLoop | None = None

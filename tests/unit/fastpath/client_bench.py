@@ -29,9 +29,12 @@ LINK = (0.1, 0.03, 2.0, 100_000, 10_000, 200_000)
 
 
 class World:
-    """An open client and its endpoint, with the clock fixed at 0."""
+    """An open client and its endpoint, whose clock returns `now`."""
 
-    def __init__(self, fast_path: ModuleType, settings: tuple = SETTINGS, compress=None) -> None:
+    def __init__(
+        self, fast_path: ModuleType, settings: tuple = SETTINGS, compress=None, **options
+    ) -> None:
+        self.now = 0.0
         self.streams = dict(STREAMS)
         self.resolving: list[str] = []
         self.in_loop = True
@@ -50,11 +53,12 @@ class World:
             compress=compress,
             in_loop=lambda: self.in_loop,
             create_future=lambda: (self.loop or asyncio.get_running_loop()).create_future(),
-            clock=lambda: 0.0,
+            clock=lambda: self.now,
             pump=lambda: self.woken.append(-1.0),
             wake=self.woken.append,
             fallback=lambda data, *, timeout: self.fallback_calls.append((data, timeout)),
             failed=self.failed.append,
+            **options,
         )
         self.client.open = self.client.update_cluster(1, LEADER, 0, [HEAD])
         self.client.refill(bytes(range(160)), 1)

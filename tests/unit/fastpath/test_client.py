@@ -49,6 +49,14 @@ async def test_available_position_is_the_result_of_the_await_iterator(world: Wor
     assert ended.value.value == Position(Offset(7), 0)
 
 
+async def test_position_is_reused_only_if_the_program_has_dropped_it(world: World) -> None:
+    submitted = [world.client.submit(b"x") for _ in range(4)]
+    world.append(7)
+    world.client.resolve_completed()
+    assert [hash(await each) for each in submitted] == [hash((7, n)) for n in range(4)]
+    assert [await each for each in submitted] == [(7, n) for n in range(4)]
+
+
 async def test_unusual_submits_use_the_fallback(world: World) -> None:
     world.client.submit(bytearray(b"1"))  # type: ignore[arg-type]
     world.client.submit(b"2", timeout="long")  # type: ignore[arg-type]

@@ -318,10 +318,14 @@ impl<C> Client<C> {
 
     /// Returns true if several entries could be sent now, and the last of them has no room for
     /// another record that takes `record_bytes`.
+    ///
+    /// `window_calls` is the number of calls whose results the program still holds. A third of them
+    /// are sent together, so that the program and the cluster still work at the same time.
     #[inline]
-    pub fn has_full_entries(&self, record_bytes: usize) -> bool {
+    pub fn has_full_entries(&self, record_bytes: usize, window_calls: usize) -> bool {
         let target = self.settings.entry_bytes_target;
-        self.queue.packed() > target
+        let entries = (window_calls / 3).clamp(2, 2 * READY_ENTRIES);
+        self.queue.packed() > (entries - 1) * target
             && self.queue.last_entry_bytes() + record_bytes + LABEL_WIDTH_MAX > target
             && !self.is_behind
             && self.has_room()
@@ -1062,6 +1066,18 @@ mod tests {
                     .collect(),
                 calls.iter().map(|call| call.caller).collect(),
             )
+        }
+    }
+
+    #[test]
+    fn program_with_a_larger_window_sends_more_entries_together() {
+        for (window_calls, entries) in [(0, 2), (8, 2), (14, 4), (1000, 8)] {
+            let mut world = World::new(SETTINGS);
+            for _ in 0..entries {
+                assert!(!world.client.has_full_entries(100, window_calls));
+                world.put('a', 950);
+            }
+            assert!(world.client.has_full_entries(100, window_calls));
         }
     }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::labels::{Label, Labels, Stream, frame_bytes, slot_of};
 use crate::link::frame::Fields;
-use crate::link::gather::Piece;
+use crate::link::gather::{Piece, SHARED_BYTES_MIN};
 use crate::link::token_messages::Condition;
 use crate::token_streams::{TokenStreams, streams_of_entry};
 
@@ -85,6 +85,8 @@ impl EntrySize {
 pub struct Records {
     lengths: Vec<u8>,
     data: Vec<u8>,
+    /// Replaces `data` in a complete entry, so that its datagrams need no copy of it.
+    shared_data: Option<Bytes>,
     /// The labels up to the last record that belongs to a stream.
     labels: Labels,
     size: EntrySize,
@@ -155,7 +157,11 @@ impl Records {
 
     /// Returns the total size of the records' data.
     pub fn bytes(&self) -> usize {
-        self.data.len()
+        self.data().len()
+    }
+
+    fn data(&self) -> &[u8] {
+        self.shared_data.as_deref().unwrap_or(&self.data)
     }
 
     /// Returns the space that the records need in an entry, including keys and headers.
@@ -165,7 +171,7 @@ impl Records {
 
     /// Iterates over the records in order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        let (mut lengths, mut rest) = (Fields(&self.lengths), &self.data[..]);
+        let (mut lengths, mut rest) = (Fields(&self.lengths), self.data());
         (0..self.count()).map(move |_| {
             let (record, after) = rest.split_at(lengths.u32() as usize);
             rest = after;
@@ -275,6 +281,9 @@ impl<C> Entry<C> {
             head[4..6].copy_from_slice(&length.to_be_bytes());
         }
         let record_bytes = records.bytes();
+        if record_bytes >= SHARED_BYTES_MIN {
+            records.shared_data = Some(std::mem::take(&mut records.data).into());
+        }
         Self {
             id,
             calls: packed,
@@ -307,15 +316,20 @@ impl<C> Entry<C> {
     /// Returns the encoded entry in three parts.
     pub fn parts(&self) -> [&[u8]; 3] {
         match &self.encoding {
-            Encoding::Head(head) => [head, &self.records.lengths, &self.records.data],
+            Encoding::Head(head) => [head, &self.records.lengths, self.records.data()],
             Encoding::Whole(body) => [body, &[], &[]],
         }
     }
 
-    /// Like `parts`, with the owner of an entry that is already encoded.
+    /// Like `parts`, with the owners of those that need not be copied.
     pub fn pieces(&self) -> [Piece<'_>; 3] {
-        let owner = if let Encoding::Whole(body) = &self.encoding { Some(body) } else { None };
-        self.parts().map(|part| Piece::new(part, owner))
+        let mut pieces = self.parts().map(Piece::from);
+        match (&self.encoding, &self.records.shared_data) {
+            (Encoding::Whole(body), _) => pieces[0] = body.into(),
+            (Encoding::Head(_), Some(data)) => pieces[2] = data.into(),
+            (Encoding::Head(_), None) => (),
+        }
+        pieces
     }
 
     /// Returns the size of the encoded entry.
@@ -342,6 +356,8 @@ pub struct Queue<C> {
     popped: usize,
     /// For each stream, the place of its last call, if a record may overtake all calls after that.
     last_places: BTreeMap<u32, usize>,
+    /// The size of the call that `take` returned last.
+    taken_bytes: usize,
 }
 
 impl<C> Queue<C> {
@@ -355,6 +371,7 @@ impl<C> Queue<C> {
             sorted: 0,
             popped: 0,
             last_places: BTreeMap::new(),
+            taken_bytes: 0,
         }
     }
 
@@ -403,11 +420,12 @@ impl<C> Queue<C> {
 
     /// Appends a call to the queue.
     pub fn put(&mut self, mut call: Call<C>) {
-        if call.collecting
-            && let Some(last) = self.calls.back()
-        {
-            // The new call will grow to about the same size, and reserving avoids repeated copies.
-            call.records.reserve_as(&last.records);
+        if call.collecting {
+            // It will grow to about the previous call's size, and reserving avoids repeated copies.
+            match self.calls.back() {
+                Some(last) => call.records.reserve_as(&last.records),
+                None => call.records.data.reserve(self.taken_bytes),
+            }
         }
         self.packed += call.records.packed();
         self.deadline = self.deadline().min(call.deadline);
@@ -488,6 +506,7 @@ impl<C> Queue<C> {
             if !taken.is_empty() && !size.fits(bytes_target) {
                 break;
             }
+            self.taken_bytes = next.packed.min(bytes_target);
             taken.extend(self.pop());
         }
         taken
@@ -555,6 +574,18 @@ pub(crate) mod tests {
 
     fn callers(calls: &[Call<char>]) -> String {
         calls.iter().map(|call| call.caller).collect()
+    }
+
+    #[test]
+    fn long_entry_shares_its_data_and_keeps_its_records() {
+        let (long, mut records) = (vec![7; SHARED_BYTES_MIN], Records::default());
+        records.push(&long, None);
+        records.push(b"x", None);
+        let call = Call { caller: 'a', deadline: 1.0, collecting: false, records };
+        let entry = Entry::new(vec![call], [1; 16], 0, &mut known);
+        assert_eq!(entry.pieces().map(Piece::is_shared), [false, false, true]);
+        assert_eq!(entry.pieces().map(|piece| piece.to_vec()), entry.parts());
+        assert_eq!(entry.records.iter().collect::<Vec<_>>(), [&long[..], b"x"]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use self::record_buffer::RecordBuffer;
 use super::address;
+use super::clock::CachedTime;
 use super::endpoint::FastPathHandler;
 use super::grants::ConditionFields;
 use super::labels::{OptionalArg, bytes_of, headers_of, pairs, time_us_of};
@@ -105,6 +106,8 @@ pub struct Client {
     compress: Option<Py<PyAny>>,
     in_loop: Py<PyAny>,
     clock: Py<PyAny>,
+    /// None in virtual time, which must not depend on the kernel's clock.
+    cached_time: Option<CachedTime>,
     pump: Py<PyAny>,
     wake: Py<PyAny>,
     fallback: Py<PyAny>,
@@ -123,11 +126,12 @@ impl Client {
     /// - `compress`: returns the compressed form of an entry; None for no compression.
     /// - `in_loop`: returns true if the caller runs in the log's event loop.
     /// - `create_future`, `clock`: create a future of that loop, and return its time.
+    /// - `is_real_time`: true if `clock` follows the kernel's clock.
     /// - `pump`: calls the method `pump`. `wake` schedules that call after a delay in seconds.
     /// - `fallback`: the Python `submit`, for records that the fast path declines.
     /// - `failed`: called once with the error after a panic. The caller must then call `abandon`.
     #[new]
-    #[pyo3(signature = (settings, link, session, *, timeout_s, streams, shapes, resolve, compress, in_loop, create_future, clock, pump, wake, fallback, failed))]
+    #[pyo3(signature = (settings, link, session, *, timeout_s, streams, shapes, resolve, compress, in_loop, create_future, clock, pump, wake, fallback, failed, is_real_time=false))]
     #[allow(clippy::too_many_arguments)]
     fn new(
         py: Python<'_>,
@@ -146,6 +150,7 @@ impl Client {
         wake: Py<PyAny>,
         fallback: Py<PyAny>,
         failed: Py<PyAny>,
+        is_real_time: bool,
     ) -> PyResult<Self> {
         let settings = Settings {
             ordered: settings.0,
@@ -181,6 +186,7 @@ impl Client {
             compress,
             in_loop,
             clock,
+            cached_time: is_real_time.then(CachedTime::default),
             pump,
             wake,
             fallback,
@@ -236,7 +242,10 @@ impl Client {
         }
         let (data, label) = one.labelled().next().expect("a record was pushed");
         let label = (label.stream != 0).then_some(&label);
-        self.collect(py, data, label, has_id, self.now(py)?, deadline)
+        match self.join_call(py, data, label, has_id, deadline)? {
+            Some(submitted) => Ok(submitted),
+            None => self.start_call(py, data, label, self.now(py)?, deadline),
+        }
     }
 
     /// Queues one record, as `Log.append` does, and returns the future of its position. Returns
@@ -642,41 +651,66 @@ impl Client {
         if self.scheduled.load(Relaxed) == IDLE && !self.in_loop.call0(py)?.is_truthy(py)? {
             return Ok(None);
         }
-        let now = self.now(py)?;
-        let deadline = now + timeout_s;
-        let has_id = label.map_or(Ok(true), |(_, writer)| writer.resolve(py, deadline))?;
-        self.collect(py, record, label.map(|(label, _)| label), has_id, now, deadline).map(Some)
+        // A record that joins a call takes that call's deadline, so an approximate time suffices.
+        let cached = self.cached_time.as_ref().and_then(CachedTime::get);
+        let now = cached.map_or_else(|| self.now(py), Ok)?;
+        let has_id = label.map_or(Ok(true), |(_, writer)| writer.resolve(py, now + timeout_s))?;
+        let label = label.map(|(label, _)| label);
+        if let Some(submitted) = self.join_call(py, record, label, has_id, now + timeout_s)? {
+            return Ok(Some(submitted));
+        }
+        let now = if cached.is_some() { self.now(py)? } else { now };
+        self.start_call(py, record, label, now, now + timeout_s).map(Some)
     }
 
-    /// Adds a record to a collecting call, or to a new one, and returns its `Submitted`.
+    /// Adds a record to a collecting call and returns its `Submitted`, or None if no call accepts it.
     #[inline(always)]
-    fn collect<'py>(
+    fn join_call<'py>(
         &self,
         py: Python<'py>,
         record: &[u8],
         label: Option<&Label<'_>>,
         has_id: bool,
+        deadline: f64,
+    ) -> PyResult<Option<Bound<'py, PyAny>>> {
+        let joined = self.with(|appender| {
+            let before = appender.queue.packed();
+            let (waiting, number) =
+                appender.queue.submit(record, label, has_id, deadline, self.bytes_target)?;
+            Some((waiting.submitted(number), self.on_queued(appender, before)))
+        })?;
+        let Some((submitted, wait_s)) = joined else { return Ok(None) };
+        self.wake_in(py, wait_s)?;
+        submitted.into_python(py).map(Some)
+    }
+
+    /// Queues a record as a new collecting call, and returns its `Submitted`.
+    fn start_call<'py>(
+        &self,
+        py: Python<'py>,
+        record: &[u8],
+        label: Option<&Label<'_>>,
         now: f64,
         deadline: f64,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (submitted, wait_s) = self.with(|appender| {
-            let before = appender.queue.packed();
-            let found = appender.queue.submit(record, label, has_id, deadline, self.bytes_target);
-            let submitted = if let Some((waiting, number)) = found {
-                waiting.submitted(number)
-            } else {
-                let caller = Waiting::new(&self.calls, now);
-                let submitted = caller.submitted(0);
-                appender.queue.put(single_record_call(caller, deadline, true, record, label));
-                submitted
-            };
-            if appender.has_full_entries(appender.queue.packed() - before) {
-                self.calls.should_yield.store(true, Relaxed);
-            }
-            (submitted, appender.batch_delay_s())
+            let (before, caller) = (appender.queue.packed(), Waiting::new(&self.calls, now));
+            let submitted = caller.submitted(0);
+            appender.queue.put(single_record_call(caller, deadline, true, record, label));
+            (submitted, self.on_queued(appender, before))
         })?;
         self.wake_in(py, wait_s)?;
         submitted.into_python(py)
+    }
+
+    /// Makes the next await yield if entries are full, and returns the delay of the next `pump`.
+    /// `packed_before` is the size of the queue without the new record.
+    #[inline(always)]
+    fn on_queued(&self, appender: &Appender, packed_before: usize) -> f64 {
+        if appender.has_full_entries(appender.queue.packed() - packed_before, self.calls.count()) {
+            self.calls.should_yield.store(true, Relaxed);
+        }
+        appender.batch_delay_s()
     }
 
     /// Implements `begin` for an eligible record.
@@ -738,7 +772,11 @@ impl Client {
     }
 
     fn now(&self, py: Python<'_>) -> PyResult<f64> {
-        self.clock.call0(py)?.extract(py)
+        let now = self.clock.call0(py)?.extract(py)?;
+        if let Some(cached) = &self.cached_time {
+            cached.set(now);
+        }
+        Ok(now)
     }
 
     fn count(&self, appended: &[Appended<Waiting>], now: f64) {

@@ -1,4 +1,6 @@
-//! A clock that the fast path can read without calling Python.
+//! Clocks that the fast path can read without calling Python.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use pyo3::prelude::*;
 
@@ -29,4 +31,31 @@ pub fn time_of(clock: &Bound<'_, PyAny>) -> PyResult<f64> {
         Ok(clock) => clock.get().__call__(),
         Err(_) => clock.call0()?.extract(),
     }
+}
+
+/// The last reading of an event loop's clock, which stays valid until the kernel's next timer tick
+/// (at most 10 ms). Checking for a tick costs a tenth of another reading.
+#[derive(Default)]
+pub struct CachedTime {
+    time: AtomicU64,
+    tick: AtomicU64,
+}
+
+impl CachedTime {
+    /// Stores a reading that was just taken.
+    pub fn set(&self, time: f64) {
+        self.time.store(time.to_bits(), Relaxed);
+        self.tick.store(last_tick().unwrap_or_default(), Relaxed);
+    }
+
+    /// Returns the stored reading if it is still valid.
+    #[inline]
+    pub fn get(&self) -> Option<f64> {
+        (last_tick()? == self.tick.load(Relaxed)).then(|| f64::from_bits(self.time.load(Relaxed)))
+    }
+}
+
+/// Returns a number that changes with each timer tick.
+fn last_tick() -> Option<u64> {
+    Clock(libc::CLOCK_MONOTONIC_COARSE).__call__().ok().map(f64::to_bits)
 }

@@ -42,6 +42,11 @@ impl CallContext {
         Arc::new(Self { create_future, lost: Mutex::default(), should_yield: false.into() })
     }
 
+    /// Returns the number of calls that are unfinished, or of which the program holds a record.
+    pub fn count(self: &Arc<Self>) -> usize {
+        Arc::strong_count(self) - 1
+    }
+
     /// Removes and returns the lost calls.
     pub fn take_lost(&self) -> Vec<Arc<CallState>> {
         take(&mut self.lost.lock().unwrap_or_else(PoisonError::into_inner))
@@ -51,6 +56,8 @@ impl CallContext {
 /// The state of a call, shared with the `Submitted` object of each of its records.
 pub struct CallState {
     outcome: OnceLock<Outcome>,
+    /// The position that was returned last. It is reused if the program has not kept it.
+    last_position: Mutex<Option<Py<PyAny>>>,
     /// An `asyncio.Future[Position]`, set when the result is awaited or Python takes over the call.
     future: PyOnceLock<Py<PyAny>>,
     context: Arc<CallContext>,
@@ -60,7 +67,25 @@ pub struct CallState {
 
 impl CallState {
     fn new(context: Arc<CallContext>, began: f64) -> Self {
-        Self { outcome: OnceLock::new(), future: PyOnceLock::new(), context, began }
+        let (outcome, future) = (OnceLock::new(), PyOnceLock::new());
+        Self { outcome, last_position: Mutex::default(), future, context, began }
+    }
+
+    /// Returns the position at `index` of the call's entry, which is at `offset`.
+    #[inline]
+    fn position<'py>(
+        &self,
+        offset: &Bound<'py, PyAny>,
+        index: usize,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (py, objects) = (offset.py(), Objects::get(offset.py())?);
+        // An allocation may run a finalizer that asks for another position.
+        let Ok(mut last) = self.last_position.try_lock() else {
+            return objects.position(None, offset, index);
+        };
+        let position = objects.position(last.take().map(|it| it.into_bound(py)), offset, index)?;
+        *last = Some(position.clone().unbind());
+        Ok(position)
     }
 
     /// Returns the future, creating it if necessary.
@@ -228,9 +253,8 @@ unsafe extern "C" fn awaited(own: *mut PyObject) -> *mut PyObject {
     let Some((offset, index)) = own.call_state.outcome.get() else {
         return Python::attach(|py| slot_result(py, own.wait(py)));
     };
-    let position = |objects: &Objects| objects.position(None, offset.bind(py), index + own.number);
-    let (position, should_yield) =
-        (Objects::get(py).and_then(position), &own.call_state.context.should_yield);
+    let position = own.call_state.position(offset.bind(py), index + own.number);
+    let should_yield = &own.call_state.context.should_yield;
     if !should_yield.load(Relaxed) {
         return slot_result(py, position.and_then(ready));
     }
