@@ -23,6 +23,7 @@ from corfu.messages import (
     FEATURE_KEYS,
     FEATURE_OPEN,
     FEATURE_PUSH,
+    FEATURE_SLOTS,
     ArchiveUsed,
     Copy,
     Deliver,
@@ -522,6 +523,7 @@ class StorageUnit:
             | FEATURE_OPEN
             | FEATURE_PUSH
             | FEATURE_KEYS
+            | FEATURE_SLOTS
         )
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]
 

@@ -113,6 +113,7 @@ class ClusterBackend(Backend):
         on_close: Callable[[], Awaitable[None]] | None,
         retransmissions: Callable[[], int],
         role: Role,
+        wall_us: Callable[[], int],
     ) -> None:
         self.known = self.cluster = cluster
         self.appender = appender
@@ -130,9 +131,9 @@ class ClusterBackend(Backend):
         self.queue_rules = QueueRules(cluster.settings.queue_bytes_max, ordered, not ordered)
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
-        self._filtered = FilteredReader(cluster, self.reader, self._spawn)
+        self._filtered = FilteredReader(cluster, self.reader, self._spawn, wall_us)
         heads = Reader(cluster, self._spawn, ValueCache(0), decode=head_value)
-        self._heads = FilteredReader(cluster, heads, self._spawn)
+        self._heads = FilteredReader(cluster, heads, self._spawn, wall_us)
         self._stored = Reader(cluster, self._spawn, ValueCache(0), decode=stored_value)
         self.archive = ArchiveClient(cluster, directory)
         self._tiers = ArchiveReader(cluster, directory, self.archive)

@@ -135,7 +135,7 @@ class LogClient(Log):
             failed=self.fail,
         )
         self._backend = ClusterBackend(
-            cluster, directory, appender, on_close, retransmissions, role
+            cluster, directory, appender, on_close, retransmissions, role, wall_us
         )
         internals = ClusterInternals(
             self._backend,

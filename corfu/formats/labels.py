@@ -540,6 +540,11 @@ def only_stream_of(headers: bytes) -> StreamId:
     return stream if form == _FORM and runs == 1 else NO_STREAM
 
 
+def slot_groups_of(headers: bytes) -> int:
+    """Return `Summary.slots` without validating the headers."""
+    return int.from_bytes(headers[4 : _SUMMARY.size])
+
+
 @lru_cache(maxsize=1024)
 def _listed_runs(data: bytes) -> tuple[tuple[StreamId, int], ...]:
     """Decode the runs of a summary, which many entries have in common."""

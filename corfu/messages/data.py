@@ -295,6 +295,12 @@ Each push starts at the end of the previous one, and uses up some of `bytes_max`
 the Read. The flag has no effect unless `end` is `OFFSET_MAX`.
 """
 
+READ_SLOTS = 16
+"""A `ReadFiltered` flag: the unit may send the records outside `slots` as empty records.
+
+Such an entry keeps all its labels, and has its own digest. `READ_HEADS` overrides this flag.
+"""
+
 
 @numbered(21, Role.READER)
 class ReadFiltered(Read, frozen=True):

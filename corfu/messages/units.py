@@ -380,6 +380,9 @@ FEATURE_PUSH = 1024
 FEATURE_KEYS = 2048
 """A `FeaturesAre` bit: the unit accepts `ReadKeyed` and `ReadLast`."""
 
+FEATURE_SLOTS = 1 << 15
+"""A `FeaturesAre` bit: the unit supports the flag `READ_SLOTS`."""
+
 FEATURE_TOKEN_STREAMS = 512
 """A `FeaturesAre` bit: the replica accepts token requests that name their streams."""
 

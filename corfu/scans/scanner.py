@@ -225,6 +225,7 @@ class Scanner:
         # Units see only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
         only = key_filter(wanted, keys, slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
+        only = only._replace(strips_slots=stop is None and only.slots != ALL_SLOTS and not on_entry)
         rules = rules or ScanOptions(start, end).rules
         # A stream can get a shape at any time, and a member must not depend on hearing of it.
         may_be_shaped = slots is not None or self._backend.has_shape(names)

@@ -21,6 +21,7 @@ from corfu.messages import (
     READ_HEADS,
     READ_OPEN,
     READ_PUSH,
+    READ_SLOTS,
     TOKEN_STREAMS_MAX,
     Copy,
     Entry,
@@ -77,7 +78,8 @@ def filter_of(message: ReadFiltered) -> Filter:
     if message.flags & READ_HEADS:
         return Filter(frozenset(), message.slots, streams, lists_open)
     keys = message.keys if streams and isinstance(message, ReadKeyed) else ()
-    return Filter(streams, message.slots, None, lists_open, frozenset(keys))
+    strips_slots = bool(message.flags & READ_SLOTS)
+    return Filter(streams, message.slots, None, lists_open, frozenset(keys), strips_slots)
 
 
 def admit_read(
@@ -312,7 +314,7 @@ class FilteredReadHandler(BaseReadHandler):
         return self._context.scheduler.submit(kind, message, sender, job, now)
 
     def _read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
-        if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN | READ_PUSH):
+        if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN | READ_PUSH | READ_SLOTS):
             return self._context.refuse(message, Reason.MALFORMED, sender)
         until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
         pushes = bool(message.flags & READ_PUSH) and message.end == OFFSET_MAX

@@ -34,6 +34,7 @@ from corfu.messages import (
     READ_BURST,
     READ_HEADS,
     READ_OPEN,
+    READ_SLOTS,
     Copy,
     Entries,
     Entry,
@@ -516,6 +517,7 @@ def filtered_request(
         # Too many streams to list in the request, so the unit filters by hash slot only.
         heads, streams = 0, frozenset()
     flags |= heads | (READ_OPEN if only.lists_open else 0)
+    flags |= READ_SLOTS if only.strips_slots else 0
     epoch, wait_ms = span.layout.epoch, int(wait_s * 1000)
     fields = request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(streams))
     if 0 < len(only.keys) <= FILTER_KEYS_MAX:

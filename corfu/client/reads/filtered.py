@@ -24,6 +24,7 @@ from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.reads.cache import memory_cost
 from corfu.client.reads.chain_reader import HoleTimeout, ReadResult, Retry
 from corfu.client.reads.filtered_pipeline import Density, ReadPipeline, Reply
+from corfu.client.reads.poll_pacing import PollPacer
 from corfu.client.reads.read import Reader, until_requests_sent
 from corfu.client.reads.subscription import ChainSubscription
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
@@ -37,6 +38,7 @@ from corfu.messages import (
     FEATURE_KEYS,
     FEATURE_OPEN,
     FEATURE_PUSH,
+    FEATURE_SLOTS,
     FILTER_STREAMS_MAX,
     FeaturesAre,
     GetFeatures,
@@ -59,6 +61,9 @@ _BUSY_BYTES = 16 << 10
 A parked Read may need a second Read beside it, and both would return the same entries.
 """
 
+_STRIPPED_BUSY_BYTES = 4 << 10
+"""The same for a reader that receives only the records of its own slots."""
+
 _RENEWED_WAIT_FRACTION_MIN = 0.6
 """Shortest wait of a renewed Read, as a fraction of `follow_wait_s`.
 
@@ -78,9 +83,12 @@ class _UnitFeatures(Struct):
 class FilteredReader:
     """Entry point for a client's filtered reads. Caches which units support filters."""
 
-    def __init__(self, cluster: Cluster, reader: Reader, spawn: Spawn) -> None:
+    def __init__(
+        self, cluster: Cluster, reader: Reader, spawn: Spawn, wall_us: Callable[[], int]
+    ) -> None:
         self.cluster = cluster
         self.reader = reader
+        self.wall_us = wall_us
         self._spawn = spawn
         self._features: dict[UnitId, _UnitFeatures] = {}
         self._prefetched_in = Epoch(0)
@@ -230,6 +238,7 @@ class _ChainScan(Struct):
     values: deque[Value] = field(default_factory=deque)
     size: int = 0
     is_busy: bool = False
+    pacer: PollPacer = field(default_factory=PollPacer)
     in_flight: asyncio.Task[None] | None = None
     parked: asyncio.Task[None] | None = None
     pipeline: ReadPipeline | None = None
@@ -269,6 +278,7 @@ class _SegmentScan:
         self._filtered_reader = filtered_reader
         self._reader = filtered_reader.reader
         self._only = only
+        self._busy_bytes = _STRIPPED_BUSY_BYTES if only.strips_slots else _BUSY_BYTES
         self._passes_here = len(only.streams) > FILTER_STREAMS_MAX and not only.lists_open
         """The unit does not get so many streams, so this client decides which offsets to pass."""
         self._layout = cluster.layout
@@ -442,7 +452,7 @@ class _SegmentScan:
             if _is_running(chain.in_flight) or chain.size >= self._chain_bytes_max:
                 continue
             if follows and chain.is_busy:
-                chain.in_flight = self._start_task(self._read_once(chain, OFFSET_MAX, 0.0))
+                chain.in_flight = self._start_task(self._poll(chain))
             elif chain.reached < self._granted_until:
                 chain.in_flight = self._start_task(self._catch_up(chain))
             elif follows and not _is_running(chain.parked):
@@ -459,6 +469,12 @@ class _SegmentScan:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._error = self._error or error
         self._changed.set()
+
+    async def _poll(self, chain: _ChainScan) -> None:
+        """Read the new entries of a busy chain."""
+        if pause_s := chain.pacer.pause_s(self._filtered_reader.wall_us()):
+            await self._cluster.endpoint.sleep(pause_s)
+        await self._read_once(chain, OFFSET_MAX, 0.0)
 
     async def _catch_up(self, chain: _ChainScan) -> None:
         """Advance a chain towards `_granted_until`, with a grace period for entries in flight."""
@@ -552,7 +568,7 @@ class _SegmentScan:
             wait_s = max(wait_s - idle_s, _RENEWED_WAIT_FRACTION_MIN * wait_s)
         only = self._filter_for_unit(chain, chain.reached)
         await subscription.receive(only, self._chain_bytes_max, wait_s)
-        chain.is_busy = subscription.largest_bytes >= _BUSY_BYTES
+        chain.is_busy = subscription.largest_bytes >= self._busy_bytes
         return subscription.pushed_at > pushed_at
 
     async def _check_tail(self) -> None:
@@ -574,6 +590,7 @@ class _SegmentScan:
         span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
         bytes_max = min(chain.bytes_max, self._chain_bytes_max)
         features = chain.features = await self._filtered_reader.features(span)
+        asked_at = self._cluster.endpoint.now()
         if features & FEATURE_FILTERS and chain.pipeline is not None and not is_prefetch:
             # Growing from a small reply in every scan would cost several round trips.
             bytes_max = min(chains.reply_limit.bytes, self._chain_bytes_max)
@@ -591,7 +608,11 @@ class _SegmentScan:
             await chains.settle(span, found, [], HoleTimeout())
         if found.written_ahead is not None:
             self._mark_granted(found.written_ahead)
-        chain.is_busy = reached > asked.start and found.size >= _BUSY_BYTES
+        chain.is_busy = reached > asked.start and found.size >= self._busy_bytes
+        if self._only.strips_slots and found.values and not wait_s:
+            is_full = 2 * found.size > self._chain_bytes_max
+            entry_us = None if is_full else found.values[max(found.values)].timestamp_us
+            chain.pacer.record(self._cluster.endpoint.now() - asked_at, entry_us)
         if chain.is_busy or asked.start < reached < self._granted_until:
             chain.bytes_max = 2 * bytes_max
         self._buffer_other_values(chain, found.values, reached)
@@ -611,6 +632,8 @@ class _SegmentScan:
         only = self._only if chain.features & FEATURE_HEADS else self._only._replace(whole=None)
         if only.keys and not chain.features & FEATURE_KEYS:
             only = only._replace(keys=frozenset())
+        if only.strips_slots and not chain.features & FEATURE_SLOTS:
+            only = only._replace(strips_slots=False)
         if self._passes_here and start != chain.awaited:
             only = only._replace(lists_open=True)
         return only if chain.features & FEATURE_OPEN else only._replace(lists_open=False)

@@ -46,6 +46,9 @@ const READ_OPEN: u32 = 4;
 /// The flag of a `ReadFiltered` that stays parked after a reply.
 const READ_PUSH: u32 = 8;
 
+/// The `ReadFiltered` flag that lets a reply omit the data of records in other hash slots.
+const READ_SLOTS: u32 = 16;
+
 /// Message kind of `Entries`.
 pub const ENTRIES: u8 = 11;
 
@@ -154,6 +157,7 @@ impl Read {
         let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
         let (flags, lists_open) = (flags & !READ_OPEN, flags & READ_OPEN != 0);
         let (flags, pushes) = (flags & !READ_PUSH, flags & READ_PUSH != 0);
+        let (flags, strips_slots) = (flags & !READ_SLOTS, flags == READ_SLOTS);
         if flags > READ_HEADS || count > FILTER_STREAMS_MAX || streams.len() != 4 * count {
             return None;
         }
@@ -161,7 +165,7 @@ impl Read {
         let (streams, whole) =
             if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
         let read = Self::of_parts(message.head, read)?;
-        let only = Filter { streams, slots, whole, lists_open, keys: Vec::new() };
+        let only = Filter { streams, slots, whole, lists_open, keys: Vec::new(), strips_slots };
         Some((read, only, pushes && read.end == OFFSET_MAX))
     }
 

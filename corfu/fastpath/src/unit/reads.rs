@@ -59,10 +59,10 @@ impl Listed {
     }
 }
 
-/// Returns an entry, or only its head if the filter needs no more.
+/// Returns an entry, without the records that the filter does not need.
 pub fn as_needed(whole: StoredEntry, only: Option<&Filter>) -> StoredEntry {
-    match only.and_then(|only| only.head_of(&whole.entry)) {
-        Some(head) => store::stored(whole.name.entry_id, head.into()),
+    match only.and_then(|only| only.strip_if_unneeded(&whole.entry)) {
+        Some(needed) => store::stored(whole.name.entry_id, needed.into()),
         None => whole,
     }
 }

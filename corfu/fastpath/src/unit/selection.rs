@@ -32,6 +32,7 @@ const EXTENTS_MAX: usize = 64;
 #[derive(Debug)]
 enum Source {
     Junk,
+    /// What the filter needs of a cached entry.
     Cache(StoredEntry),
     /// The index of its extent.
     File(usize),
@@ -140,10 +141,9 @@ impl Selection {
     fn add(&mut self, offset: u64, cell: u64, cached: Option<&StoredEntry>, most: usize) -> bool {
         let is_junk = cell & STATE_MASK == JUNK;
         let place = cell_place(cell);
-        let head =
-            cached.zip(self.filter.as_ref()).and_then(|(stored, only)| only.head_of(&stored.entry));
-        let length = match cached {
-            Some(stored) => head.map_or(stored.entry.len(), |head| head.len()),
+        let cached = cached.map(|stored| as_needed(stored.clone(), self.filter.as_ref()));
+        let length = match &cached {
+            Some(stored) => stored.entry.len(),
             None if is_junk => 0,
             None => place.length as usize - RECORD_HEADER_BYTES,
         };
@@ -154,7 +154,7 @@ impl Selection {
             return false;
         }
         let source = match cached {
-            Some(stored) => Source::Cache(stored.clone()),
+            Some(stored) => Source::Cache(stored),
             None if is_junk => Source::Junk,
             None => match self.extent_for(place) {
                 Some(extent) => Source::File(extent),
@@ -207,9 +207,7 @@ impl Selection {
         for Selected { offset, cell, source } in &self.selected {
             let stored = match source {
                 Source::Junk => None,
-                Source::Cache(stored) if passes(&stored.entry) => {
-                    Some(as_needed(stored.clone(), only))
-                }
+                Source::Cache(stored) if passes(&stored.entry) => Some(stored.clone()),
                 Source::Cache(_) => continue,
                 Source::File(extent) => {
                     let (position, (file, seed)) = (cell_place(*cell).position, &files[*extent]);

@@ -14,6 +14,7 @@ from corfu.messages import (
     FEATURE_KEYS,
     FEATURE_OPEN,
     FEATURE_PUSH,
+    FEATURE_SLOTS,
     AlreadyWritten,
     Copy,
     Deliver,
@@ -130,7 +131,8 @@ def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
         | FEATURE_HEADS
         | FEATURE_OPEN
         | FEATURE_PUSH
-        | FEATURE_KEYS,
+        | FEATURE_KEYS
+        | FEATURE_SLOTS,
     )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)

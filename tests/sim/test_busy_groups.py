@@ -1,0 +1,107 @@
+"""Group members at the tail of a busy stream: what they receive, and how often they poll."""
+
+import asyncio
+
+import pytest
+
+from corfu.client.reads.chain_reader import ChainReader
+from corfu.client.reads.poll_pacing import PAUSE_S_MAX, PollPacer
+from corfu.formats.entry import decode_entry
+from corfu.formats.labels import SLOTS
+from corfu.messages import Entries
+from corfu.storage_units import unit
+from tests.sim.filtered_reads import run
+
+RECORDS, RECORD_BYTES, PER_ENTRY = 800, 1000, 20
+
+
+def data_of(key):
+    return key.ljust(RECORD_BYTES, b".")
+
+
+async def share_stream(writer, reader):
+    """Append an entry every millisecond, and check what the two members of a group deliver."""
+    stream, delivered = writer.stream("s"), []
+    await stream.create()
+    keys = [b"%d" % number for number in range(RECORDS)]
+    async with writer.group("g", streams=["s"]) as one, reader.group("g", streams=["s"]) as two:
+        running = asyncio.gather(one.run(delivered.append), two.run(delivered.append))
+        await asyncio.sleep(2)
+        assert len(one.slots) == len(two.slots) == SLOTS // 2
+        for first in range(0, RECORDS, PER_ENTRY):
+            for key in keys[first : first + PER_ENTRY]:
+                last = stream.submit(data_of(key), key=key)
+            await asyncio.sleep(0.001)
+        await last
+        await asyncio.sleep(0.1)
+        one.stop()
+        two.stop()
+        await running
+    assert sorted((each.key, each.data) for each in delivered) == sorted(
+        (key, data_of(key)) for key in keys
+    )
+    return delivered
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("is_old", [False, True])
+def test_members_receive_only_their_own_records_unless_the_units_are_old(monkeypatch, is_old):
+    if is_old:
+        monkeypatch.setattr(unit, "FEATURE_SLOTS", 0)
+
+    async def steps(_world, writer, reader):
+        records, ask_parts = [], reader.endpoint.ask_parts
+
+        async def measured(to, message, budget_s, gap_s, on_part):
+            def measure(part):
+                for each in part.entries if isinstance(part, Entries) else ():
+                    records.extend(decode_entry(each.entry).records if each.entry else ())
+                return on_part(part)
+
+            await ask_parts(to, message, budget_s, gap_s, measure)
+
+        reader.endpoint.ask_parts = measured
+        delivered = await share_stream(writer, reader)
+        share = sum(map(bool, records)) / len(records)
+        assert share == (1 if is_old else pytest.approx(0.5, abs=0.08))
+        # The member's client must not serve its other readers from the stripped entries.
+        scanned = {each.position: each.data async for each in reader.scan(0)}
+        assert scanned == {each.position: each.data for each in delivered}
+
+    run(steps, chains=1)
+
+
+@pytest.mark.more
+def test_member_pauses_between_slow_reads(monkeypatch):
+    read, read_s, polls = ChainReader.read_filtered, 0.004, []
+
+    async def steps(world, writer, reader):
+        async def slow_read(self, *args):
+            if self is reader.internals.backend.reader.chains:
+                polls.append(world.loop.now)
+            await asyncio.sleep(read_s)
+            return await read(self, *args)
+
+        monkeypatch.setattr(ChainReader, "read_filtered", slow_read)
+        await share_stream(writer, reader)
+
+    run(steps, chains=1)
+    assert 3 * read_s < polls[3] - polls[2] < 2 * read_s + PAUSE_S_MAX
+
+
+@pytest.mark.parametrize(
+    ("read_s", "entry_us", "pause_s"),
+    [
+        (0.0003, 1_000_000, 0),
+        (0.002, 1_000_000, 0.008),
+        (5.0, 1_000_000, PAUSE_S_MAX),
+        (0.002, 800_000, 0),
+        (0.002, 1_200_000, 0),
+        (0.002, None, 0),
+    ],
+)
+def test_pause_needs_slow_reads_and_no_backlog(read_s, entry_us, pause_s):
+    pacer = PollPacer()
+    for _ in range(60):
+        pacer.record(read_s, entry_us)
+    assert pacer.pause_s(1_000_000) == pytest.approx(pause_s)
