@@ -84,10 +84,11 @@ class RequestRouter:
 
     def _add_records(self, cache: ReadCache) -> None:
         produce, offsets = ProduceHandler(self.broker, cache), OffsetHandler(self.broker, cache)
+        fetch = FetchHandler(self.broker, cache, produce.coalescer)
         self._background_tasks += [cache.run, produce.run]
         self._routes |= {
             m.ProduceRequest: (produce.produce, Role.WRITER),
-            m.FetchRequest: (FetchHandler(self.broker, cache).fetch, Role.READER),
+            m.FetchRequest: (fetch.fetch, Role.READER),
             m.ListOffsetsRequest: (offsets.list_offsets, Role.READER),
             m.OffsetForLeaderEpochRequest: (offsets.end_of_epoch, Role.READER),
             m.DescribeProducersRequest: (offsets.describe_producers, Role.READER),

@@ -40,6 +40,7 @@ from corfu.gateway.kafka.state.partitions import (
 )
 from corfu.steps import Steps
 
+from .coalescing import Coalescer
 from .idle_partitions import IdlePartitions, IdleRegistry
 from .offsets import READ_COMMITTED
 
@@ -57,6 +58,9 @@ _ARCHIVE_BYTES_MIN = 64 << 10
 
 _LINGER_S = 0.01
 """A response that has enough data waits this long for partitions whose first read is pending."""
+
+_COALESCING_TURNS = 96
+"""Turns of the event loop for which a busy gateway delays a response for several partitions."""
 
 _PARTITION_US, _EXTENT_US, _NATIVE_RECORD_US = 2, 3, 1
 """Estimated costs of visiting a partition, adding a batch, and encoding a native record."""
@@ -128,9 +132,10 @@ class _Fetch(Struct, eq=False):
 class FetchHandler:
     """Handles Fetch requests from the read cache."""
 
-    def __init__(self, broker: Broker, cache: ReadCache) -> None:
+    def __init__(self, broker: Broker, cache: ReadCache, coalescer: Coalescer) -> None:
         self._broker = broker
         self._cache = cache
+        self._coalescer = coalescer
         self._waiting: dict[PartitionKey, dict[_PartitionFetch, _Fetch]] = {}
         self._idle = IdleRegistry()
         self._topics_revision = -1
@@ -163,8 +168,11 @@ class FetchHandler:
             if self._broker.applied_count != applied:
                 # Partitions may have grown between the steps, before `_wait` watches them.
                 fetch.notified = dict.fromkeys(fetch.parts)
+            deadline = self._broker.now() + request.max_wait_ms / 1000
             if (fetch.parts or idle) and (fetch.bytes_needed > 0 or _is_reading(fetch)):
-                await self._wait(fetch, self._broker.now() + request.max_wait_ms / 1000)
+                await self._wait(fetch, deadline)
+            if len(fetch.parts) + len(idle or ()) > 1 and self._coalescer.is_busy:
+                await self._coalesce(fetch, deadline)
         finally:
             # A slow read must not keep the responses of finished requests in memory.
             while fetch.watched:
@@ -178,6 +186,16 @@ class FetchHandler:
             for part in fetch.parts:
                 fetch.fail(part, Code.NOT_LEADER_OR_FOLLOWER)
         return await self._respond(fetch, context)
+
+    async def _coalesce(self, fetch: _Fetch, deadline: float) -> None:
+        """Wait briefly for more batches, unless the consumer has a backlog or an error."""
+        if fetch.has_error or any(part.is_full or part.pending_read for part in fetch.parts):
+            return
+        await self._coalescer.wait(_COALESCING_TURNS, deadline - self._broker.now())
+        fetch.budget.refill()
+        if fetch.idle and fetch.idle.changed:
+            await fetch.budget.run(self._resolve_changed(fetch, fetch.idle))
+        await fetch.budget.run(self._advance(fetch, fetch.parts))
 
     async def _respond(self, fetch: _Fetch, context: RequestContext) -> FetchResponse:
         budget, idle = fetch.budget, fetch.idle

@@ -57,6 +57,7 @@ from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence
 from corfu.gateway.kafka.wire import produce_codec
 from corfu.steps import Steps
 
+from .coalescing import Coalescer
 from .config_defs import TOPIC_CONFIGS, timestamp_defaults
 from .produce_rights import authorize_batch
 from .refused_batches import RefusedBatches
@@ -66,6 +67,9 @@ _ENTRIES_IN_FLIGHT_MAX = 8
 
 _SHARED_BYTES = 256 << 10
 """An entry of this size gets no further partitions, since a consumer of one must read it all."""
+
+_COALESCING_TURNS = 24
+"""Turns of the event loop for which a busy gateway delays a further concurrent entry."""
 
 _RECORD_ERRORS_MAX = 10_000
 """Limit on the rejected records that one response lists."""
@@ -175,6 +179,7 @@ class ProduceHandler:
         self._refused = RefusedBatches(broker)
         self._queues: dict[PartitionKey, deque[_QueuedBatch]] = {}
         """The queues of the partitions that are ready or have an entry in flight."""
+        self.coalescer = Coalescer(broker.now, self._queues.__len__)
         self._ready: deque[PartitionKey] = deque()
         self._idle: list[asyncio.Future[None]] = []
         self._is_waking = False
@@ -407,6 +412,9 @@ class ProduceHandler:
             while not self._ready:
                 self._idle.append(self._loop.create_future())
                 await self._idle[-1]
+                # While this loop waits, new batches wake no other one.
+                if len(self._ready) < len(self._queues) and self._should_coalesce():
+                    await self.coalescer.wait(_COALESCING_TURNS)
                 self._is_waking = False
             keys, entry = self._build_entry()
             if self._ready:
@@ -425,6 +433,11 @@ class ProduceHandler:
             elif unverified := [key for key in keys if self._queues[key]]:
                 await self._catch_up_for(unverified)
             self._release(keys)
+
+    def _should_coalesce(self) -> bool:
+        """Return True if the gateway is busy, and the ready partitions would not fill an entry."""
+        sizes = (self._queues[key][0].label.size for key in self._ready)
+        return self.coalescer.is_busy and sum(sizes) < _SHARED_BYTES
 
     def _release(self, keys: list[PartitionKey]) -> None:
         """Allow the next entry of partitions whose batches in flight all have their results."""
