@@ -5,6 +5,8 @@ Each function raises the errors of `expand_batch`.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from corfu.fastpath import native
 from corfu.formats.batches import (
     ExpandedBatch,
@@ -33,10 +35,10 @@ def find_expanded_time(batch: ExpandedBatch, start: int, time_ms: int) -> Steps[
     """Like `find_time`, for a decompressed batch."""
     if batch.stamp_ms is not None:
         return start, batch.stamp_ms
-    found, index = (start, TIME_MIN), 0
     if (module := native()) is not None:
-        found = yield from _run_native(module.find_time, batch, start, min(time_ms, TIME_MAX))
-        return found
+        search: Callable[..., tuple[int, int] | None] = module.find_time
+        return (yield from _run_native(search, batch, start, min(time_ms, TIME_MAX)))
+    found, index = (start, TIME_MIN), 0
     for record in _decode_steps(*batch[:4]):
         yield _cost_us(record)
         if record is not None:
@@ -59,11 +61,11 @@ def find_invalid_records(
     """
     expanded = yield from expand_steps(bytes(batch))
     oldest_ms, newest_ms = max(times_ms[0], TIME_MIN), min(times_ms[1], TIME_MAX)
-    found: list[int] = []
     if (module := native()) is not None:
         rules = count_max, (oldest_ms, newest_ms), needs_keys
-        found = yield from _run_native(module.find_invalid_records, expanded, *rules)
-        return found
+        search: Callable[..., list[int] | None] = module.find_invalid_records
+        return (yield from _run_native(search, expanded, *rules))
+    found: list[int] = []
     index = 0
     for record in _decode_steps(*expanded[:4]):
         yield _cost_us(record)
