@@ -207,3 +207,17 @@ async def test_archive_waits_for_stopped_gateways_until_they_are_released(scenar
     await produce(scenario, (None, b"later", 0))
     await scenario.run_archive(log)
     assert list((await consume(scenario)).values()) == [*before.values(), (None, b"later")]
+
+
+@pytest.mark.more
+@archive_test(gateways=1)
+async def test_lookup_by_time_finds_the_records_that_compaction_has_kept(scenario):
+    log = await scenario.archive_on()
+    await scenario.create("t", configs=COMPACTED)
+    await produce(scenario, (b"a", b"old", 2000), (b"b", b"v", 1000), (b"a", b"new", 3000))
+    seconds = ("c", 9), ("d", 4), ("c", 6), ("e", 8), ("f", 8)
+    await log.append_many([log.stream("t").record(b"v", key=k, time=t) for k, t in seconds])
+    await scenario.run_archive(log)
+    assert list(await consume(scenario)) == [1, 2, 4, 5, 6, 7]
+    times = 0, 2000, 4000, 5000, 7000, 9000, MAX_TIMESTAMP
+    assert [await list_offset(scenario, time_ms) for time_ms in times] == [1, 2, 4, 5, 6, -1, 6]
