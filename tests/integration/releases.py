@@ -24,6 +24,17 @@ RELEASED = Path(__file__).parent / "released"
 RELEASES = ("3368f5f5",)
 """The commits whose folders and pickles store_release.py has written."""
 
+STEP_S_MAX = 400
+"""The time limit for one step of a release's program."""
+
+NOT_IN_BACKUPS = ("embedded", "keys", "tenants")
+IN_BACKUPS = (
+    *("streams", "compression", "large", "groups", "tables", "process", "queues", "mirror"),
+    *("kafka", "kinesis", "pulsar", "archive"),
+)
+FEATURES = NOT_IN_BACKUPS + IN_BACKUPS
+"""The features of a release's program."""
+
 OLD_GATEWAY = sys.executable, "-c", "from corfu.tools.kafka.command import gateway; gateway()"
 """`corfu gateway` in the sources `038a95d_gateway`."""
 

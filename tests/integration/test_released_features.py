@@ -14,7 +14,15 @@ import pytest
 
 from corfu import Position
 from corfu.tools.cli.local.local_cluster import free_base_port
-from tests.integration.releases import RELEASED, RELEASES, on_free_ports, unpacked
+from tests.integration.releases import (
+    FEATURES,
+    IN_BACKUPS,
+    RELEASED,
+    RELEASES,
+    STEP_S_MAX,
+    on_free_ports,
+    unpacked,
+)
 from tests.integration.running import (
     dev,
     eventually,
@@ -29,15 +37,6 @@ from tests.integration.store_release import CLUSTER, GATEWAYS, SERVERS_MAX, SOUR
 pytest.importorskip("pulsar")
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(600)]
-
-STEP_S_MAX = 400
-
-NOT_IN_BACKUPS = ("embedded", "keys", "tenants")
-IN_BACKUPS = (
-    *("streams", "compression", "large", "groups", "tables", "process", "queues", "mirror"),
-    *("kafka", "kinesis", "pulsar", "archive"),
-)
-FEATURES = NOT_IN_BACKUPS + IN_BACKUPS
 
 
 @pytest.fixture(scope="module", params=RELEASES)

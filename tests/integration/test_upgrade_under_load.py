@@ -15,7 +15,14 @@ import pytest
 from corfu.tools.cli.local.local_cluster import free_base_port, open_cluster
 from corfu.tools.lab.nemesis.services import GatewayLoad, add_servers
 from tests.integration.deployments import ROLLOUT_CLIENT, appending
-from tests.integration.releases import RELEASED, RELEASES, SETTINGS, old_environment
+from tests.integration.releases import (
+    FEATURES,
+    RELEASED,
+    RELEASES,
+    SETTINGS,
+    STEP_S_MAX,
+    old_environment,
+)
 from tests.integration.running import (
     background,
     command,
@@ -30,7 +37,6 @@ from tests.integration.running import (
     succeeded,
 )
 from tests.integration.store_release import SERVERS_MAX, SOURCE
-from tests.integration.test_released_features import FEATURES, STEP_S_MAX
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(1800)]
 
