@@ -71,21 +71,20 @@ impl CallState {
         Self { outcome, last_position: Mutex::default(), future, context, began }
     }
 
-    /// Returns the position at `index` of the call's entry, which is at `offset`.
+    /// Returns the position at `index` of the call's entry, which is at `offset`, or None with the
+    /// error set. Moving a `PyResult` past the lock's guard would cost more than all the rest.
     #[inline]
-    fn position<'py>(
-        &self,
-        offset: &Bound<'py, PyAny>,
-        index: usize,
-    ) -> PyResult<Bound<'py, PyAny>> {
-        let (py, objects) = (offset.py(), Objects::get(offset.py())?);
+    fn position<'py>(&self, offset: &Bound<'py, PyAny>, index: usize) -> Option<Bound<'py, PyAny>> {
+        let py = offset.py();
+        let objects = or_set_error(py, Objects::get(py))?;
         // An allocation may run a finalizer that asks for another position.
-        let Ok(mut last) = self.last_position.try_lock() else {
-            return objects.position(None, offset, index);
-        };
-        let position = objects.position(last.take().map(|it| it.into_bound(py)), offset, index)?;
-        *last = Some(position.clone().unbind());
-        Ok(position)
+        let mut last = self.last_position.try_lock().ok();
+        let previous = last.as_mut().and_then(|last| last.take()).map(|it| it.into_bound(py));
+        let position = or_set_error(py, objects.position(previous, offset, index))?;
+        if let Some(last) = &mut last {
+            **last = Some(position.clone().unbind());
+        }
+        Some(position)
     }
 
     /// Returns the future, creating it if necessary.
@@ -236,10 +235,13 @@ impl Submitted {
 
 /// Converts a result to what a slot returns: a new reference, or null with the error set.
 fn slot_result(py: Python<'_>, result: PyResult<Bound<'_, PyAny>>) -> *mut PyObject {
-    result.map(Bound::into_ptr).unwrap_or_else(|error| {
-        error.restore(py);
-        std::ptr::null_mut()
-    })
+    or_set_error(py, result).map_or(std::ptr::null_mut(), Bound::into_ptr)
+}
+
+/// Returns the value of a result, or None with the error set.
+#[inline(always)]
+fn or_set_error<T>(py: Python<'_>, result: PyResult<T>) -> Option<T> {
+    result.map_err(|error| error.restore(py)).ok()
 }
 
 /// The `am_await` slot.
@@ -253,16 +255,18 @@ unsafe extern "C" fn awaited(own: *mut PyObject) -> *mut PyObject {
     let Some((offset, index)) = own.call_state.outcome.get() else {
         return Python::attach(|py| slot_result(py, own.wait(py)));
     };
-    let position = own.call_state.position(offset.bind(py), index + own.number);
+    let Some(position) = own.call_state.position(offset.bind(py), index + own.number) else {
+        return std::ptr::null_mut();
+    };
     let should_yield = &own.call_state.context.should_yield;
     if !should_yield.load(Relaxed) {
-        return slot_result(py, position.and_then(ready));
+        return slot_result(py, ready(position));
     }
     should_yield.store(false, Relaxed);
     static FUNCTION: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     Python::attach(|py| {
         let function = FUNCTION.import(py, PACKING, "after_one_iteration");
-        slot_result(py, function.and_then(|function| function.call1((position?,))))
+        slot_result(py, function.and_then(|function| function.call1((position,))))
     })
 }
 
