@@ -162,7 +162,9 @@ class ClusterLogOpener(LogOpener[LogClient]):
             process=_this_process(self._key),
             on_cluster=learn,
             on_close=close,
-            compiled=module and FastPathBinding(module, driver, self._link, is_real_time=True),
+            compiled=None
+            if module is None
+            else FastPathBinding(module, driver, self._link, is_real_time=True),
             retransmissions=lambda: driver.counters().retransmits,
             heartbeat_runner=ThreadHeartbeatRunner(self._link, self._key, self._address_map),
             session_runner=lambda session: self._run_queue_session(logs[0], session),

@@ -184,7 +184,11 @@ class SubmittedBatch:
     def watch(self, future: SubmittedFuture) -> None:
         """Give a future the state of an ordinary one, and resolve it now or in `complete`."""
         index, attributes = future._index, future.__dict__
-        state = {"_condition": self._new_condition(), "_state": PENDING, "_waiters": []}
+        state: dict[str, object] = {
+            "_condition": self._new_condition(),
+            "_state": PENDING,
+            "_waiters": [],
+        }
         with self._lock:
             if "_state" in attributes:
                 return
