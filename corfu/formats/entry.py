@@ -250,8 +250,9 @@ def record_count_of(data: bytes) -> int:
 
 def contents_of(data: bytes) -> tuple[int, int]:
     """Return the record count of a valid entry, and the total size of its records."""
-    count = record_count_of(data)
-    return count, uncompressed_bytes(data) - records_at(data) - RECORD_LENGTH_BYTES * count
+    _, _, _, headers, _, count, _ = _HEAD.unpack_from(data)
+    overhead = ENTRY_HEAD_BYTES + headers + RECORD_LENGTH_BYTES * count
+    return count, uncompressed_bytes(data) - overhead
 
 
 def uncompressed_bytes(data: bytes) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import count, groupby
 from typing import NamedTuple, TypeVar, cast
@@ -408,12 +408,17 @@ class Broker:
                 results.append(result)
         return results
 
-    async def begin_append(
+    def begin_append(
         self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None = None
-    ) -> list[BatchResult]:
+    ) -> Awaitable[list[BatchResult]]:
         """Like `append`, but do not wait for the batches that replay has deferred."""
         if len(batches) != 1 or not self._is_large(batches[0][1]):
-            return await self._append(batches, slot)
+            return self._append(batches, slot)
+        return self._append_large(batches, slot)
+
+    async def _append_large(
+        self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None
+    ) -> list[BatchResult]:
         # The log client sends one large append at a time. Waiting there would use up the lease.
         async with self._large_append:
             return await self._append(batches, slot)
@@ -543,7 +548,7 @@ class Broker:
         replaced by a checkpoint, which hides the outcome. With `stops_if_full`, an unknown outcome
         on a full disk raises AppendUnknownError: it stays unknown until there is space.
         """
-        state, value = self.state, sent.value
+        state, value = self._replayer.state, sent.value
         try:
             if sent.entry is None:
                 offset = await self.log.append_large(

@@ -2,7 +2,8 @@
 
 Each partition has at most one entry in flight, and the batches that arrive meanwhile share the next
 entry. A partition's batches therefore reach the log in arrival order, and each is validated against
-all earlier ones, so native readers never see a duplicate.
+all earlier ones, so native readers never see a duplicate. While the units write an entry, the
+gateway answers the previous one, and receives and validates later requests.
 
 Validation is charged to the connection's budget, and may take many turns of the event loop. The
 connection's later requests wait until it has ended.
@@ -70,6 +71,13 @@ _SHARED_BYTES = 256 << 10
 
 _COALESCING_TURNS = 24
 """Turns of the event loop for which a busy gateway delays a further concurrent entry."""
+
+_LONG_BATCH_BYTES, _RESPONSE_DELAY_S = 256 << 10, 0.001
+"""While a batch of this size is next in its partition, earlier ones are answered this much later.
+
+A response makes the producer send another request. If the gateway received and validated that one
+before it has handled the next entry's token, the units would be idle meanwhile.
+"""
 
 _RECORD_ERRORS_MAX = 10_000
 """Limit on the rejected records that one response lists."""
@@ -422,10 +430,13 @@ class ProduceHandler:
             if entry:
                 batches = [(each.label, bytes(each.batch)) for each in entry]
                 results = await self._broker.begin_append(batches)
-                deferred = []
+                deferred, queue = [], self._queues[keys[0]]
+                is_delayed = len(keys) == 1 and queue and queue[0].label.size >= _LONG_BATCH_BYTES
                 for each, result in zip(entry, results, strict=True):
                     if isinstance(result, DeferredOperation):
                         deferred.append((each, result))
+                    elif is_delayed:
+                        self._loop.call_later(_RESPONSE_DELAY_S, each.complete, result)
                     else:
                         each.complete(result)
                 if deferred:
