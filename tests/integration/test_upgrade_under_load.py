@@ -38,7 +38,7 @@ from tests.integration.running import (
 )
 from tests.integration.store_release import SERVERS_MAX, SOURCE
 
-pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(1800)]
 
 SHAPE = "--keys --sequencers 3 --chains 1 --replicas 3 --journal-mb 4"
 PROTOCOLS = "kafka", "kinesis", "pulsar"
