@@ -14,7 +14,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import cast
+from typing import NamedTuple, cast
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -75,7 +75,7 @@ _EXTENT_BYTES, _LABEL_BYTES = 250, 150
 _END, _AT = attrgetter("end"), attrgetter("at")
 
 
-class LedPartition(Struct, frozen=True):
+class LedPartition(NamedTuple):
     """A partition that this gateway led when the request arrived, with its topic and fence."""
 
     key: PartitionKey
