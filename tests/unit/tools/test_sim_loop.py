@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from corfu.errors import UsageError
 from corfu.tools.lab.sim.loop import (
     FAILURE_GRACE_S,
     SimulationError,
@@ -276,6 +277,24 @@ def test_close_makes_no_loop_for_what_an_abandoned_task_does_in_the_end(
     loop.run(main())
     loop.close()
     assert made == []
+
+
+def test_close_unwinds_all_tasks_even_if_they_use_a_closed_log():
+    loop, unwound = VirtualLoop(), []
+
+    async def use_log(number):
+        try:
+            await asyncio.sleep(1000)
+        finally:
+            unwound.append(number)
+            raise UsageError("the log was closed")
+
+    async def main():
+        await asyncio.wait([asyncio.create_task(use_log(n)) for n in range(2)], timeout=1)
+
+    loop.run(main())
+    loop.close()
+    assert unwound == [0, 1]
 
 
 def test_note_same_parts_same_hash_other_time_other_hash() -> None:

@@ -20,7 +20,7 @@ from typing import Any, TypeVar, TypeVarTuple, Unpack
 
 import xxhash
 
-from corfu.errors import PortableError
+from corfu.errors import CorfuError, PortableError
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -571,7 +571,8 @@ def _close(task: asyncio.Task[Any]) -> None:
             # `close` alone does not unwind an async generator that the task is awaiting.
             # StopIteration means that the task caught the closed loop's error and returned.
             # CancelledError comes from a generator whose cancellation was in progress.
-            ends = RuntimeError, StopIteration, _Abandoned, asyncio.CancelledError
+            # CorfuError comes from a log that the unwinding of another task has closed.
+            ends = RuntimeError, StopIteration, _Abandoned, asyncio.CancelledError, CorfuError
             with contextlib.suppress(*ends):
                 coroutine.throw(_Abandoned())
             # The traceback keeps new coroutines alive. Drop it while warnings are still ignored.
