@@ -141,6 +141,14 @@ class RowCache:
                 snapshot = table.rows.newest_snapshot(key, marks.tail)
                 return (await self.read(table, key, snapshot, deadline, marks)).value
 
+    async def validate(
+        self, table: CachedTable, keys: Collection[bytes], deadline: float
+    ) -> RowMarks:
+        """Fetch the write marks of these keys, and pass them to `apply_marks`."""
+        marks = await self._backend.write_marks(table.stream.name, keys, deadline)
+        self.apply_marks(TableSource(table.stream, table.on_lost), keys, marks)
+        return marks
+
     def apply_marks(
         self, source: TableSource, keys: Collection[bytes], marks: RowMarks
     ) -> CachedTable:
@@ -274,7 +282,7 @@ class RowCache:
         marks: RowMarks | None,
         deadline: float,
     ) -> RowVersion:
-        marks = marks or await self._validate(table, key, deadline)
+        marks = marks or await self.validate(table, (key,), deadline)
         while True:
             row = table.rows.get(key)
             if row is not None and row.since <= snapshot <= row.until:
@@ -296,7 +304,7 @@ class RowCache:
                 table.rows.put(key, row.value, row.since, until)
                 self._limit_size(table)
                 return RowVersion(row.value, row.since, until)
-            marks = await self._validate(table, key, deadline)
+            marks = await self.validate(table, (key,), deadline)
             snapshot = marks.tail
 
     async def _search(
@@ -329,11 +337,6 @@ class RowCache:
         await self._backend.refresh_guarded((table.stream.name,), deadline)
         if self._backend.guarded.get(table.stream.name) != table.stream:
             raise TableDroppedError(f"the table {table.stream.name} was dropped")
-
-    async def _validate(self, table: CachedTable, key: bytes, deadline: float) -> RowMarks:
-        marks = await self._backend.write_marks(table.stream.name, (key,), deadline)
-        self.apply_marks(TableSource(table.stream, table.on_lost), (key,), marks)
-        return marks
 
     async def _find_change(
         self, table: CachedTable, keys: list[bytes], start: Offset, until: Offset, deadline: float

@@ -123,9 +123,9 @@ class TransactionReads:
     async def _confirm(self, deadline: float) -> None:
         if not self.is_unconfirmed:
             return
-        (rows,) = self._single.values()
+        ((table, values),) = self._single.values()
         highest_id = self._log.row_cache.highest_id
-        marks = await self._validate(rows, deadline)
+        marks = await self._log.row_cache.validate(table, values, deadline)
         self._snapshot = await self.check_log(Offset(0), marks.tail, deadline)
         self._highest_id, self.is_unconfirmed = highest_id, False
 
@@ -255,16 +255,10 @@ class TransactionReads:
 
     async def _revalidate(self, until: Offset, deadline: float) -> None:
         """Make `until` the snapshot, if the rows are unchanged and their tables still exist."""
-        for rows in self._single.values():
-            await self._validate(rows, deadline)
+        for table, values in self._single.values():
+            await self._log.row_cache.validate(table, values, deadline)
         await self.check_log(Offset(0), until, deadline)
         self._snapshot = until
-
-    async def _validate(self, rows: _SingleRows, deadline: float) -> RowMarks:
-        table, values = rows
-        marks = await self._log.backend.write_marks(table.stream.name, values, deadline)
-        self._log.row_cache.apply_marks(TableSource(table.stream, table.on_lost), values, marks)
-        return marks
 
     async def check_log(self, start: Offset, until: Offset, deadline: float) -> Offset:
         """See `CheckLog`. A follower has already checked everything below its offset."""
