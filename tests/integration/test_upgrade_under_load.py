@@ -12,9 +12,10 @@ from functools import partial
 
 import pytest
 
-from corfu.tools.cli.local.local_cluster import free_base_port, open_cluster
+from corfu.tools.cli.local.local_cluster import open_cluster
 from corfu.tools.lab.nemesis.services import GatewayLoad, add_servers
 from tests.integration.deployments import ROLLOUT_CLIENT, appending
+from tests.integration.ports import cluster_base_port
 from tests.integration.releases import (
     FEATURES,
     RELEASED,
@@ -48,7 +49,7 @@ ORDER = "sequencer", "storage", "archiver", "gateway", "kinesis", "pulsar"
 @contextlib.asynccontextmanager
 async def old_cluster(folder, old):
     """Run all kinds of server with the old version. Yield the cluster and its new programs."""
-    with dev(folder, *shape_options(free_base_port(6), *SHAPE.split()), "--archive", env=old):
+    with dev(folder, *shape_options(cluster_base_port(6), *SHAPE.split()), "--archive", env=old):
         pass
     with contextlib.closing(open_cluster(folder, lambda known: known, SETTINGS[1::2])) as cluster:
         add_servers(cluster, PROTOCOLS, archive=True)
@@ -111,7 +112,7 @@ async def test_clients_keep_working_during_an_upgrade(release, tmp_path, monkeyp
     old = old_environment(release, tmp_path / "old")
     argv = sys.executable, RELEASED / f"{release}_program.py"
     step = partial(program_output, None, *argv, cwd=tmp_path, env=old, seconds=STEP_S_MAX)
-    options = shape_options(free_base_port(SERVERS_MAX), *SOURCE.split())
+    options = shape_options(cluster_base_port(SERVERS_MAX), *SOURCE.split())
     async with contextlib.AsyncExitStack() as stack:
         other = stack.enter_context(dev(tmp_path / "source", *options, env=old))
         cluster, programs = await stack.enter_async_context(old_cluster(tmp_path / "cluster", old))

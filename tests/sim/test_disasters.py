@@ -186,13 +186,18 @@ async def test_recovery_that_loses_power_at_each_disk_operation_can_be_run_again
     assert await contents(world) == written
 
 
-@archive_test(**SHAPE | {"archivers": 2})
-async def test_uncommitted_manifest_with_one_copy_is_not_adopted(world):
+async def archive_and_stop(world):
+    """Archive a record, and kill the replicas and archivers. Return an operator and the folders."""
     log, operator = await world.archive_on(), RecoveryOperator(world)
     await log.append(b"archived")
     await world.run_archive(log)
     kill(*world.replicas, *world.archivers)
-    archives = list(map(operator.folder_of, world.archivers))
+    return operator, list(map(operator.folder_of, world.archivers))
+
+
+@archive_test(**SHAPE | {"archivers": 2})
+async def test_uncommitted_manifest_with_one_copy_is_not_adopted(world):
+    operator, archives = await archive_and_stop(world)
     committed = await find_archive(archives, world.cluster)
     later = replace(committed.manifest, number=committed.manifest.number + 1)
     file = stored_file(world.cluster, later.number, MANIFEST, later.encode())
@@ -205,11 +210,7 @@ async def test_uncommitted_manifest_with_one_copy_is_not_adopted(world):
 
 @archive_test(**SHAPE | {"archivers": 2})
 async def test_manifest_that_only_deletes_is_adopted_once_its_commit_is_certain(world):
-    log, operator = await world.archive_on(), RecoveryOperator(world)
-    await log.append(b"archived")
-    await world.run_archive(log)
-    kill(*world.replicas, *world.archivers)
-    archives = list(map(operator.folder_of, world.archivers))
+    operator, archives = await archive_and_stop(world)
     old = await find_archive(archives, world.cluster)
     recovery = operator.replica_recovery(world.replicas[0], archives)
     number = old.manifest.number + 1
