@@ -298,7 +298,7 @@ class UnitProcess:
     def _start_waiting(self) -> None:
         """Serve nothing and wait to be dropped: the machine may have lost acknowledged entries.
 
-        Rule `os-mode-starts-anew`: the newest entries were only in the page cache. The unit must
+        Rule `os-mode-reboot`: the newest entries were only in the page cache. The unit must
         appear dead to its peers, so it answers no probe, seal or read. It writes nothing until it
         has left the layout or is recovered, so a restart finds the folder unchanged.
         """

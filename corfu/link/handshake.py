@@ -368,7 +368,7 @@ class Handshaker:
         """Return the address to which a client sent the hello with this nonce, or else `sender`.
 
         A server that listens on all addresses may reply from another one. Servers do not accept
-        that, because they identify each other by address (rule `greeting-not-diverted`).
+        that, because they identify each other by address (rule `hello-not-diverted`).
         """
         if self.policy is not None:
             return sender
@@ -398,7 +398,7 @@ class Handshaker:
 
         With the resulting cookie, the tail unit would accept a head's Forwards as coming from the
         middle unit. If only one of the two addresses differs, that is address translation. See rule
-        `greeting-not-diverted`.
+        `hello-not-diverted`.
         """
         seen_as, misdirected = subject[8:16], subject[16]
         if misdirected and self._own_digest not in (None, seen_as):

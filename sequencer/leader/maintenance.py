@@ -120,7 +120,7 @@ class MaintenancePolicy:
             return False
         if any(reformatted.id == unit.id for reformatted in context.state.registered):
             return True
-        # Rule `os-mode-starts-anew`: such a unit answers no probe until it has been dropped.
+        # Rule `os-mode-reboot`: such a unit answers no probe until it has been dropped.
         is_waiting = context.core.tracker.registering_s(unit) >= _UNSERVING_S
         is_late = self.is_settled and context.now() >= self.expiry(unit)
         return (is_waiting or is_late) and not _has_last_copy(context.state, survey, unit)

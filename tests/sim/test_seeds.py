@@ -84,7 +84,7 @@ def test_finished_cluster_is_garbage_collected(caplog) -> None:
 @pytest.mark.rule(
     "durable-first",
     "restart-writes-again",  # killed, then a power cut
-    "os-mode-starts-anew",  # seeds in sync mode `os`
+    "os-mode-reboot",  # seeds in sync mode `os`
     "head-decides",  # the checker's rule `one-value`
     "reserve-to-settle",  # full disks
     "maker-of-epoch-grants",  # the fault `leader_blink`

@@ -239,7 +239,7 @@ def test_cookie_is_accepted_only_for_the_matching_server_and_hello(net):
         assert (head.handshaker.cipher.route(TAIL)[1] == 5) == believed
 
 
-@pytest.mark.rule("greeting-not-diverted")
+@pytest.mark.rule("hello-not-diverted")
 @pytest.mark.parametrize(
     ("greeted", "seen_as", "known", "counts"),
     [

@@ -87,7 +87,7 @@ def test_os_mode_after_kill_under_the_same_boot_serves() -> None:
     assert machine.process.core.store.local_tail == 1
 
 
-@pytest.mark.rule("os-mode-starts-anew")
+@pytest.mark.rule("os-mode-reboot")
 def test_os_mode_after_unclean_stop_under_another_boot_serves_nothing_and_keeps_asking() -> None:
     disk = stopped_uncleanly()
     before = disk.copy()
@@ -105,7 +105,7 @@ def test_os_mode_after_unclean_stop_under_another_boot_serves_nothing_and_keeps_
         assert (machine.failures, machine.new_identities) == ([], [])
 
 
-@pytest.mark.rule("os-mode-starts-anew")
+@pytest.mark.rule("os-mode-reboot")
 def test_os_mode_waiting_unit_comes_back_as_a_new_incarnation_once_dropped() -> None:
     disk = stopped_uncleanly()
     machine = Machine(disk, "boot-2")
