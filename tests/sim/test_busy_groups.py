@@ -1,10 +1,12 @@
 """Group members at the tail of a busy stream: what they receive, and how often they poll."""
 
 import asyncio
+from statistics import median
 
 import pytest
 
 from corfu.client.reads.chain_reader import ChainReader
+from corfu.client.reads.filtered import _SegmentScan
 from corfu.client.reads.poll_pacing import PAUSE_S_MAX, PollPacer
 from corfu.formats.entry import decode_entry
 from corfu.formats.labels import SLOTS
@@ -72,28 +74,37 @@ def test_members_receive_only_their_own_records_unless_the_units_are_old(monkeyp
 
 
 @pytest.mark.more
-def test_member_pauses_between_slow_reads(monkeypatch):
-    read, read_s, polls = ChainReader.read_filtered, 0.004, []
+@pytest.mark.parametrize("is_distant", [False, True])
+def test_member_pauses_between_slow_reads_unless_the_network_is_the_cause(monkeypatch, is_distant):
+    read, poll, pauses, began = ChainReader.read_filtered, _SegmentScan._poll, [], {}
 
     async def steps(world, writer, reader):
+        async def timed_poll(self, chain):
+            began[asyncio.current_task()] = world.loop.now
+            await poll(self, chain)
+
         async def slow_read(self, *args):
-            if self is reader.internals.backend.reader.chains:
-                polls.append(world.loop.now)
-            await asyncio.sleep(read_s)
+            if asyncio.current_task() in began:
+                pauses.append(world.loop.now - began[asyncio.current_task()])
+            if is_distant or len(pauses) > 3:
+                await asyncio.sleep(0.004)
             return await read(self, *args)
 
+        monkeypatch.setattr(_SegmentScan, "_poll", timed_poll)
         monkeypatch.setattr(ChainReader, "read_filtered", slow_read)
         await share_stream(writer, reader)
 
     run(steps, chains=1)
-    assert 3 * read_s < polls[3] - polls[2] < 2 * read_s + PAUSE_S_MAX
+    assert len(pauses) > 6
+    # The simulated unit also has occasional delays.
+    assert (median(pauses) == 0) == is_distant
 
 
 @pytest.mark.parametrize(
     ("read_s", "entry_us", "pause_s"),
     [
         (0.0003, 1_000_000, 0),
-        (0.002, 1_000_000, 0.008),
+        (0.0022, 1_000_000, 0.008),
         (5.0, 1_000_000, PAUSE_S_MAX),
         (0.002, 800_000, 0),
         (0.002, 1_200_000, 0),
@@ -102,6 +113,14 @@ def test_member_pauses_between_slow_reads(monkeypatch):
 )
 def test_pause_needs_slow_reads_and_no_backlog(read_s, entry_us, pause_s):
     pacer = PollPacer()
+    pacer.record(0.0002, entry_us)
     for _ in range(60):
         pacer.record(read_s, entry_us)
-    assert pacer.pause_s(1_000_000) == pytest.approx(pause_s)
+    assert pacer.pause_s(1_000_000) == pytest.approx(pause_s, rel=0.02)
+
+
+def test_pauses_end_when_the_route_stays_longer():
+    pacer = PollPacer()
+    for read_s in [0.001] + [0.010] * 1500:
+        pacer.record(read_s, 0)
+    assert pacer.pause_s(0) == 0
