@@ -280,13 +280,7 @@ class ProduceHandler:
         ):
             return False
         checked, now_ms = self._codec.check_batch(batch := bytes(view)), self._broker.wall_ms()
-        if (
-            checked is None
-            or checked.oldest_ms < now_ms - limits.before_ms_max
-            or checked.newest_ms > now_ms + limits.after_ms_max
-            or (checked.keyless and limits.needs_keys)
-            or (checked.is_transactional and checked.producer < 0)
-        ):
+        if checked is None or any(_violations(checked, limits, now_ms)):
             return False
         response.log_start_offset, data.records = self._cache.start(led), None
         label = _label_of(led, checked, size, context.version)
@@ -623,6 +617,19 @@ def _check_size(size: int, limits: _BatchLimits, level: int) -> None:
         raise LevelTooLowError(feature, LARGE_LEVEL, Code.MESSAGE_TOO_LARGE)
 
 
+def _violations(checked: BatchInfo, limits: _BatchLimits, now_ms: int) -> tuple[bool, bool, bool]:
+    """Return whether a batch lacks a producer id, has times out of range, and lacks keys."""
+    is_out_of_range = (
+        checked.oldest_ms < now_ms - limits.before_ms_max
+        or checked.newest_ms > now_ms + limits.after_ms_max
+    )
+    return (
+        checked.is_transactional and checked.producer < 0,
+        is_out_of_range and not limits.uses_append_time,
+        bool(checked.keyless) and limits.needs_keys,
+    )
+
+
 def _validate_batch(
     batch: bytes | memoryview, limits: _BatchLimits, context: RequestContext, now_ms: int
 ) -> Steps[BatchInfo]:
@@ -636,17 +643,16 @@ def _validate_batch(
         raise RefusedError(Code(error.error_code), str(error)) from error
     if checked.codec is Codec.ZSTD and context.version < _ZSTD_SINCE:
         raise RefusedError(Code.UNSUPPORTED_COMPRESSION_TYPE, "zstd needs a newer client")
-    if checked.is_transactional and checked.producer < 0:
+    lacks_producer, is_out_of_range, lacks_keys = _violations(checked, limits, now_ms)
+    if lacks_producer:
         raise RefusedError(Code.INVALID_RECORD, "a transactional batch needs a producer id")
-    oldest_ms, newest_ms = now_ms - limits.before_ms_max, now_ms + limits.after_ms_max
-    if not limits.uses_append_time and (
-        checked.oldest_ms < oldest_ms or checked.newest_ms > newest_ms
-    ):
+    if is_out_of_range:
+        oldest_ms, newest_ms = now_ms - limits.before_ms_max, now_ms + limits.after_ms_max
         bad = yield from find_invalid_records(batch, _RECORD_ERRORS_MAX, (oldest_ms, newest_ms))
         if bad:
             text = f"timestamp outside [{oldest_ms}, {newest_ms}]: see message.timestamp.*.max.ms"
             raise _BadRecordsError(Code.INVALID_TIMESTAMP, text, bad)
-    if checked.keyless and limits.needs_keys:
+    if lacks_keys:
         bad = yield from find_invalid_records(batch, _RECORD_ERRORS_MAX, needs_keys=True)
         text = "Compacted topic cannot accept message without key"
         raise _BadRecordsError(Code.INVALID_RECORD, text, bad)
