@@ -169,12 +169,10 @@ class DeletedRecordError(TrimmedError):
 
 
 class LostError(LogStateError):
-    """No unit of the offset's chain has an intact copy. A scan can skip such offsets."""
+    """Neither the offset's chain nor the archive has an intact copy. A scan can skip it."""
 
     def __init__(self, offset: Offset) -> None:
-        super().__init__(
-            offset, f"offset {offset} is lost: no storage unit has an intact copy of it"
-        )
+        super().__init__(offset, f"offset {offset} is lost: no server has an intact copy of it")
 
 
 class AppendError(CorfuError):
