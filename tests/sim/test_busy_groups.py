@@ -86,7 +86,7 @@ def test_member_pauses_between_slow_reads_unless_the_network_is_the_cause(monkey
         async def slow_read(self, *args):
             if asyncio.current_task() in began:
                 pauses.append(world.loop.now - began[asyncio.current_task()])
-            if is_distant or len(pauses) > 3:
+            if is_distant or len(pauses) > 6:
                 await asyncio.sleep(0.004)
             return await read(self, *args)
 
@@ -97,7 +97,7 @@ def test_member_pauses_between_slow_reads_unless_the_network_is_the_cause(monkey
     run(steps, chains=1)
     assert len(pauses) > 6
     # The simulated unit also has occasional delays.
-    assert (median(pauses) == 0) == is_distant
+    assert median(pauses) == 0 if is_distant else min(pauses[-4:]) > 0.008
 
 
 @pytest.mark.parametrize(
