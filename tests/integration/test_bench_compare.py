@@ -20,6 +20,7 @@ from corfu.tools.lab.bench.peers.nats import SYNC_VERSION_MIN, server_version
 from corfu.tools.lab.bench.peers.processes import find_program
 from corfu.tools.lab.bench.peers.registry import CONTENDERS
 from corfu.tools.lab.bench.peers.runner import run_client
+from corfu.tools.lab.bench.shared_workloads import WORKLOADS
 from corfu.types import SyncMode
 
 from .running import (
@@ -150,6 +151,21 @@ async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, k
 async def test_failed_client_reports_the_reason_in_one_line() -> None:
     with pytest.raises(PeerError, match=r"^its client exited with status 1: UsageError: [^\n]+$"):
         await run_client(PeerJob(peer="corfu", target={"cluster": "nowhere"}))
+
+
+def test_shared_compares_every_workload_with_nats_and_leaves_nothing(tmp_path):
+    require("nats")
+    sizes = "--megabytes=1", "--keys=20", "--rows=20", "--rounds=1", "--seconds=0.1"
+    argv = command("bench", "shared", *sizes, "--data", str(tmp_path), "-o", "json")
+    result = subprocess.run(
+        argv, capture_output=True, env=environment(None), timeout=COMMAND_S_MAX, check=False
+    )
+    assert result.returncode == 0, result.stderr.decode()
+    rows = json.loads(result.stdout)["results"]
+    for work in WORKLOADS:
+        ours, theirs, ratio = (row["value"] for row in rows if row["work"] == work)
+        assert 0 < ratio == pytest.approx(ours / theirs)
+    assert not list(tmp_path.iterdir())
 
 
 def test_compare_with_nats_prints_ratios_and_leaves_nothing(tmp_path: Path) -> None:

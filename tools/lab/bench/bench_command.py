@@ -34,6 +34,7 @@ COMMANDS: dict[str, str] = {
     "producer": "corfu.tools.lab.bench.commands.producer:producer",
     "calls": "corfu.tools.lab.bench.commands.calls:calls",
     "compare": "corfu.tools.lab.bench.commands.compare:compare_command",
+    "shared": "corfu.tools.lab.bench.commands.shared:shared",
     "kafka": "corfu.tools.lab.bench.commands.kafka:kafka",
     "tenants": "corfu.tools.lab.bench.commands.tenants:tenants",
     "kinesis": "corfu.tools.lab.bench.commands.kinesis:kinesis",

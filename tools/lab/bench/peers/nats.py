@@ -65,13 +65,13 @@ class NatsServers(PeerServers):
                 "put a newer one in PATH, or use --sync os"
             )
         ports, hosts = iter(free_ports(2 * SERVERS)), self.setup.hosts
-        self._addresses = [f"{host.address}:{next(ports)}" for host in hosts]
+        self.addresses = [f"{host.address}:{next(ports)}" for host in hosts]
         routes = [f"{host.address}:{next(ports)}" for host in hosts]
         self._processes: list[PeerProcess] = []
         for at, host in enumerate(hosts):
             name = f"nats-{at + 1}"
             path = self.folder / f"{name}.json"
-            path.write_text(json.dumps(self._config(name, self._addresses[at], routes[at], routes)))
+            path.write_text(json.dumps(self._config(name, self.addresses[at], routes[at], routes)))
             argv = [*host.enter, binary, "-c", str(path)]
             self._processes.append(PeerProcess(name, argv, self.folder, stack))
         await self._make_stream()
@@ -87,7 +87,7 @@ class NatsServers(PeerServers):
         import nats.errors
 
         try:
-            async with _connected(self._addresses) as js:
+            async with connect_jetstream(self.addresses) as js:
                 await js.purge_stream(STREAM)
         except (nats.errors.Error, OSError) as error:
             raise PeerError(f"cannot purge the stream: {error}") from error
@@ -116,7 +116,7 @@ class NatsServers(PeerServers):
         async def made() -> bool:
             # The servers return errors until they have formed a cluster and elected a leader.
             try:
-                async with _connected(self._addresses, timeout_s=1.0) as js:
+                async with connect_jetstream(self.addresses, timeout_s=1.0) as js:
                     info = await js.add_stream(
                         name=STREAM,
                         subjects=[SUBJECT],
@@ -129,16 +129,17 @@ class NatsServers(PeerServers):
             if not leader:
                 return False
             # The client connects to the stream's leader, so that records take no extra hop.
-            self.target["address"] = self._addresses[int(leader.rpartition("-")[2]) - 1]
+            self.target["address"] = self.addresses[int(leader.rpartition("-")[2]) - 1]
             return True
 
         await wait_until(made, self._processes, "NATS JetStream has not created the stream")
 
 
 @asynccontextmanager
-async def _connected(
+async def connect_jetstream(
     addresses: list[str], pending_max: int = INFLIGHT_DEFAULT, timeout_s: float = TIMEOUT_S
 ) -> AsyncIterator[JetStreamContext]:
+    """Connect to one of the servers, without reconnecting."""
     import nats
 
     async def quiet(_error: Exception) -> None:
@@ -163,7 +164,9 @@ class NatsClient(PeerClient):
 
     async def connect(self, stack: AsyncExitStack) -> None:
         """Connect to the stream's leader."""
-        connecting = _connected([self.job.target["address"]], self.job.inflight or INFLIGHT_DEFAULT)
+        connecting = connect_jetstream(
+            [self.job.target["address"]], self.job.inflight or INFLIGHT_DEFAULT
+        )
         self._js = await stack.enter_async_context(connecting)
         self._sent: list[asyncio.Future[PubAck]] = []
 
