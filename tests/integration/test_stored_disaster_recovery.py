@@ -15,6 +15,7 @@ import corfu.sync
 from corfu.client.empty_ranges import empty_ranges
 from corfu.runtime.disk import FileDisk
 from corfu.sequencer.handlers.maintenance import MaintenanceWindows
+from corfu.tools.cli.deployment.deploy_restore import restore_in, restore_with
 from tests.integration.gateways import kafka_login
 from tests.integration.releases import on_free_ports, unpacked
 from tests.integration.running import DEADLINE_S, dev, free_shape, json_of
@@ -97,6 +98,18 @@ def test_stored_backup_has_its_gap_and_restores_rights(stored):
         assert pending(log, "seller", "carts") == [b"b-0"]
         running.create_key("tenant", "ads")
         assert running.as_admin("key show ads")["quotas"]["partitions"] == 5
+
+
+def test_stored_bootstrap_opens_its_backup_without_keys(tmp_path, monkeypatch):
+    monkeypatch.chdir(unpacked("85c4d69f", tmp_path))
+    source, ends = restore_in((tmp_path / "bootstrap.json").read_text()), []
+
+    async def work(restorer):
+        ends.append(restorer.plan.end)
+
+    restore_with(source, work, is_open=True)
+    # Only the version that wrote the digest must build an archive that matches it.
+    assert (ends, source.archive_digest) == ([2051], "d229a25dcc47a161")
 
 
 def test_stored_recovery_keeps_vacancies_lost_offsets_and_maintenance(stored):
