@@ -456,7 +456,10 @@ class BackupWriter:
             # `archive.status` would report the archive as off if a survey timed out.
             status = (await archive.report(self._log.endpoint.now() + timeout_s)).status
             if had_archivers and status is not None and status.manifest != manifest:
-                raise _OvertakenError(str(problem))
+                raise _OvertakenError(
+                    f"{problem}; the archive may be rewritten faster than it is copied: try again "
+                    "when its compaction or corfu archive run has ended"
+                )
             if self._log.endpoint.now() >= deadline:
                 raise problem
             if had_archivers or not archive.archivers:
