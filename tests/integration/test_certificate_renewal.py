@@ -6,6 +6,7 @@ import json
 import re
 import signal
 import ssl
+from functools import partial
 from urllib.request import urlopen
 
 import pytest
@@ -39,7 +40,12 @@ def port_of(address):
 
 
 def served(port):
-    return ssl.get_server_certificate(("127.0.0.1", port), timeout=DEADLINE_S)
+    fetch = partial(ssl.get_server_certificate, ("127.0.0.1", port), timeout=DEADLINE_S)
+    try:
+        return fetch()
+    except (ssl.SSLZeroReturnError, ssl.SSLEOFError, ConnectionResetError):
+        # The replaced HTTPS worker closes the connections that are still in their handshake.
+        return fetch()
 
 
 def test_every_listener_serves_a_renewed_certificate_and_reports_its_expiry(cluster, tmp_path):
