@@ -105,6 +105,8 @@ class ArchiveAuditor:
         self.records: dict[Position, StoredRecord] = {}
         self.ever_stored: dict[StoredRecord, None] = {}
         self.compacted_at: dict[StoredRecord, float] = {}
+        self.rebuild_times: list[float] = []
+        """When an operator has begun to replace a lost manifest."""
         self.maybe_compacted_at: dict[StoredRecord, float] = {}
         self.log_start, self.trim_mark = Timeline(), Timeline()
         self.losses: list[Loss] = []
