@@ -180,7 +180,7 @@ class ArchiveFaults(Faults):
             rebuild = ManifestRebuild(log, None, lambda _: None)
             plan = await rebuild.plan()
             if plan.is_new and plan.is_verified and not plan.has_lost_cutoffs:
-                self._auditor.rebuild_times.append(self._world.loop.now)
+                self._auditor.on_rebuild()
                 await rebuild.apply(plan)
                 self._world.count("manifests rebuilt")
 

@@ -109,6 +109,7 @@ class ArchivedTopic:
         deadline = log.endpoint.now() + world.options.settle_s
         self._stream, *others = await log.directory.stream_ids(names, deadline, create=False)
         self.others = tuple(others)
+        self._observed.lost_starts = self._auditor.lost_starts[others[0]]
         self._auditor.audited.update((self._stream, *others))
         self._auditor.permits.append(self._has_requested)
         launch = self._gateways.launch
@@ -347,17 +348,13 @@ class ArchivedTopic:
         for removed_at in (auditor.compacted_at, auditor.maybe_compacted_at):
             if record is not None and removed_at.get(record, float("inf")) <= fetch.time:
                 return
-
-        def is_deleted(time: float) -> bool:
-            if record is None:
-                return auditor.start_of(self._stream, time) > 0
-            return auditor.is_deleted(record, time)
-
-        # A rebuilt manifest lacks the starts of partitions, so earlier deletions appear as gaps.
-        if any(time <= fetch.time and is_deleted(time) for time in auditor.rebuild_times):
+        start = auditor.start_of(self._stream, fetch.time)
+        is_deleted = start > 0 if record is None else auditor.is_deleted(record, fetch.time)
+        if is_deleted and offset < auditor.lost_starts[self._stream][fetch.partition]:
             return
-        is_requested = offset < self._deleted_below[fetch.partition]
-        if not (fetch.is_out_of_range and (is_deleted(fetch.time) or is_requested)):
+        if not (
+            fetch.is_out_of_range and (is_deleted or offset < self._deleted_below[fetch.partition])
+        ):
             raise RuleBroken(f"kept: {fetch} of {TOPIC} skips offset {offset}: {record}")
 
     def _stored(self) -> Iterator[tuple[StoredRecord, int, int]]:
