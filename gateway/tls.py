@@ -9,6 +9,7 @@ from pathlib import Path
 
 from corfu.errors import UsageError
 from corfu.gateway.core.tasks import LOG
+from corfu.types import Address
 
 POLL_INTERVAL_S = 1.0
 
@@ -108,6 +109,32 @@ class TlsContext:
             )
             raise UsageError(f"TLS needs {wanted}: {reason}") from error
         return context
+
+
+def certified_address(address: Address, tls: TlsContext | None) -> Address:
+    """Return the address to advertise: localhost for 127.0.0.1, if a certificate has only that.
+
+    Parsing an address replaces that name, but clients compare the host with the certificate.
+    """
+    if tls is None or address.host != "127.0.0.1":
+        return address
+    hosts = _hosts(tls.pem[0])
+    is_by_name = "localhost" in hosts and address.host not in hosts
+    return Address("localhost", address.port) if is_by_name else address
+
+
+def _hosts(chain: bytes) -> set[str]:
+    """Return the hosts that the first certificate names; none if it cannot be parsed."""
+    from cryptography import x509
+
+    try:
+        certificate = x509.load_pem_x509_certificate(chain)
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return {str(e.value) for e in certificate.subject if e.oid == x509.NameOID.COMMON_NAME}
+    except (ValueError, x509.InvalidVersion, x509.UnsupportedGeneralNameType):
+        return set()
+    return {str(each.value) for each in names}
 
 
 def _read_if_possible(file: str) -> bytes:

@@ -27,7 +27,7 @@ from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.router import RequestRouter
 from corfu.gateway.kafka.state.listeners import Listener
-from corfu.gateway.tls import TlsContext
+from corfu.gateway.tls import TlsContext, certified_address
 from corfu.keys import Role
 from corfu.types import Address
 
@@ -62,7 +62,8 @@ class _BoundListener:
     def __init__(self, options: ListenerOptions, bound: socket.socket) -> None:
         self.options = options
         self.socket = bound
-        self.address = options.advertise or Address(options.listen.host, bound.getsockname()[1])
+        address = options.advertise or Address(options.listen.host, bound.getsockname()[1])
+        self.address = certified_address(address, options.tls)
         self.advertised = Listener(options.name, *self.address, tls=options.tls is not None)
 
     async def start(self, gateway: RequestRouter) -> asyncio.Server:

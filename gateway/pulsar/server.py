@@ -25,7 +25,7 @@ from corfu.gateway.hosting import (
     wall_ms,
 )
 from corfu.gateway.http_server import HttpServer
-from corfu.gateway.tls import TlsContext
+from corfu.gateway.tls import TlsContext, certified_address
 from corfu.messages import PULSAR_CATALOG
 from corfu.places import OnLost
 from corfu.types import Address
@@ -83,8 +83,9 @@ def _http_server(options: PulsarOptions) -> HttpServer | MutualTlsServer:
     return MutualTlsServer(options.http_listen, options.tls)
 
 
-def _url(scheme: str, advertised: Address, bound_port: int) -> str:
-    return f"{scheme}://{Address(advertised.host, advertised.port or bound_port)}"
+def _url(scheme: str, advertised: Address, bound_port: int, tls: TlsContext | None) -> str:
+    address = Address(advertised.host, advertised.port or bound_port)
+    return f"{scheme}://{certified_address(address, tls)}"
 
 
 def _log_login_methods(options: PulsarOptions) -> None:
@@ -106,8 +107,8 @@ class _Server:
         self._tls = options.tls
         schemes = ("pulsar", "http") if self._tls is None else ("pulsar+ssl", "https")
         self._urls = GatewayUrls(
-            _url(schemes[0], options.advertise, bound.getsockname()[1]),
-            _url(schemes[1], options.http_advertise, http.bind_port),
+            _url(schemes[0], options.advertise, bound.getsockname()[1], options.tls),
+            _url(schemes[1], options.http_advertise, http.bind_port, options.tls),
         )
         self._process = GatewayProcess([] if self._tls is None else [self._tls])
 

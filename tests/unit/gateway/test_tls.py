@@ -1,8 +1,12 @@
 """Reloading of certificates, and the leader's list of their expiry times."""
 
 import shutil
+from ipaddress import ip_address
 
-from corfu.gateway.tls import TlsContext
+import pytest
+from cryptography.x509 import DNSName, IPAddress
+
+from corfu.gateway.tls import TlsContext, certified_address
 from corfu.messages import (
     REPORT_VALID_S,
     REPORTS_MAX,
@@ -12,6 +16,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.handlers.gateway_reports import CertificateList, LoginCounterList
 from corfu.tools.console.login_metrics import jwks_gauge
+from corfu.types import Address
 from tests.certificates import issue
 
 
@@ -44,6 +49,23 @@ def test_chain_expires_with_its_earliest_certificate(tmp_path):
     issue(file := tmp_path / "crt", 200)
     file.write_text(file.read_text() + issue(tmp_path / "intermediate", 100))
     assert TlsContext(str(file), None).expires_s == 100
+
+
+@pytest.mark.parametrize(
+    ("hosts", "advertised"),
+    [
+        ([DNSName("localhost")], "localhost"),
+        ([DNSName("localhost"), IPAddress(ip_address("127.0.0.1"))], "127.0.0.1"),
+        ([], "127.0.0.1"),
+    ],
+)
+def test_localhost_is_advertised_by_name_only_if_the_certificate_needs_it(
+    tmp_path, hosts, advertised
+):
+    issue(file := tmp_path / "crt", 100, hosts=hosts)
+    tls = TlsContext(str(file), None)
+    assert certified_address(Address("127.0.0.1", 1), tls) == (advertised, 1)
+    assert certified_address(Address("gateway", 1), tls) == ("gateway", 1)
 
 
 def test_leader_keeps_the_earliest_valid_reports_until_they_are_stale():

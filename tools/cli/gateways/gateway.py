@@ -267,9 +267,7 @@ def _checked_listeners(
 
 def _checked_listener(flags: ListenerFlags, enabled: tuple[str, ...]) -> ListenerOptions:
     address = parse_address(flags.listen, port_min=0)
-    advertised = advertised_address(
-        address, flags.advertise, ", or with advertise= in --listener", has_tls=bool(flags.tls_cert)
-    )
+    advertised = advertised_address(address, flags.advertise, ", or with advertise= in --listener")
     certificate, client_ca = flags.tls_cert, flags.tls_client_ca or flags.tls_login_ca
     if flags.tls_login_ca not in (None, client_ca):
         text = (

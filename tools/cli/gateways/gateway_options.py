@@ -27,9 +27,7 @@ def address_options(port: int, listen: str, advertise: str) -> Callable[[Command
     return lambda command: listen_option(advertise_option(command))
 
 
-def advertised_address(
-    listen: Address, given: str | None, advice: str = "", *, has_tls: bool
-) -> Address:
+def advertised_address(listen: Address, given: str | None, advice: str = "") -> Address:
     """Return the value of `--advertise`, or else `listen`, which must not be a wildcard."""
     if given is None and is_unspecified(listen):
         raise CommandError(
@@ -37,13 +35,7 @@ def advertised_address(
             f"reachable address with --advertise HOST:PORT{advice}",
             Status.USAGE,
         )
-    if given is None:
-        return listen
-    address = parse_reachable(given)
-    if has_tls and given.strip().startswith("localhost:"):
-        # Parsing replaces this name with 127.0.0.1, but clients compare it with the certificate.
-        return Address("localhost", address.port)
-    return address
+    return listen if given is None else parse_reachable(given)
 
 
 @contextmanager

@@ -130,7 +130,7 @@ def pulsar(
     """Run a Pulsar gateway until Ctrl-C."""
     parse_addresses(cluster)
     address = parse_address(listen, port_min=0)
-    advertised = advertised_address(address, advertise, has_tls=bool(tls_cert))
+    advertised = advertised_address(address, advertise)
     http = Address(address.host, PULSAR_HTTP_PORT)
     http = http if http_listen is None else parse_address(http_listen, port_min=0)
     http_host = advertised.host if http.host == address.host or is_unspecified(http) else http.host
@@ -153,9 +153,7 @@ def pulsar(
         listen=address,
         advertise=advertised,
         http_listen=http,
-        http_advertise=advertised_address(
-            Address(http_host, http.port), http_advertise, has_tls=bool(tls_cert)
-        ),
+        http_advertise=advertised_address(Address(http_host, http.port), http_advertise),
         tls=tls,
         external_logins=logins.load("pulsar", has_login_ca=tls_login_ca is not None),
         has_certificate_logins=tls_login_ca is not None,
