@@ -98,6 +98,7 @@ def test_member_pauses_between_slow_reads_unless_the_network_is_the_cause(monkey
     assert len(pauses) > 6
     # The simulated unit also has occasional delays.
     assert median(pauses) == 0 if is_distant else min(pauses[-4:]) > 0.008
+    assert round(max(pauses), 6) <= PAUSE_S_MAX
 
 
 @pytest.mark.parametrize(
