@@ -19,6 +19,7 @@ from corfu.messages import (
     ArchiveQuery,
     CopyArchiveFiles,
     GetArchiveUsage,
+    LeaseArchiveFiles,
     ListArchiveFiles,
     ReadArchive,
     ReadArchiveFile,
@@ -118,6 +119,9 @@ class Archive:
             return await self._rebuilds.list_files()
         if isinstance(query, WriteArchiveFile):
             return await self._rebuilds.write(query)
+        if isinstance(query, LeaseArchiveFiles):
+            copies.leases.renew(query)
+            return Completed()
         if isinstance(query, ReadArchiveFile):
             if number_in(query.name, copies.cluster) is None or not 0 < query.length <= CHUNK_BYTES:
                 raise StoreError("that is no range of an archive file")

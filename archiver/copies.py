@@ -19,7 +19,9 @@ from corfu.messages import CopyArchiveFiles, ReadArchiveFile, StoredFile
 from corfu.ports import UnansweredError
 from corfu.types import Address, ClusterId, Incarnation
 
-from .manifest import DATA, Manifest, check_digest, key_index_name, number_in
+from .leases import FileLeases
+from .manifest import DATA, MANIFEST, Manifest, check_digest, key_index_name, number_in
+from .starts_file import encode_starts, starts_name
 from .store import ArchiveStore, BadFileError, StoreError
 from .transfer_size import TransferSize
 from .view import ArchiveView
@@ -46,6 +48,7 @@ class Copies:
     Attributes:
         store: The archiver's folder, or the object store.
         is_shared: Whether all archivers use the same store.
+        leases: The leases of backups, which delay the deletion of replaced files.
     """
 
     def __init__(
@@ -54,11 +57,13 @@ class Copies:
         store: ArchiveStore,
         own_id: Incarnation,
         warn: Callable[[str], None],
+        leases: FileLeases,
         *,
         is_shared: bool,
     ) -> None:
         self.store = store
         self.is_shared = is_shared
+        self.leases = leases
         self.cluster = ClusterId(bytes.fromhex(log.cluster))
         self._log = log
         self._own_id = own_id
@@ -102,11 +107,18 @@ class Copies:
             self._damaged.add(error.name)
 
     async def put(self, file: StoredFile, data: bytes, *, frees_space: bool) -> None:
-        """Store a file."""
+        """Store a file. For a manifest with starts of partitions, first store its starts file."""
+        is_manifest = file.name.endswith(MANIFEST)
+        if is_manifest and (starts := Manifest.decode(file, data).partition_starts):
+            copy = encode_starts(file, starts)
+            await self._put(starts_name(file.name), copy, frees_space=frees_space)
+        await self._put(file.name, data, frees_space=frees_space)
+
+    async def _put(self, name: str, data: bytes, *, frees_space: bool) -> None:
         await self._known_sizes()
-        await self.store.put(file.name, data, frees_space=frees_space)
-        (await self._known_sizes())[file.name] = file.size
-        self._damaged.discard(file.name)
+        await self.store.put(name, data, frees_space=frees_space)
+        (await self._known_sizes())[name] = len(data)
+        self._damaged.discard(name)
         self._puts += 1
 
     async def load_manifest(self, file: StoredFile) -> Manifest:
@@ -228,13 +240,15 @@ class Copies:
         """Delete the files that no later manifest can list (rule `garbage-by-number`)."""
         listed = {file.name for file in files_of(view)}
         kept = listed | {key_index_name(file.name) for file in view.manifest.files}
+        kept |= {starts_name(name) for name in listed if name.endswith(MANIFEST)}
         garbage = [name for name in await self._known_sizes() if name not in kept]
         if self.is_shared:
             # Another archiver may have built an index since the last listing.
             garbage = [key_index_name(name) for name in garbage if name.endswith(DATA)] + garbage
+        leased = self.leases.highest_number()
         for name in dict.fromkeys(garbage):
             number = number_in(name, self.cluster)
-            if number is not None and number <= view.manifest.number:
+            if number is not None and number > leased and number <= view.manifest.number:
                 await self.delete(name)
         self._damaged &= listed
 

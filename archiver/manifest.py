@@ -26,7 +26,7 @@ DATA, MANIFEST, KEY_INDEX = "data", "manifest", "keys"
 
 _HEAD = struct.Struct("<8sH")
 _MAGIC, _VERSION = b"CORFUMAN", 1
-_NAME = re.compile(r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest|keys)")
+_NAME = re.compile(r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest|keys|starts)")
 
 
 class DataFile(Struct, frozen=True, gc=False):

@@ -38,6 +38,7 @@ from .archive import Archive
 from .copies import Copies
 from .follower import StateFollower, request_deadline
 from .identity import ArchiverIdentity
+from .leases import FileLeases
 from .problems import Problems
 from .queries import QueryServer
 from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
@@ -260,7 +261,8 @@ class ArchiverProcess:
     def _open_archive(self, url: str) -> Archive:
         log, settings, problems = self.log, self._settings, self._problems
         store = self._open_store(url) if url else self._folder
-        copies = Copies(log, store, self.identity.id, problems.warn, is_shared=bool(url))
+        leases = FileLeases(self._loop.time, self._is_disk_full)
+        copies = Copies(log, store, self.identity.id, problems.warn, leases, is_shared=bool(url))
         codec = EntryCodec(settings.client.compression, self._native)
         self._log_line(f"the archive is on, in {url or 'the folders of the archivers'}")
         return Archive(log, codec, self._follower, copies, problems, settings, lambda: self.address)

@@ -14,6 +14,7 @@ from corfu.messages import (
     ArchiveQuery,
     CopyArchiveFiles,
     GetArchiveParts,
+    LeaseArchiveFiles,
     ReadArchiveFile,
 )
 from corfu.ports import Network
@@ -68,7 +69,7 @@ class QueryServer:
 
     async def _run(self, query: ArchiveQuery, sender: Address) -> None:
         try:
-            if isinstance(query, CopyArchiveFiles | ReadArchiveFile):
+            if isinstance(query, CopyArchiveFiles | LeaseArchiveFiles | ReadArchiveFile):
                 result = await self._result_of(query)
             else:
                 async with self._reads:

@@ -31,6 +31,7 @@ from .manifest import (
     DataFile,
     Fingerprint,
     Manifest,
+    PartitionKey,
     check_digest,
     digest_in,
     files_digest,
@@ -38,6 +39,7 @@ from .manifest import (
 )
 from .remote_files import RemoteFiles
 from .rewriter import loss_file
+from .starts_file import decode_starts, starts_name
 from .store import BadFileError
 from .view import ArchiveView
 
@@ -66,6 +68,7 @@ class RebuildPlan(Struct, frozen=True, kw_only=True):
         is_verified: Whether the manifest is known to list exactly the files of the lost one.
         lost: The offsets that are marked as lost, because files may be missing there.
         has_lost_cutoffs: Whether the lost manifest had cutoffs of partitions.
+        may_lack_starts: Whether it may have had starts of partitions that no starts file has.
         revived: The streams in which deleted records may be readable again.
     """
 
@@ -78,6 +81,7 @@ class RebuildPlan(Struct, frozen=True, kw_only=True):
     is_verified: bool = True
     lost: Range | None = None
     has_lost_cutoffs: bool = False
+    may_lack_starts: bool = False
     revived: Sequence[StreamId] = ()
 
     @property
@@ -149,6 +153,9 @@ class ManifestRebuild:
     ) -> RebuildPlan:
         states, revision = await self._log.archive.states(request_deadline(self._log))
         base, fingerprint = await self._backup_manifest(status.number), Fingerprint.of(current)
+        if starts := await self._partition_starts(current):
+            base = replace(base, partition_starts=starts)
+        has_deleted = bool(status.log_start) or any(state.start for state in states)
         view = ArchiveView(status, base, {state.stream: state for state in states}, revision)
         files, is_verified = await self._select(view, fingerprint)
         if assumes_complete and fingerprint is not None and not is_verified:
@@ -171,8 +178,17 @@ class ManifestRebuild:
             is_verified=is_verified,
             lost=None if is_verified or assumes_complete or lost.start >= lost.end else lost,
             has_lost_cutoffs=has_cutoffs,
+            may_lack_starts=status.has_gateways and has_deleted and not starts,
             revived=_revived(view, files, is_verified=is_verified, has_cutoffs=has_cutoffs),
         )
+
+    async def _partition_starts(self, manifest: StoredFile) -> dict[PartitionKey, int]:
+        """Return the content of a manifest's starts file; nothing if there is no intact one."""
+        name = starts_name(manifest.name)
+        for source in [each for each in self._archivers if each.sizes.get(name)]:
+            with suppress(BadFileError):
+                return decode_starts(manifest, await source.files.get(name, 0, source.sizes[name]))
+        return {}
 
     def _names(self, source: Source, kind: str, number_max: int) -> dict[str, int]:
         """Return the names of a source's files of one kind, each with its manifest number."""

@@ -136,6 +136,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.CheckArchiveStore: "configuring the archive",
     messages.ListArchiveFiles: "rebuilding the archive",
     messages.WriteArchiveFile: "rebuilding the archive",
+    messages.LeaseArchiveFiles: "copying archive files",
     messages.ReadArchiveFile: "copying archive files",
     messages.ResetGroup: "moving a group's cursor",
     messages.RemoveGroup: "removing a group",

@@ -600,6 +600,16 @@ class ReadArchiveFile(ArchiveQuery, frozen=True):
     length: int
 
 
+@numbered(144, Role.ADMIN)
+class LeaseArchiveFiles(ArchiveQuery, frozen=True):
+    """Backup to archiver: for a lease's duration, delete no file of a manifest up to `number`.
+
+    None stands for all manifests, and 0 ends the sender's lease.
+    """
+
+    number: int | None
+
+
 @numbered(238, Role.SERVER)
 class CopyArchiveFiles(ArchiveQuery, frozen=True):
     """Worker to archiver: copy these files from `source`, and reply once they are durable.

@@ -168,3 +168,28 @@ async def test_rebuild_keeps_kafka_offsets_and_names_a_topic_with_lost_cutoffs(s
     assert (plan.is_verified, plan.has_lost_cutoffs, len(plan.revived)) == (True, True, 1)
     assert await consume(scenario, partition=1) == {0: (None, b"quiet")}
     assert list(await consume(scenario, 28)) == [28, 29]
+
+
+@pytest.mark.parametrize("kept", [0, 2])
+@bucket_test(gateways=1)
+async def test_rebuild_keeps_the_starts_of_partitions_or_names_their_loss(scenario, kept):
+    log, bucket = await scenario.bucket_on(), scenario.bucket
+    await scenario.create("t", 1)
+    for _ in range(3):
+        await produce(scenario, (None, b"deleted", 1))
+    await scenario.run_archive(log)
+    await log.stream("t").trim(await log.tail())
+    for _ in range(kept):
+        await produce(scenario, (None, b"kept", 1))
+    await scenario.run_archive(log)
+    assert not bucket.with_bytes(b"deleted")
+    for _ in range(2):
+        await lose_manifest(scenario)
+        assert not (await rebuilt(scenario)).may_lack_starts
+        await scenario.restart_archivers()
+        assert (await consume(scenario, 2)).name == "OFFSET_OUT_OF_RANGE"
+        assert list(await consume(scenario, 3)) == [3, 4][:kept]
+    (name,) = [name for name in bucket.objects if name.endswith(".starts")]
+    bucket.objects[name] = bucket.objects[name][:-1]
+    await lose_manifest(scenario)
+    assert (await rebuilt(scenario)).may_lack_starts

@@ -2,7 +2,8 @@
 
 A point is made in this order: the directory, the tail, the entries up to the tail, the archive's
 files, the directory again, and the index. A backup holds back no trim. If the cluster drops
-something that the point needs, the attempt starts again, and keeps what it has copied.
+something that the point needs, the attempt starts again, and keeps what it has copied. Repeated
+attempts hold a lease on the archive's files.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ from .files import (
     read_checked,
 )
 from .gaps import stream_gaps
+from .lease import ArchiveLease
 from .listing import list_indexes, marker_name, read_marked_series
 from .rows import parts_of_row
 from .snapshot import Snapshot, fetch_cluster_ms, fetch_requires_keys, fetch_snapshot
@@ -122,6 +124,7 @@ class BackupWriter:
         self._log, self._store, self._settings = log, store, settings
         self._wall, self._progress, self._warn = wall, progress, warn
         self._cluster = ClusterId(bytes.fromhex(log.cluster))
+        self._lease = ArchiveLease(log)
         self._sizes: dict[str, int] = {}
         self._index = Index(self._cluster, 0)
         self._last: RestorePoint | None = None
@@ -231,15 +234,20 @@ class BackupWriter:
         self._index = Index(self._cluster, newest.series + 1, entries=tuple(needed))
 
     async def _make_point(self) -> RestorePoint:
-        for _ in range(_ATTEMPTS_MAX - 1):
+        for number in range(_ATTEMPTS_MAX - 1):
             with suppress(_OvertakenError):
-                return await self._attempt()
-        return await self._attempt()
+                return await (self._leased_attempt() if number else self._attempt())
+        return await self._leased_attempt()
+
+    async def _leased_attempt(self) -> RestorePoint:
+        async with self._lease.held():
+            return await self._attempt()
 
     async def _attempt(self) -> RestorePoint:
         timeout_s, last = self._settings.timeout_s, self._last
         self._progress("reading the directory")
         before = await fetch_snapshot(self._log, timeout_s)
+        self._lease.limit_to(progress_of(before.directory).number)
         end = Offset(await self._log.tail(timeout=timeout_s))
         time_ms = point_time_ms(int(self._wall() * 1000), last)
         cluster_ms = await fetch_cluster_ms(self._log)
@@ -457,8 +465,8 @@ class BackupWriter:
             status = (await archive.report(self._log.endpoint.now() + timeout_s)).status
             if had_archivers and status is not None and status.manifest != manifest:
                 raise _OvertakenError(
-                    f"{problem}; the archive may be rewritten faster than it is copied: try again "
-                    "when its compaction or corfu archive run has ended"
+                    f"{problem}; files are replaced faster than they are copied: check that the "
+                    "archivers are upgraded, and that their disks are less than 80 % full"
                 )
             if self._log.endpoint.now() >= deadline:
                 raise problem

@@ -127,6 +127,8 @@ def _risks(
             yield f"{counted(len(plan.unlisted), 'older file')} would be deleted as replaced"
     if plan.has_lost_cutoffs:
         yield "records that a topic's retention.bytes has deleted may return until it applies again"
+    if plan.may_lack_starts:
+        yield "Kafka's consumers may skip records that were already deleted, without an error"
     if revived:
         yield f"deleted records may return in {', '.join(map(escape_name, revived))}"
     if plan.lost is not None:

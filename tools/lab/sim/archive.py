@@ -11,7 +11,8 @@ from collections.abc import Coroutine
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from corfu.archiver.manifest import DATA, key_index_name
+from corfu.archiver.manifest import DATA, MANIFEST, key_index_name
+from corfu.archiver.starts_file import starts_name
 from corfu.client.log_client import LogClient
 from corfu.tools.lab.history.operations import FinalLog
 
@@ -214,6 +215,7 @@ class SimulatedArchive:
         if files.store is not None and files.store.writes_pending:
             return "garbage: the store has not yet applied all writes"
         listed |= {key_index_name(name) for name in listed if name.endswith(DATA)}
+        listed |= {starts_name(name) for name in listed if name.endswith(MANIFEST)}
         for place, names in files.names_by_place().items():
             if extra := sorted(names - listed):
                 return f"garbage: {place} still has {extra[:3]} at manifest {self.auditor.number}"

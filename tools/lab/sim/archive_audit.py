@@ -86,8 +86,6 @@ class ArchiveAuditor:
         states: The current state of each stream that has one.
         files: The current manifest's own file, and those that it lists.
         records: The records in those files, including those below their stream's start.
-        lost_starts: The starts of partitions that were lost with a manifest, by stream. Consumers
-            see the deleted offsets below them as a gap.
         ever_stored: The records of all manifests so far.
         compacted_at: When compaction removed each record.
         maybe_compacted_at: Removal times of records that both deletion and compaction explain.
@@ -107,8 +105,6 @@ class ArchiveAuditor:
         self.records: dict[Position, StoredRecord] = {}
         self.ever_stored: dict[StoredRecord, None] = {}
         self.compacted_at: dict[StoredRecord, float] = {}
-        self.lost_starts: defaultdict[StreamId, Counter[int]] = defaultdict(Counter)
-        self._partition_starts: dict[PartitionKey, int] = {}
         self.maybe_compacted_at: dict[StoredRecord, float] = {}
         self.log_start, self.trim_mark = Timeline(), Timeline()
         self.losses: list[Loss] = []
@@ -240,12 +236,6 @@ class ArchiveAuditor:
 
     # Manifests.
 
-    def on_rebuild(self) -> None:
-        """Record that an operator replaces the current manifest, which is lost."""
-        for (generation, partition), start in self._partition_starts.items():
-            starts = self.lost_starts[stream_of(generation)]
-            starts[partition] = max(starts[partition], start)
-
     def _on_commit(self, number: int, own: StoredFile) -> None:
         world = self._world
         world.note("archive", f"manifest {number}")
@@ -279,7 +269,7 @@ class ArchiveAuditor:
         for position, record in self.records.items():
             if position.offset < self._manifest_end and old.get(position) != record:
                 raise RuleBroken(f"manifest: {old.get(position)} has become {record}")
-        self._manifest_end, self._partition_starts = manifest.end, manifest.partition_starts
+        self._manifest_end = manifest.end
         self.ever_stored |= dict.fromkeys(listed)
         for file in abandoned:
             self._on_abandoned(file, before[file.name])

@@ -179,8 +179,8 @@ class ArchiveFaults(Faults):
         async def rebuild(log: LogClient) -> None:
             rebuild = ManifestRebuild(log, None, lambda _: None)
             plan = await rebuild.plan()
-            if plan.is_new and plan.is_verified and not plan.has_lost_cutoffs:
-                self._auditor.on_rebuild()
+            has_risk = plan.has_lost_cutoffs or plan.may_lack_starts
+            if plan.is_new and plan.is_verified and not has_risk:
                 await rebuild.apply(plan)
                 self._world.count("manifests rebuilt")
 

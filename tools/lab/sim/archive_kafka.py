@@ -109,7 +109,6 @@ class ArchivedTopic:
         deadline = log.endpoint.now() + world.options.settle_s
         self._stream, *others = await log.directory.stream_ids(names, deadline, create=False)
         self.others = tuple(others)
-        self._observed.lost_starts = self._auditor.lost_starts[others[0]]
         self._auditor.audited.update((self._stream, *others))
         self._auditor.permits.append(self._has_requested)
         launch = self._gateways.launch
@@ -350,8 +349,6 @@ class ArchivedTopic:
                 return
         start = auditor.start_of(self._stream, fetch.time)
         is_deleted = start > 0 if record is None else auditor.is_deleted(record, fetch.time)
-        if is_deleted and offset < auditor.lost_starts[self._stream][fetch.partition]:
-            return
         if not (
             fetch.is_out_of_range and (is_deleted or offset < self._deleted_below[fetch.partition])
         ):

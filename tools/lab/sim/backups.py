@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -21,7 +20,6 @@ from .object_store import SimObjectStore
 from .randomness import generator
 from .world import World
 
-_FIRST_POINT_S_MAX = 5.0
 _POINTS_MAX = 10
 _DAY_S = 86400
 _WRONG_CLOCKS_S = (365 * _DAY_S, _DAY_S, -_DAY_S)
@@ -71,8 +69,7 @@ class SimulatedBackups:
         if not self._world.options.backup_gap_s:
             return
         if self._rng.random() < 0.7:
-            # The admin's runs may rewrite the archive faster than it is copied, until they end.
-            await self._add_point(self._world.loop.now + _FIRST_POINT_S_MAX)
+            await self._add_point()
         self._processes.start(self._run)
         self._processes.begin_faults(gap_s=4.0, pause_s_max=1.0)
 
@@ -113,12 +110,9 @@ class SimulatedBackups:
         """Kill the backup process, end the faults of the store, and add a last restore point."""
         self._processes.kill()
         self.store.error_share = 0.0
-        await self._add_point(math.inf)
+        await self._add_point()
 
-    async def _add_point(self, deadline: float) -> None:
+    async def _add_point(self) -> None:
         async with await connect(self._world) as log:
-            while not await self._try_point(self._new_writer(log)):
-                if self._world.loop.now > deadline:
-                    self._world.count("first restore point skipped")
-                    return
+            while not await self._try_point(self._new_writer(log)):  # noqa: ASYNC110
                 await asyncio.sleep(0.5)

@@ -68,7 +68,6 @@ class Observations:
         has_jumped: Whether a state rebuild has made offsets jump. After that, a record may have a
             second offset, and commits may be lost.
         may_have_gaps: Whether the archive may lack offsets. It has no empty batches for lost ones.
-        lost_starts: The starts of partitions that were lost with an archive's manifest.
         ends: Highest end offset implied by any response, by partition.
         commits: Offset commits, by their unique metadata string.
         committed_at: Start time of the newest acknowledged commit, by partition.
@@ -80,7 +79,6 @@ class Observations:
     may_have_gaps: bool = False
     names: dict[tuple[int, int], bytes] = field(default_factory=dict)
     places: dict[bytes, tuple[int, int]] = field(default_factory=dict)
-    lost_starts: Counter[int] = field(default_factory=Counter)
     ends: Counter[int] = field(default_factory=Counter)
     commits: dict[str, _Commit] = field(default_factory=lambda: {"": _Commit(0, 0)})
     committed_at: dict[int, float] = field(default_factory=dict)
@@ -219,8 +217,7 @@ class Client:
         names = []
         for first, end, batch in batches_of(b"".join(found.records)):
             records = open_batch(batch) if len(batch) > BATCH_HEAD_BYTES else []
-            has_gap = first > max(offset, self.observed.lost_starts[partition])
-            if records and has_gap and not self.observed.may_have_gaps:
+            if records and first > offset and not self.observed.may_have_gaps:
                 raise RuleBroken(f"dense: a fetch of {partition} goes from {offset} to {first}")
             for at, record in enumerate(records, first):
                 self.observed.record(partition, at, record.data or b"")
