@@ -39,8 +39,8 @@ _SLOT, _POSITION = struct.Struct(">H"), struct.Struct(">QI")
 SINGLE_RECORDS_KEY = b"S"
 """This row exists if a mirror's promotion has marked single records as processed.
 
-Their keys are this one and a position. Such a copy has another slot than its original, so it can
-follow an unprocessed record of its slot.
+Their keys are this one and a position. Such a copy has another slot or order than its original, so
+it can follow an unprocessed record of its slot.
 """
 
 _HANDLING_S = 0.2

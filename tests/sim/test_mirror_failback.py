@@ -5,7 +5,12 @@ import asyncio
 import pytest
 
 from corfu.errors import UsageError
+from corfu.messages import GROUP_SLOTS
+from corfu.tools.mirror.groups import create_group
 from corfu.tools.mirror.history import Predecessor
+from corfu.tools.mirror.positions import after
+from corfu.tools.mirror.promoted import OTHER_ORDER
+from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import MirrorSpec, MirrorStoppedError
 from tests.sim.archive import ArchiveScenario
 from tests.sim.mirrors import SHOP, catch_up, data_of, mirror_test, opened, promote, sell_all
@@ -93,3 +98,29 @@ async def test_restored_source_shares_the_records_up_to_its_restore_point(east, 
     (found,) = await catch_up(*route, **options)
     assert f"the source lacks {1 if is_failback else 2} of its records" in found
     assert sorted(await data_of(new if is_failback else copy, "a")) == [*old, b"new"]
+
+
+@mirror_test()
+async def test_second_failover_repeats_no_reordered_record_silently(east, west):
+    log, copy = await east.log(), await west.log()
+    await log.stream("carts").append(b"0")
+    await sell_all(log, 1)
+    others = "lagging", "finished", "mailer.queue"
+    await catch_up(east, west, MirrorSpec(SHOP.streams, ("seller", *others), ""))
+    uncopied = await log.stream("carts").append(b"1")
+    await Promotion(copy, "east").run()
+    # The operator appends the uncopied record again, as the runbook says.
+    await copy.stream("carts").append(b"1")
+    await sell_all(copy, 1)
+    await copy.stream("carts").append(b"2")
+    await catch_up(west, east, **BACK)
+    await Promotion(log, "west").run()
+    last = [each.position async for each in log.stream("carts").scan()][-1]
+    for name, at in zip(others, (uncopied, last, uncopied), strict=True):
+        await create_group(log, name, ("carts",), [(0, GROUP_SLOTS, after(at))])
+    await catch_up(east, west, name="again", predecessor=Predecessor("west", True))
+    _, groups = await Promotion(copy, "again").run()
+    assert await data_of(copy, "carts") == [b"0", b"1", b"2", b"1"]
+    await sell_all(copy, 1)
+    assert await data_of(copy, "sold") == [b"0", b"1", b"2"]
+    assert [each.problem for each in groups] == ["", OTHER_ORDER, "", OTHER_ORDER]

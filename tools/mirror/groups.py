@@ -37,7 +37,7 @@ from corfu.transactions import Transaction
 from corfu.types import Offset, Position
 
 from .positions import after, records_at
-from .promoted import POSITIONS_DELETED, PromotedGroup, PromotedMirror
+from .promoted import OTHER_ORDER, POSITIONS_DELETED, PromotedGroup, PromotedMirror
 from .state import BEGINNING, MirroredGroup, MirrorSpec, in_commits, internal_table
 
 _MAPPING_POLL_S, _MAPPING_WAIT_S = 0.05, 5.0
@@ -124,13 +124,20 @@ async def promote_group(
         for slot, at in ends.items()
         if at not in found.unknown
     ]
-    problem = POSITIONS_DELETED * bool(found.unknown)
-    if not has_same_slots or singles or await mirror.has_other_slots(streams, lowest, max(wanted)):
+    has_other_order = await mirror.has_other_order(streams, found)
+    problem = POSITIONS_DELETED if found.unknown else OTHER_ORDER * (has_other_order and not done)
+    window = BEGINNING if has_other_order else lowest, max(wanted)
+    needs_singles = singles or (done and has_other_order)
+    if (
+        not has_same_slots
+        or needs_singles
+        or await mirror.has_other_slots(streams, lowest, max(wanted))
+    ):
         cursors, rows = [(0, GROUP_SLOTS, start)], []
         if has_same_slots and done:
             by_slot = cursors_by_slot(group.cursors)
             limits = [max(at, ends.get(slot, at)) for slot, at in enumerate(by_slot)]
-            rows = await _processed_rows(mirror, streams, limits, singles, (lowest, max(wanted)))
+            rows = await _processed_rows(mirror, streams, limits, singles, window, start)
         else:
             problem = problem or "it may repeat records, because they have other slots here"
     if mirror.state.is_in_history and not problem:
@@ -138,6 +145,9 @@ async def promote_group(
         problem = "it may repeat records, because the mirror was reading the source's archive"
     group_id = await create_group(log, own, streams, cursors)
     if done:
+        if not rows and start != BEGINNING:
+            # The next mirror recognizes a group that uses `process` by its done rows.
+            rows = [done_row(max(last, key=last.__getitem__, default=0), _before(start))]
         table = internal_table(log, f"{DONE_PREFIX}{group_id}")
         await table.create()
         for part in in_commits(rows):
@@ -151,15 +161,18 @@ async def _processed_rows(
     limits: list[Position],
     singles: set[Position],
     window: tuple[Position, Position],
+    start: Position,
 ) -> list[tuple[bytes, bytes]]:
-    """Return done rows that mark each processed record, because some have other slots here.
+    """Return done rows that mark each processed record from the target position `start` on.
 
-    In the source, the records of a slot are processed below its limit, and so are `singles`.
+    That is necessary if records have other slots or another order here. In the source, the records
+    of a slot are processed below its limit, and so are `singles`.
     """
     rows = [(SINGLE_RECORDS_KEY, b"1")]
     async with aclosing(mirror.positions.pairs(*window)) as lists:
         async for pairs in lists:
-            copies = await records_at(mirror.log, streams, [each.target for each in pairs])
+            targets = [each.target for each in pairs if each.target >= start]
+            copies = await records_at(mirror.log, streams, targets)
             for source, target, slots in (each for each in pairs if each.target in copies):
                 if source in singles or source < limits[slots[0] if slots else copies[target].slot]:
                     rows.append((single_record_key(target), b"1"))

@@ -20,7 +20,7 @@ from corfu.types import Position
 
 from .kafka_state import KafkaState
 from .positions import scan_kept
-from .promoted import POSITIONS_DELETED, PromotedGroup, PromotedMirror
+from .promoted import PromotedGroup, PromotedMirror
 from .state import BEGINNING, KAFKA_PREFIX, MirrorState, decode_stream, row_key, rows_under
 
 _COMMITS_PER_COMMAND_MAX = 50
@@ -152,7 +152,8 @@ async def _promote(
     found = await mirror.positions.translate(
         at for each in streams.values() for at, _ in each.values()
     )
-    title, problem = f"{own} (Kafka)", POSITIONS_DELETED * bool(found.unknown)
+    title = f"{own} (Kafka)"
+    problem = await mirror.problem_of([*map(mirror.spec.target_name, streams)], found)
     for stream, commits in streams.items():
         if (topic := await kafka.open_topic(mirror.spec.target_name(stream))) is None:
             why = kafka.problem or f"{stream} is no topic here: start a Kafka gateway"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from typing import NamedTuple
@@ -13,13 +14,14 @@ from corfu.tables import Table
 from corfu.transactions import Transaction
 from corfu.types import Position
 
-from .positions import PositionMap, records_at
-from .state import FENCE_PREFIX, PROMOTED_PREFIX, in_commits, row_key, write_rows
+from .positions import PositionMap, Translation, records_at
+from .state import BEGINNING, FENCE_PREFIX, PROMOTED_PREFIX, in_commits, row_key, write_rows
 from .store import MirrorStore
 
 POSITIONS_DELETED = (
     "it starts at the first record, because it is so far behind that its positions were deleted"
 )
+OTHER_ORDER = "it may repeat records, because an earlier failover has left them in another order"
 
 
 class PromotedGroup(NamedTuple):
@@ -96,3 +98,27 @@ class PromotedMirror:
                 if await records_at(self.log, streams, [e.target for e in pairs if e.slots]):
                     return True
         return False
+
+    async def has_other_order(self, streams: Sequence[str], found: Translation) -> bool:
+        """Return True if a record of these streams is below a position, but not below its cursor.
+
+        A record that only the source had is copied after all shared ones, even after later ones.
+        """
+        until = BEGINNING if self.state.history is None else self.state.history.until
+        if not (wanted := sorted(at for at in found.cursors.keys() - found.unknown if at < until)):
+            return False
+        cursors = [found.cursors[at] for at in wanted]
+        async with aclosing(self.positions.pairs(BEGINNING, wanted[-1])) as lists:
+            async for pairs in lists:
+                late = [
+                    at for source, at, _ in pairs if at >= cursors[bisect_right(wanted, source)]
+                ]
+                if await records_at(self.log, streams, late):
+                    return True
+        return False
+
+    async def problem_of(self, streams: Sequence[str], found: Translation) -> str:
+        """Return why a consumer of these streams may repeat records from these cursors, or ""."""
+        if found.unknown:
+            return POSITIONS_DELETED
+        return OTHER_ORDER * await self.has_other_order(streams, found)

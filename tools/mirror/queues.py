@@ -158,7 +158,7 @@ async def _translate(
     """
     cursors = cursors_by_slot(queue.cursors)
     starts, ends = (sorted(each[side] for each in queue.passed) for side in (0, 1))
-    lowest, highest, problem = min(cursors), max([*cursors, *ends]), ""
+    lowest, highest = min(cursors), max([*cursors, *ends])
 
     def is_unread(at: Position) -> bool:
         is_passed = bisect_right(starts, at) > bisect_right(ends, at)
@@ -169,6 +169,7 @@ async def _translate(
     if found.unknown:
         return BEGINNING, {}, POSITIONS_DELETED
     cursor = found.cursors[highest]
+    problem = await mirror.problem_of(streams, found._replace(cursors={highest: cursor}))
     async with aclosing(mirror.positions.pairs(lowest, highest)) as lists:
         async for pairs in lists:
             unread = [e.target for e in pairs if is_unread(e.source)]

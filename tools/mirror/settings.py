@@ -186,8 +186,8 @@ class SettingsCopier:
         row = decode_stream(self._store.rows, name)
         if (own := row.uncopied) is not None:
             yield (
-                f"the source lacks {own.count:,} of its records, from {own.first} to {own.last}, "
-                "which were written here before this mirror began"
+                f"the source lacks {own.count:,} of its records, from {own.first} to {own.last} "
+                "inclusive, which were written here before this mirror began"
             )
         for _, results in sorted(self._results[name].items()):
             yield from filter(None, results)

@@ -25,7 +25,7 @@ from corfu.transactions import Transaction
 from corfu.types import Offset, Position, StreamId
 
 from .catalogs import pulsar_fence_key, take_pulsar_fence
-from .promoted import POSITIONS_DELETED, FencedWrite, PromotedGroup, PromotedMirror
+from .promoted import FencedWrite, PromotedGroup, PromotedMirror
 from .queues import MirroredQueue, QueueName
 from .state import BEGINNING, PULSAR_PREFIX, internal_table, row_key
 
@@ -167,7 +167,7 @@ async def _translate(
     for queue in partitions.values():
         wanted += [*queue.parked, *(_last_message(*each) for each in queue.parked.items())]
     found, lowest = await mirror.positions.translate(wanted), min(wanted)
-    problem = POSITIONS_DELETED * bool(found.unknown)
+    problem = await mirror.problem_of([stream], found)
     if lowest < mirror.options.exact_from or (
         len(partitions) > 1 and await mirror.has_other_slots([stream], lowest, max(wanted))
     ):
