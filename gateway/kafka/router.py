@@ -66,7 +66,13 @@ class RequestRouter:
         self._add_rights()
         self.connections = ConnectionManager(self._routes, self._dispatch, broker.scheduler)
         broker.on_slots.append(self._on_slots_changed)
+        # Requests in progress have already caught up, and would report existing topics as unknown.
+        broker.on_rollback.append(self._abort_all)
         self.access.on_changed.append(self._abort_unconfirmed)
+
+    def _abort_all(self) -> None:
+        for connection in list(self.connections.open):
+            connection.abort()
 
     def _abort_unconfirmed(self) -> None:
         # A tenant whose rights cannot be confirmed has none. Its requests in progress would get
@@ -79,8 +85,7 @@ class RequestRouter:
         # A withdrawn gateway cannot learn the outcome of its appends. Its clients would wait for
         # their request timeout before they look for the new leader.
         if lost and self.broker.is_withdrawn:
-            for connection in list(self.connections.open):
-                connection.abort()
+            self._abort_all()
 
     def _add_records(self, cache: ReadCache) -> None:
         produce, offsets = ProduceHandler(self.broker, cache), OffsetHandler(self.broker, cache)
@@ -220,6 +225,8 @@ class RequestRouter:
         await work()
 
     def _dispatch(self, request: Request, context: RequestContext) -> Awaitable[Response]:
+        if self.broker.is_rolled_back:
+            raise CloseConnectionError("the gateway is replaying the log from an older checkpoint")
         handler, required_role = self._routes[type(request)]
         role, principal = context.session.role, context.session.principal
         if required_role is not None and (role is None or context.session.external_login):

@@ -9,6 +9,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.replay import StateReplayer
+from corfu.gateway.kafka.handlers import metadata
 from corfu.gateway.kafka.state.errors import Code
 from corfu.messages import KeyHash, Shape
 from corfu.tools.lab.sim.gateways import GatewayHost
@@ -183,3 +184,29 @@ async def test_forced_trim_of_skipped_records_reuses_no_offset_and_keeps_new_top
     state = broker_of(scenario).state
     assert (state.era, "new" in state.names) == (2, True)
     assert (await produce(scenario, batch(3)))[0] > SETTINGS.floor_step
+
+
+@scenario_test(gateways=1, settings=SETTINGS)
+async def test_no_request_is_answered_from_a_state_that_was_rolled_back(scenario, monkeypatch):
+    await restart_after(scenario, append(await scenario.log(), 0, 1, 2))
+    await scenario.create("new", 1)
+    host, replayer, discover = (
+        scenario.gateways[0],
+        broker_of(scenario)._replayer,
+        metadata.discover_topics,
+    )
+
+    async def discover_and_roll_back(broker):
+        await discover(broker)
+        monkeypatch.setattr(replayer, "_load", lambda: asyncio.sleep(3))
+        replayer._stop(0, "LOST")
+        replayer._needs_all.set()
+        await asyncio.sleep(1)
+
+    monkeypatch.setattr(metadata, "discover_topics", discover_and_roll_back)
+    for name in ("unknown", "new"):
+        with pytest.raises(ConnectionError):
+            await host.connect().ask(about(name))
+        assert replayer.state.topic("new") is None
+    await asyncio.sleep(5)
+    assert (await scenario.ask(about("new"))).topics[0].error_code == Code.NONE

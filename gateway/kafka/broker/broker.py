@@ -161,6 +161,7 @@ class Broker:
         applied_count: How often those callbacks have run. It shows whether the state has changed.
         is_loaded: See `LoadingReplayer.is_loaded`.
         on_loaded: See `LoadingReplayer`.
+        on_rollback: See `StateReplayer`.
     """
 
     def __init__(
@@ -207,6 +208,7 @@ class Broker:
         self.settings = settings or BrokerSettings()
         self._replayer = LoadingReplayer(log, self.member, wall_ms, self.settings)
         self.is_loaded, self.on_loaded = self._replayer.is_loaded, self._replayer.on_loaded
+        self.on_rollback = self._replayer.on_rollback
         self._replayer.on_applied.append(self._on_applied)
         self._replayer.on_replaying_changed = self._slots_changed
         self._replayer.may_throttle = self._may_throttle
@@ -259,6 +261,11 @@ class Broker:
     def is_disconnected(self) -> bool:
         """Whether the lease was given up, or expired so long ago that others may lead the slots."""
         return self.now() > self._membership.lease_until + _DISCONNECTED_AFTER_S
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether the state is older than one that this gateway has shown to clients."""
+        return self._replayer.state.at < self._replayer.replaced_at
 
     @property
     def is_withdrawn(self) -> bool:

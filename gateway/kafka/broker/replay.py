@@ -61,6 +61,7 @@ class StateReplayer:
         replaced_at: The highest `at` of any replaced state, which a checkpoint may be behind.
         is_replaying: False while waiting for such a checkpoint.
         on_replaying_changed: Called when `is_replaying` changes.
+        on_rollback: Callbacks that run when the state has been replaced by an older one.
         on_applied: Callbacks that run after each entry that belongs to a stream, and again after
             each of its deferred operations.
         may_throttle: Returns True if replay may pause briefly while nobody waits for it.
@@ -76,6 +77,7 @@ class StateReplayer:
         self._may_have_diverged = False
         self.is_replaying = False
         self.on_replaying_changed: Callable[[], None] = lambda: None
+        self.on_rollback: list[Callable[[], None]] = []
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
         self.may_throttle: Callable[[], bool] = lambda: False
         self._throttled: asyncio.Future[None] | None = None
@@ -189,6 +191,9 @@ class StateReplayer:
         # The last offsets before that one may belong to no stream; see `_replay_to_target`.
         self._target = max(self._target, self.replaced_at)
         self.state, self.deferred, self._may_have_diverged = state, DeferredEntries(state), False
+        if state.at < self.replaced_at:
+            for callback in self.on_rollback:
+                callback()
 
     async def _replay_until_stopped(self) -> None:
         await run_until_first(
