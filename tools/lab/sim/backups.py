@@ -20,6 +20,9 @@ from .object_store import SimObjectStore
 from .randomness import generator
 from .world import World
 
+_FAILING_S_MAX = 5.0
+"""The store stops failing an awaited point after this long, because the log keeps growing."""
+
 _POINTS_MAX = 10
 _DAY_S = 86400
 _WRONG_CLOCKS_S = (365 * _DAY_S, _DAY_S, -_DAY_S)
@@ -113,6 +116,10 @@ class SimulatedBackups:
         await self._add_point()
 
     async def _add_point(self) -> None:
+        error_share, until = self.store.error_share, self._world.loop.now + _FAILING_S_MAX
         async with await connect(self._world) as log:
-            while not await self._try_point(self._new_writer(log)):  # noqa: ASYNC110
+            while not await self._try_point(self._new_writer(log)):
+                if self._world.loop.now > until:
+                    self.store.error_share = 0.0
                 await asyncio.sleep(0.5)
+        self.store.error_share = error_share
