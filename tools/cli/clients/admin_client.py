@@ -60,6 +60,9 @@ KEYS_TIMEOUT_S = 1.5
 """Timeout of a key status request, for which the replica queries every server."""
 
 LATENCY_PROBE_TIMEOUT_S = 1.0
+_LEADER_RETRIES = 5
+"""Only the leader's counters show some problems, so a late reply must not hide them."""
+
 _LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
 
 _DISK_POLL_S_MIN = 0.005
@@ -307,6 +310,9 @@ class AdminClient:
         pending, pause_s = _live_replicas(health), _DISK_POLL_S_MIN
         while True:
             replies = await self.counts(pending)
+            for _ in range(_LEADER_RETRIES):
+                if (to := health.leader_address) and to not in counts | replies:
+                    replies |= await self.counts([to])
             counts |= replies
             if not (pending := [to for to, each in replies.items() if is_check_pending(each)]):
                 break
