@@ -59,10 +59,10 @@ SERVER_TIMEOUT_S = 0.3
 KEYS_TIMEOUT_S = 1.5
 """Timeout of a key status request, for which the replica queries every server."""
 
-LATENCY_PROBE_TIMEOUT_S = 1.0
-_LEADER_RETRIES = 5
-"""Only the leader's counters show some problems, so a late reply must not hide them."""
+_LEADER_TIMEOUT_S = 1.5
+"""Timeout of the second request for the leader's counters. Only they show some problems."""
 
+LATENCY_PROBE_TIMEOUT_S = 1.0
 _LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
 
 _DISK_POLL_S_MIN = 0.005
@@ -176,9 +176,11 @@ class AdminClient:
         found = zip(servers, await asyncio.gather(*map(one, servers)), strict=True)
         return {to: took_s for to, took_s in found if took_s is not None}
 
-    async def counts(self, servers: Sequence[Address]) -> dict[Address, dict[str, int]]:
+    async def counts(
+        self, servers: Sequence[Address], budget_s: float = SERVER_TIMEOUT_S
+    ) -> dict[Address, dict[str, int]]:
         """Return the counters of each server that responds."""
-        answers = await self._ask_each(servers, GetCounts)
+        answers = await self._ask_each(servers, GetCounts, budget_s)
         return {
             to: {count.name: count.value for count in each.counts}
             for to, each in answers
@@ -228,9 +230,12 @@ class AdminClient:
         return replace(health, remarks=(*health.remarks, *remarks))
 
     async def _ask_each(
-        self, servers: Sequence[Address], request_type: type[GetServer | GetSpace | GetCounts]
+        self,
+        servers: Sequence[Address],
+        request_type: type[GetServer | GetSpace | GetCounts],
+        budget_s: float = SERVER_TIMEOUT_S,
     ) -> list[tuple[Address, Message | None]]:
-        asked = (self.ask(to, request_type(self.new_request()), SERVER_TIMEOUT_S) for to in servers)
+        asked = (self.ask(to, request_type(self.new_request()), budget_s) for to in servers)
         return list(zip(servers, await asyncio.gather(*asked), strict=True))
 
     async def past(self, health: Health, budget_s: float) -> tuple[Layout, ...]:
@@ -301,18 +306,22 @@ class AdminClient:
             each if each in members else self._listed_as.get(each, each) for each in asked
         )
         health = assess(asked, [*answers, *await self._statuses(more, budget_s)])
-        health = await self._with_replica_counters(health)
+        health = await self._with_replica_counters(health, budget_s)
         return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
 
-    async def _with_replica_counters(self, health: Health) -> Health:
+    async def _with_replica_counters(self, health: Health, budget_s: float) -> Health:
         """Wait for the test writes that the status requests began, and add the problems found."""
         counts: dict[Address, dict[str, int]] = {}
         pending, pause_s = _live_replicas(health), _DISK_POLL_S_MIN
         while True:
             replies = await self.counts(pending)
-            for _ in range(_LEADER_RETRIES):
-                if (to := health.leader_address) and to not in counts | replies:
-                    replies |= await self.counts([to])
+            if (address := health.leader_address) in pending and address not in replies:
+                # A leader of an earlier version has no counters, but still returns its status.
+                if await _ask(self._driver, address, budget_s, {}) is not None:
+                    replies |= await self.counts([address], _LEADER_TIMEOUT_S)
+                else:
+                    problem = f"the leader at {address} stopped answering during the check"
+                    health = replace(health, problems=(*health.problems, problem))
             counts |= replies
             if not (pending := [to for to, each in replies.items() if is_check_pending(each)]):
                 break
