@@ -167,7 +167,8 @@ def _lost_majority(replicas: Sequence[ReplicaHealth]) -> list[str]:
 
 def with_vacancies(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
     """Add a problem for each replica that a recovery has removed, and that is not replaced."""
-    names = () if health.leader_address is None else counts.get(health.leader_address, ())
+    best = (each.address for each in health.replicas if each.answer is health.best)
+    names = (name for address in best for name in counts.get(address, ()))
     ids = (name.removeprefix(VACANCY_COUNTER) for name in names if name.startswith(VACANCY_COUNTER))
     found = (
         f"replica {id_} was removed by a recovery: corfu sequencer replace {id_} NEW-ADDRESS"

@@ -12,9 +12,10 @@ from corfu.health import (
     with_refused,
     with_slow,
     with_socket_buffers,
+    with_vacancies,
 )
 from corfu.layout import Segment, Unit
-from corfu.messages import RebuildStatus, ReplicaStatus
+from corfu.messages import VACANCY_COUNTER, RebuildStatus, ReplicaStatus
 from corfu.placement import location_counters
 from corfu.tools.cli.reports.placement_status import with_placement, zone_lines
 from corfu.types import NO_INCARNATION, Address, Epoch, Offset, UnitId
@@ -46,6 +47,13 @@ def test_assess_with_a_leader_that_has_no_epoch_yet_names_it() -> None:
     problems = assess(ASKED, [elected, *HEALTHY[1:]]).problems
     assert any("replica 1 leads, and has no epoch" in problem for problem in problems)
     assert not any("no replica leads" in problem for problem in problems)
+
+
+def test_vacancy_is_reported_whether_or_not_the_leader_grants_tokens() -> None:
+    counts = {REPLICAS[0].address: {f"{VACANCY_COUNTER}4": 1}}
+    for granting in (True, False):
+        health = assess(ASKED, [replace(HEALTHY[0], granting=granting)])
+        assert "replica 4 was removed by a recovery" in with_vacancies(health, counts).problems[-1]
 
 
 def test_assess_of_a_unit_in_trouble_names_it() -> None:
