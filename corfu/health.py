@@ -165,10 +165,17 @@ def _lost_majority(replicas: Sequence[ReplicaHealth]) -> list[str]:
     return [text] if 2 * voters <= len(replicas) else []
 
 
+def _best_counters(
+    health: Health, counts: Mapping[Address, Mapping[str, int]]
+) -> Mapping[str, int]:
+    """Return the leader's counters, or without a leader those of the most up-to-date replica."""
+    best = next((each.address for each in health.replicas if each.answer is health.best), None)
+    return {} if best is None else counts.get(best, {})
+
+
 def with_vacancies(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
     """Add a problem for each replica that a recovery has removed, and that is not replaced."""
-    best = (each.address for each in health.replicas if each.answer is health.best)
-    names = (name for address in best for name in counts.get(address, ()))
+    names = _best_counters(health, counts)
     ids = (name.removeprefix(VACANCY_COUNTER) for name in names if name.startswith(VACANCY_COUNTER))
     found = (
         f"replica {id_} was removed by a recovery: corfu sequencer replace {id_} NEW-ADDRESS"
@@ -293,8 +300,7 @@ def with_disk_usage(health: Health, counts: Mapping[Address, Mapping[str, int]])
         if total and full >= DISK_WARNING_PERCENT and not is_retired(health.best, unit):
             disk = disks.setdefault((unit.address.host, total, full), {})
             disk[unit.unit] = counters.get("journal_bytes", 0)
-    best = next((each.address for each in health.replicas if each.answer is health.best), None)
-    leader_counters = {} if best is None else counts.get(best, {})
+    leader_counters = _best_counters(health, counts)
     retention = retention_text(
         leader_counters.get("retention_s", 0), leader_counters.get("retention_bytes", 0)
     )
