@@ -59,8 +59,8 @@ SERVER_TIMEOUT_S = 0.3
 KEYS_TIMEOUT_S = 1.5
 """Timeout of a key status request, for which the replica queries every server."""
 
-_LEADER_TIMEOUT_S = 1.5
-"""Timeout of the second request for the leader's counters. Only they show some problems."""
+_COUNTERS_TIMEOUT_S = 1.5
+"""Timeout of the second request for a replica's counters. Only they show some problems."""
 
 LATENCY_PROBE_TIMEOUT_S = 1.0
 _LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
@@ -315,13 +315,17 @@ class AdminClient:
         pending, pause_s = _live_replicas(health), _DISK_POLL_S_MIN
         while True:
             replies = await self.counts(pending)
-            if (address := health.leader_address) in pending and address not in replies:
-                # A leader of an earlier version has no counters, but still returns its status.
-                if await _ask(self._driver, address, budget_s, {}) is not None:
-                    replies |= await self.counts([address], _LEADER_TIMEOUT_S)
-                else:
-                    problem = f"the leader at {address} stopped answering during the check"
-                    health = replace(health, problems=(*health.problems, problem))
+            if late := [to for to in pending if to not in replies]:
+                # A replica of an earlier version has no counters, but still returns its status.
+                found = await asyncio.gather(*(_ask(self._driver, to, budget_s, {}) for to in late))
+                live = [to for to, status in zip(late, found, strict=True) if status is not None]
+                replies |= await self.counts(live, _COUNTERS_TIMEOUT_S)
+                problems = [
+                    f"the replica at {to} stopped answering during the check"
+                    for to in late
+                    if to not in live
+                ]
+                health = replace(health, problems=(*health.problems, *problems))
             counts |= replies
             if not (pending := [to for to, each in replies.items() if is_check_pending(each)]):
                 break
