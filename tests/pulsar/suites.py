@@ -104,6 +104,9 @@ def running_server(command, log):
             time.sleep(0.3)
         # The Python suite expects this namespace.
         admin_status("PUT", "/admin/v2/namespaces/public/default-2", "{}")
+        # Some of its tests rely on an earlier one to create this topic, which another job may run.
+        topic = "persistent/public/default/partitioned_topic_name_test"
+        admin_status("PUT", f"/admin/v2/{topic}/partitions", "3")
         yield server
     finally:
         server.terminate()
