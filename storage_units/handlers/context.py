@@ -57,8 +57,8 @@ class UnitContext(Struct):
     free_bytes: int = 0
     is_chain_full: bool = False
     """Whether this unit is a head, and a later unit of its chain has reported a full disk."""
-    logged_no_room_errno: int | None = None
-    """Error number of the most recently reported cause for a lack of journal room."""
+    logged_no_room: tuple[int | None, bool] = (None, False)
+    """The last cause for a lack of journal room: its error number, and whether the disk is full."""
     logged_sender: Address | None = None
     """The address most recently logged as an unexpected source of forwards."""
 
@@ -154,9 +154,12 @@ class UnitContext(Struct):
             detail += (
                 f", though {self.free_bytes >> 20} MiB are free: see whether inodes are (df -i)"
             )
-        if cause is not None and cause != self.logged_no_room_errno:
-            self._log_no_room("" if is_full else detail)
-        self.logged_no_room_errno = cause
+        # `free_bytes` is polled, so an allocation can fail before it shows that the disk is full.
+        logged_cause, was_full = self.logged_no_room
+        if cause != logged_cause or (is_full and not was_full):
+            self.logged_no_room = cause, is_full
+            if cause is not None:
+                self._log_no_room("" if is_full else detail)
         return Reason.NO_SPACE if cause == errno.ENOSPC else Reason.BUSY
 
     def _log_no_room(self, detail: str) -> None:

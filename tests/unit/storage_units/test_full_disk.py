@@ -247,3 +247,10 @@ def test_failed_file_allocation_logs_its_cause_once(
     (alarm,) = bench.alarms
     assert alarm.startswith(f"no new journal file can be made ({os.strerror(number)}")
     assert ("1024 MiB are free" in alarm) == (number == errno.ENOSPC)
+
+    # The next poll of the free space shows the actual cause.
+    bench.unit.free_bytes = 0
+    for _ in range(2):
+        bench.reply(write(offset, offset + 1, entry=bytes(400)))
+    _, alarm = bench.alarms
+    assert alarm.startswith("the disk is full")
