@@ -154,11 +154,18 @@ def test_full_disk_is_reported_and_recovers_once_space_is_freed(site: Site) -> N
     fill = f"dd if=/dev/zero of=/var/lib/corfu/storage-{full}/../storage-{full}/core bs=1M"
     machine.run("sh", "-c", fill)
     lines = b"".join(b"%0999d\n" % number for number in range(20_000))
-    refused = site.corfu("append", "--timeout", "3", stdin=lines)
-    assert refused.returncode != 0
-    site.advised(rf"storage unit {full} at \S+ has only \d+ MiB of free disk: make space there")
-    assert "the disk is full" in machine.log(f"storage-{full}")
-    machine.output("rm", f"/var/lib/corfu/storage-{full}/core")
+
+    def is_refused():
+        # On a busy machine, an append can time out before the allocated journal files are full.
+        done = site.corfu("append", "--timeout", "3", stdin=lines)
+        assert done.returncode != 0
+        return "the disk is full" in machine.log(f"storage-{full}")
+
+    try:
+        site.until(is_refused)
+        site.advised(rf"storage unit {full} at \S+ has only \d+ MiB of free disk: make space there")
+    finally:
+        machine.output("rm", f"/var/lib/corfu/storage-{full}/core")
     site.healthy()
     site.until(lambda: _hole(site) is None)
     site.output("append", stdin=lines)
