@@ -10,7 +10,7 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlsplit
 
-from corfu.tools.cli.local.local_cluster import HOST
+from corfu.tools.cli.local.free_ports import HOST
 
 _PART_BYTES = 16 << 10
 

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 from random import Random
 
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from examples.recommender.shop import DEPARTMENTS, Shop
 from tests.integration.running import ROOT
 from tests.integration.shop import ask, click, look_at, shop, until_answer

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.local.local_cluster import free_base_port, server_program
+from corfu.tools.cli.local.free_ports import free_base_port
+from corfu.tools.cli.local.local_cluster import server_program
 from corfu.tools.cli.local.processes import Process, stop_all
 from corfu.types import Address
 from tests.integration.running import DEADLINE_S, ROOT, environment, healthy_status, program_output

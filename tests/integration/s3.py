@@ -25,7 +25,7 @@ from pathlib import Path
 import pytest
 from obstore.store import S3Store
 
-from corfu.tools.cli.local.local_cluster import HOST, free_base_port
+from corfu.tools.cli.local.free_ports import HOST, free_base_port
 from corfu.tools.cli.local.processes import terminate_with_parent
 from tests.kafka import downloads
 

@@ -11,7 +11,8 @@ import pytest
 from obstore.store import S3Store
 
 import corfu
-from corfu.tools.cli.local.local_cluster import free_base_port, server_program, wait_until_serving
+from corfu.tools.cli.local.free_ports import free_base_port
+from corfu.tools.cli.local.local_cluster import server_program, wait_until_serving
 from corfu.tools.cli.local.processes import Process, Program, stop_all
 from corfu.types import Address
 from tests.integration.deployments import install_in_private_mounts, needs_unshare

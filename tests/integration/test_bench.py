@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.running import (
     COMMAND_S_MAX,
     DEADLINE_S,

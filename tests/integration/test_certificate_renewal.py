@@ -12,7 +12,7 @@ from urllib.request import urlopen
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from tests.certificates import issue
 from tests.integration.gateways import ANY_PORT, gateway
 from tests.integration.running import (

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from corfu import connect
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.running import (
     DEADLINE_S,
     ROOT,

@@ -18,7 +18,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from corfu import connect
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.types import State
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import MARKUP, console, get

@@ -16,7 +16,7 @@ import yaml
 
 from corfu.sequencer.state.model import encode_bootstrap
 from corfu.tools.cli.local.formatting import new_bootstrap
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.types import Address, SyncMode
 from tests.integration.deployments import (
     NETWORK,

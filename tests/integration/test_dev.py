@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.running import (
     DEADLINE_S,
     alive,

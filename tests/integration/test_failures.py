@@ -14,7 +14,8 @@ import pytest
 
 import corfu
 from corfu.errors import AppendError
-from corfu.tools.cli.local.local_cluster import LocalCluster, free_base_port, open_cluster
+from corfu.tools.cli.local.free_ports import free_base_port
+from corfu.tools.cli.local.local_cluster import LocalCluster, open_cluster
 from corfu.tools.cli.local.processes import Process
 from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.redundancy import leader_process, whole

@@ -19,7 +19,8 @@ import pytest
 
 from corfu import connect
 from corfu.errors import AppendUnknownError
-from corfu.tools.cli.local.local_cluster import LocalCluster, free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
+from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.reports.polling import ClusterPoller
 from corfu.tools.console.metrics import exposition
 from tests.integration.appending import ContinuousAppender

@@ -8,7 +8,7 @@ from confluent_kafka import Producer
 
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.gateways.gateway import kafka
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.gateways import certify, gateway, needs_openssl
 from tests.integration.running import DEADLINE_S, corfu, small_cluster
 

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.local.local_cluster import HOST, LocalCluster, free_base_port
+from corfu.tools.cli.local.free_ports import HOST, free_base_port
+from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process, Program
 from corfu.types import Address
 from tests.integration.appending import ContinuousAppender, contents

@@ -9,7 +9,7 @@ import ssl
 
 import pytest
 
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration import running
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import console, get

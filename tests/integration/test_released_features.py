@@ -13,7 +13,7 @@ import sys
 import pytest
 
 from corfu import Position
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.releases import (
     FEATURES,
     IN_BACKUPS,

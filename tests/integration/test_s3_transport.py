@@ -14,7 +14,7 @@ import pytest
 from corfu.archiver import s3_environment
 from corfu.archiver.s3 import S3Limits, open_s3
 from corfu.archiver.store import StoreError
-from corfu.tools.cli.local.local_cluster import HOST
+from corfu.tools.cli.local.free_ports import HOST
 from tests.integration.memory_bucket import memory_bucket
 from tests.integration.s3 import KEY_ID, use_endpoint
 

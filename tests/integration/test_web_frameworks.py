@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 import corfu.sync
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.manual import blocks
 from tests.integration.running import DEADLINE_S, background, environment, eventually, small_cluster
 

@@ -17,7 +17,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.state.errors import Code
-from corfu.tools.cli.local.local_cluster import free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.gateways import ANY_PORT, gateway, kafka_login
 from tests.integration.running import DEADLINE_S, background, small_cluster, succeeded
 from tests.kafka import downloads

@@ -38,7 +38,8 @@ from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import use_key
 from corfu.tools.cli.common.tables import new_console
-from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.local.free_ports import free_base_port
+from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, open_cluster
 from corfu.tools.cli.local.processes import Process, last_line, terminate_with_parent
 
 from .demo_clients import follow, lines_of, produce, sources

@@ -16,12 +16,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import fcntl
 import json
 import os
 import re
-import secrets
 import shutil
 import socket
 import sys
@@ -50,10 +48,9 @@ from .formatting import (
     reformat_unit,
     write_first_keys,
 )
+from .free_ports import HOST, check_port, free_base_port
 from .processes import READY_S_MAX, Process, Program, Role, stop_all
 
-HOST = "127.0.0.1"
-_PROTOCOLS = {socket.SOCK_DGRAM: "UDP", socket.SOCK_STREAM: "TCP"}
 _GATEWAY_ROLES: tuple[Role, ...] = ("gateway", "kinesis", "pulsar")
 _CLIENT_ROLES: tuple[Role, ...] = ("archiver", *_GATEWAY_ROLES)
 """The processes that are started once the cluster serves."""
@@ -299,7 +296,7 @@ class LocalCluster:
         programs = [each for each in self.programs() if each.role not in _CLIENT_ROLES]
         hint = f"{self.folder} was made with --base-port {self.shape.base_port}"
         for program in programs:
-            _check_port(program.address, hint)
+            check_port(program.address, hint)
         try:
             self.processes = [Process(program, self._log(program)) for program in programs]
             for process in self.processes:
@@ -502,7 +499,7 @@ def open_cluster(
                 *shape.sequencer_addresses().values(),
                 *shape.unit_addresses().values(),
             ):
-                _check_port(address, "another --base-port may be free")
+                check_port(address, "another --base-port may be free")
             shape = shape if restore is None else restore.prepare(shape)
             _format(folder, shape, restore)
     except BaseException:
@@ -518,21 +515,6 @@ def _require_new(folder: Path, known: Shape | None) -> None:
             "a restored folder need no --restore",
             Status.USAGE,
         )
-
-
-def free_base_port(count: int, kind: socket.SocketKind = socket.SOCK_DGRAM) -> int:
-    """Return the first of `count` consecutive ports that are free at this moment."""
-    # Stay below the ephemeral range, or a client could take a port while its server (re)starts.
-    span = 12000 if kind == socket.SOCK_DGRAM else 9000
-    for _ in range(200):
-        base = 20000 + secrets.randbelow(span - count)
-        with contextlib.suppress(CommandError):
-            for port in range(base, base + count):
-                _check_port(Address(HOST, port), "", kind)
-            return base
-    raise CommandError(
-        f"found no free range of {count} consecutive {_PROTOCOLS[kind]} ports", Status.LOCAL
-    )
 
 
 def _acquire_lock(lock: IO[str], folder: Path) -> None:
@@ -599,21 +581,8 @@ def _identity(output: str) -> tuple[int, str]:
 
 def _gateway_address(port: int, option: str) -> Address:
     address = Address(HOST, port)
-    _check_port(address, f"another {option} may be free", socket.SOCK_STREAM)
+    check_port(address, f"another {option} may be free", socket.SOCK_STREAM)
     return address
-
-
-def _check_port(address: Address, hint: str, kind: socket.SocketKind = socket.SOCK_DGRAM) -> None:
-    with socket.socket(socket.AF_INET, kind) as probe:
-        # Connections of the previous run may still linger on a TCP port.
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)
-        try:
-            probe.bind(address)
-        except OSError as error:
-            raise CommandError(
-                f"cannot use {_PROTOCOLS[kind]} port {address}: {error.strerror}; {hint}",
-                Status.LOCAL,
-            ) from error
 
 
 def _write_json(path: Path, value: object) -> None:

@@ -16,7 +16,8 @@ from corfu.tools.cli.clients.admin_client import ask_health
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import own_key, use_key
 from corfu.tools.cli.common.runner import exit_on_sigterm
-from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.local.free_ports import free_base_port
+from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, open_cluster
 from corfu.tools.cli.local.processes import Process
 from corfu.types import Address, SyncMode
 

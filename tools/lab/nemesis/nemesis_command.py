@@ -20,13 +20,8 @@ from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, SilentExit
 from corfu.tools.cli.common.options import output_option, use_key
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import new_console
-from corfu.tools.cli.local.local_cluster import (
-    LocalCluster,
-    Shape,
-    free_base_port,
-    open_cluster,
-    set_option,
-)
+from corfu.tools.cli.local.free_ports import free_base_port
+from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, open_cluster, set_option
 from corfu.tools.lab.history.check_command import check_files
 from corfu.tools.lab.history.recording import write_recording
 from corfu.tools.lab.workload.load import Clients

@@ -17,7 +17,8 @@ import click
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import output_option
 from corfu.tools.cli.common.tables import plain_table
-from corfu.tools.cli.local.local_cluster import Shape, free_base_port
+from corfu.tools.cli.local.free_ports import free_base_port
+from corfu.tools.cli.local.local_cluster import Shape
 from corfu.tools.cli.local.processes import last_line, terminate_with_parent
 from corfu.tools.lab.bench.options import option, seconds_option
 from corfu.tools.lab.bench.report import print_report

@@ -19,7 +19,8 @@ from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.common.options import use_key
 from corfu.tools.cli.common.tables import counted
 from corfu.tools.cli.local.formatting import format_folders
-from corfu.tools.cli.local.local_cluster import free_base_port, server_program, wait_until_serving
+from corfu.tools.cli.local.free_ports import free_base_port
+from corfu.tools.cli.local.local_cluster import server_program, wait_until_serving
 from corfu.tools.cli.local.processes import Process, Role, stop_all
 from corfu.types import Address, Position
 
