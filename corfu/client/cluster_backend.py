@@ -83,8 +83,8 @@ from corfu.messages import (
     is_droppable,
     not_guarded_refusal,
 )
+from corfu.refusals import TrimLimitError, error_of
 from corfu.stats import AppendStats
-from corfu.trim_holds import HELD_BACK
 from corfu.types import Offset, Position, Range, State, StreamId
 
 T = TypeVar("T")
@@ -564,7 +564,7 @@ class ClusterBackend(Backend):
             await self.cluster.refresh()
             if isinstance(reply, Rejected):
                 last_error = f"rejected: {reply.reason.name} {reply.detail}".rstrip()
-                held = reply.detail if reply.detail.startswith(HELD_BACK) else ""
+                held = reply.detail if isinstance(error_of(reply), TrimLimitError) else ""
                 if held and reply.reason is not Rejection.BUSY:
                     break
             await self._endpoint.sleep(backoff.next_s())

@@ -10,7 +10,6 @@ from corfu.client.stream_listing import StreamListing
 from corfu.errors import (
     CorfuError,
     LimitError,
-    NotMarkedError,
     OldReplicaError,
     UnavailableError,
     UnknownStreamError,
@@ -22,11 +21,8 @@ from corfu.messages import (
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
     HANDLES_REMOVAL,
-    IS_GUARDED,
     NAMES_PER_MESSAGE_MAX,
-    NOT_MARKED,
     REMOVAL_VERSION,
-    RETENTION_IS_SET,
     SHAPES_PER_COMMAND_MAX,
     STREAMS_MAX,
     Cell,
@@ -58,6 +54,7 @@ from corfu.messages import (
     name_problem,
 )
 from corfu.ports import Network, UnansweredError
+from corfu.refusals import GuardedStreamError, error_of
 from corfu.runtime.loggers import LOG
 from corfu.types import StreamId
 
@@ -76,10 +73,6 @@ SHAPES_EVERY_S = 10.0
 """Interval of the check for topics that were removed, or recreated with different partitions."""
 
 _Reply = TypeVar("_Reply", bound=Message)
-
-
-class RetentionSetError(UsageError):
-    """A stream cannot be compacted because the log has a retention policy."""
 
 
 def checked_name(name: object, what: str = "stream") -> str:
@@ -368,7 +361,7 @@ class DirectoryClient:
             if not isinstance(reply, Rejected):
                 return reply
             if reply.reason is not Rejection.BUSY:
-                raise _error_of(reply)
+                raise error_of(reply)
             left_s = max(0.0, deadline - cluster.endpoint.now())
             await cluster.endpoint.sleep(min(backoff.next_s(), left_s))
             if cluster.endpoint.now() >= deadline:
@@ -422,8 +415,8 @@ class DirectoryClient:
         message = FindStreams(self._cluster.endpoint.new_request(), names, create)
         try:
             reply = await self.expect(StreamsAre, message, deadline, doing)
-        except UsageError as refusal:
-            if create or self.find_guarded is None or IS_GUARDED not in str(refusal):
+        except GuardedStreamError:
+            if create or self.find_guarded is None:
                 raise
             await self.find_guarded(names, deadline)
             plain = tuple(name for name in names if name not in self.guarded)
@@ -520,10 +513,3 @@ class DirectoryClient:
                     await self.refresh_shapes(deadline)
             except CorfuError as error:
                 LOG.info("%s", error)
-
-
-def _error_of(rejected: Rejected) -> UsageError:
-    if NOT_MARKED in rejected.detail:
-        return NotMarkedError(rejected.detail)
-    known = RetentionSetError(RETENTION_IS_SET), LimitError("streams", STREAMS_MAX)
-    return next((e for e in known if str(e) == rejected.detail), UsageError(rejected.detail))

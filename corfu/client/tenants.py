@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from corfu.errors import NotMarkedError, OldReplicaError, UnavailableError, UsageError
 from corfu.keys import KeyName, Role, ScramHash, role_of
 from corfu.messages import (
-    RIGHTS_CHANGED,
     RIGHTS_PER_MESSAGE_MAX,
     TENANTS_VERSION,
     ChangeRights,
@@ -30,6 +29,7 @@ from corfu.messages import (
     RightsAre,
     RightsStatusIs,
 )
+from corfu.refusals import RightsChangedError
 from corfu.rights import KeyRights, Quotas, RightsChange, Rule, RuleSet
 from corfu.types import RequestId
 
@@ -216,12 +216,10 @@ class TenantClient:
                 reply = await self._directory.expect(RightsStatusIs, message, deadline, doing)
             except UnavailableError as error:
                 raise UnavailableError(str(error), "unknown") from error
-            except UsageError as refusal:
-                if str(refusal) != RIGHTS_CHANGED:
-                    raise
+            except RightsChangedError:
+                await self._cluster.endpoint.sleep(backoff.next_s())
             else:
                 return reply.revision
-            await self._cluster.endpoint.sleep(backoff.next_s())
             try:
                 status = await self.status(deadline)
             except UnavailableError as error:

@@ -7,8 +7,9 @@ from contextlib import contextmanager
 
 from corfu.client.log_client import LogClient
 from corfu.client.stream_policies import set_gateway_policy, store_deletion
-from corfu.errors import UnavailableError, UsageError
-from corfu.messages import KEEP_FOREVER, STREAM_HAS_CHANGED, PolicyOwner, StreamPolicy, StreamState
+from corfu.errors import UnavailableError
+from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamPolicy, StreamState
+from corfu.refusals import PolicyChangedError
 from corfu.table_follower import TableFollower
 from corfu.table_reader import Rows
 from corfu.types import Offset, StreamId
@@ -146,7 +147,5 @@ def _conflict_as_unavailable() -> Iterator[None]:
     """Turn a lost compare-and-set of a policy into an error that clients retry."""
     try:
         yield
-    except UsageError as error:
-        if STREAM_HAS_CHANGED not in str(error):
-            raise
+    except PolicyChangedError as error:
         raise UnavailableError(f"{error}: try again") from error

@@ -13,6 +13,7 @@ from corfu.messages import (
     guarded_name_problem,
     not_guarded_refusal,
 )
+from corfu.refusals import RetentionSetError, with_code
 from corfu.types import Offset, Position, StreamId
 
 from .directory import GUARDED_OPEN, Directory, DirectoryCommand, Kind, OpenDirectory
@@ -66,7 +67,7 @@ class AddGuarded(DirectoryCommand, frozen=True):
         # Rule `compacted-or-retention`.
         needs_all_rows = is_table and not name.startswith(QUEUE_PREFIX)
         if needs_all_rows and retention_of(directory).trims and not directory.has_archive:
-            return _RETENTION_IS_SET.format(table_title(name))
+            return with_code(RetentionSetError, _RETENTION_IS_SET.format(table_title(name)))
         stream = GuardedInfo(name, StreamId(directory.new_id()), self.kind, self.start)
         store_guarded(directory, stream)
         if name == PULSAR_CATALOG:

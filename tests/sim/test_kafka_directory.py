@@ -8,7 +8,7 @@ import random
 import pytest
 from msgspec import structs
 
-from corfu.client.directory import SHAPES_EVERY_S, RetentionSetError
+from corfu.client.directory import SHAPES_EVERY_S
 from corfu.errors import LimitError, OldReplicaError, UnavailableError, UsageError
 from corfu.gateway.core.membership import _DRAIN_S, GatewayMembership, live_gateways
 from corfu.goals import Goal, GoalKind
@@ -30,6 +30,7 @@ from corfu.messages import (
     Retention,
     Shape,
 )
+from corfu.refusals import RetentionSetError
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.clients.goal_client import set_goal
 from tests.sim.cluster import ClusterScenario, cluster_test

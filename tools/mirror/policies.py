@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text, retention_text
-from corfu.errors import ChangedError, NotMarkedError, OldReplicaError, UsageError
+from corfu.errors import ChangedError, NotMarkedError, OldReplicaError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.topic_policies import policy_of
 from corfu.messages import (
     COMMANDS_STREAM,
     KEEP_FOREVER,
-    STREAM_HAS_CHANGED,
     KeyHash,
     PolicyOwner,
     Retention,
@@ -19,6 +18,7 @@ from corfu.messages import (
     StreamState,
     TopicPolicy,
 )
+from corfu.refusals import PolicyChangedError
 
 from .state import MirroredStream, MirrorOptions, MirrorSpec
 from .topics import SourceTopic
@@ -87,9 +87,7 @@ async def copy_policy(
             return await log.archive.change_stream(change, request_deadline(log))
         except OldReplicaError:
             return state
-        except UsageError as error:
-            if STREAM_HAS_CHANGED not in str(error):
-                raise
+        except PolicyChangedError as error:
             raise ChangedError(str(error)) from error
     if policy == state.policy or state.overrides_topic:
         return state

@@ -26,7 +26,6 @@ from corfu.formats.token_streams import (
 )
 from corfu.layout import Layout
 from corfu.messages import (
-    TABLE_WAS_DROPPED,
     AnyRelayAppend,
     GetToken,
     GetTokenIf,
@@ -37,6 +36,7 @@ from corfu.messages import (
     RelayAppend,
     RelayAppendIf,
 )
+from corfu.refusals import error_of
 from corfu.types import Offset, RequestId, Token
 
 _SAMPLES_MAX = 256
@@ -317,7 +317,7 @@ class TokenFetcher:
                 return reply
             last_error = "the leader sent an unexpected reply"
             if isinstance(reply, Rejected):
-                if reply.detail == TABLE_WAS_DROPPED and condition is not None:
+                if condition is not None and isinstance(error_of(reply), TableDroppedError):
                     return reply
                 last_error = (
                     f"the leader refused tokens: {reply.reason.name} {reply.detail}".rstrip()

@@ -13,8 +13,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from corfu.client.directory import RetentionSetError
-from corfu.errors import LimitError, UsageError
+from corfu.errors import LimitError
 from corfu.formats.labels import SLOTS
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.ownership import RetentionRight
@@ -32,7 +31,8 @@ from corfu.gateway.kafka.state.commands import (
 from corfu.gateway.kafka.state.conflicts import UNNAMED_TOPICS, Resource
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
-from corfu.messages import IS_GUARDED, KeyHash, Shape, StreamPolicy, is_droppable, is_internal
+from corfu.messages import KeyHash, Shape, StreamPolicy, is_droppable, is_internal
+from corfu.refusals import GuardedStreamError, RetentionSetError
 from corfu.types import StreamId
 
 from .checkpoints import request_deadline
@@ -343,9 +343,7 @@ async def _set_shape(broker: StateWriter, name: str, shape: Shape) -> None:
         raise _DirectoryFullError(Code.POLICY_VIOLATION, str(error)) from error
     except RetentionSetError as error:
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
-    except UsageError as error:
-        if IS_GUARDED not in str(error):
-            raise
+    except GuardedStreamError as error:
         why = (
             f"{name} is a guarded stream or a table. Kafka clients can only read it, and that "
             f"needs gateway level {COMMAND_LEVELS[CreateReadOnlyTopic]}."

@@ -1,0 +1,77 @@
+"""Conversion of the leader's refusals to exceptions. No other module interprets their texts.
+
+A new refusal that clients must recognize gets a code: add its exception to `_CODES`, and build its
+text with `with_code`. The code is a suffix of `Rejected.detail`, because released clients drop a
+reply that has another field or an unknown `Rejection`.
+"""
+
+from __future__ import annotations
+
+import re
+
+from corfu.errors import CorfuError, LimitError, NotMarkedError, TableDroppedError, UsageError
+from corfu.messages import (
+    IS_GUARDED,
+    NOT_MARKED,
+    RETENTION_IS_SET,
+    RIGHTS_CHANGED,
+    STREAM_HAS_CHANGED,
+    STREAMS_MAX,
+    TABLE_WAS_DROPPED,
+    Rejected,
+)
+from corfu.trim_holds import HELD_BACK
+
+
+class RetentionSetError(UsageError):
+    """A compacted stream or a table cannot be created because the log has a retention policy."""
+
+
+class GuardedStreamError(UsageError):
+    """A request for plain streams named a guarded stream or a table."""
+
+
+class PolicyChangedError(UsageError):
+    """A change of a stream's policy was based on an outdated version."""
+
+
+class RightsChangedError(UsageError):
+    """A change of rights was based on an outdated revision."""
+
+
+class TrimLimitError(UsageError):
+    """A trim would exceed the gateways' trim limit."""
+
+
+_CODES: dict[str, type[CorfuError]] = {"retention-set": RetentionSetError}
+"""Exceptions by code. Never change or reuse a code. The text before it may be reworded."""
+
+_UNCODED: dict[str, type[CorfuError]] = {
+    re.escape(RETENTION_IS_SET): RetentionSetError,
+    re.escape(STREAM_HAS_CHANGED): PolicyChangedError,
+    re.escape(RIGHTS_CHANGED): RightsChangedError,
+    re.escape(TABLE_WAS_DROPPED): TableDroppedError,
+    rf"the stream \S+ {IS_GUARDED}: .*": GuardedStreamError,
+    rf".* {NOT_MARKED}: .*": NotMarkedError,
+    rf"{HELD_BACK} .*": TrimLimitError,
+}
+"""Patterns of the refusals that released clients recognize by their text, which cannot change."""
+
+
+def with_code(kind: type[CorfuError], text: str) -> str:
+    """Return the detail of a refusal for which clients raise `kind(text)`."""
+    (code,) = (code for code, each in _CODES.items() if each is kind)
+    return f"{text} [{code}]"
+
+
+def error_of(rejected: Rejected) -> CorfuError:
+    """Return the exception for a refusal. An unknown text or code gives a plain UsageError."""
+    detail = rejected.detail
+    for code, kind in _CODES.items():
+        if detail.endswith(suffix := f" [{code}]"):
+            return kind(detail.removesuffix(suffix))
+    for pattern, kind in _UNCODED.items():
+        if re.fullmatch(pattern, detail):
+            return kind(detail)
+    limit = LimitError("streams", STREAMS_MAX)
+    return limit if detail == str(limit) else UsageError(detail)
