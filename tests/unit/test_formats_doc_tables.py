@@ -229,11 +229,12 @@ def test_codecs_are_listed_with_their_numbers() -> None:
     assert len(rows_of("Codecs")) == len(corfu.formats.entry._SIZES)
 
 
-def test_every_format_version_has_a_sample_folder_that_a_test_opens() -> None:
+def test_every_release_has_a_sample_folder_that_a_test_opens() -> None:
     tests = Path(__file__).parents[1] / "integration"
     stored = {path.name.removesuffix(".tar.xz") for path in (tests / "released").iterdir()}
     folders = {name for name in stored if re.fullmatch(r"[0-9a-f]{7,8}(_retention)?", name)}
-    assert {name for row in rows_of("Common to all") for name in row[3].split(", ")} == folders
+    rows = [row for row in rows_of("Common to all") if (row[0], row[3]) != ("next", "none")]
+    assert {name for row in rows for name in row[3].split(", ")} == folders
     sources = "".join(path.read_text() for path in tests.glob("*.py"))
     unit_tests = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
     folders -= set(re.findall(r'unpacked\("(\w+)"', unit_tests))

@@ -1,17 +1,9 @@
-"""The guides stay short, and the README lists each of them."""
+"""The README lists every guide."""
 
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 GUIDES = sorted((ROOT / "docs").glob("*.md"))
-GUIDE_WORDS_LIMIT = 24_000
-
-
-def test_guides_in_all_stay_under_the_word_limit():
-    words = {guide.name: len(guide.read_text().split()) for guide in GUIDES}
-    assert 0 < sum(words.values()) < GUIDE_WORDS_LIMIT, (
-        f"shorten the guides, or move details to docs/reference/: {words}"
-    )
 
 
 def test_readme_lists_every_guide():

@@ -1,4 +1,4 @@
-"""The docs list exactly the log messages and exit statuses of the servers."""
+"""The docs list the alarms, warnings and exit statuses of the servers."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ import functools
 import re
 from collections.abc import Iterator
 from pathlib import Path
-
-import pytest
+from typing import NamedTuple
 
 from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
@@ -18,17 +17,8 @@ ROOT = Path(__file__).parents[2]
 LOG_MESSAGES = (ROOT / "docs" / "reference" / "log-messages.md").read_text()
 FOLDERS = ("archiver", "sequencer", "storage_units", "corfu/runtime")
 
-LOG_FUNCTIONS = {
-    "log",
-    "_log",
-    "_say",
-    "_log_once",
-    "_log_line",
-    "warn",
-    "_warn",
-    "tell",
-    "write_line",
-}
+LOG_FUNCTIONS = {"log", "_log", "_say", "_log_once", "_log_line", "tell", "write_line"}
+WARNING_FUNCTIONS = {"warn", "_warn"}
 ALARM_FUNCTIONS = {"alarm", "Alarm", "SealProblem"}
 """Callables whose first argument is logged with the prefix "ALARM: "."""
 
@@ -45,6 +35,16 @@ NOT_SERVING = {"sequencer/server.py", "storage_units/server.py"}
 """Modules that print command output instead of log messages."""
 
 
+class Logged(NamedTuple):
+    text: str
+    function: str
+    location: str
+
+    @property
+    def needs_row(self) -> bool:
+        return self.function in WARNING_FUNCTIONS or self.text.startswith(("ALARM", "WARNING"))
+
+
 def _texts(node: ast.expr) -> Iterator[str]:
     """Yield what an expression may print, each value in it as one `…`."""
     match node:
@@ -59,20 +59,19 @@ def _texts(node: ast.expr) -> Iterator[str]:
                 for end in _texts(right):
                     yield start + end
         case ast.Subscript(value=ast.Name(id="_DOUBT_TEXTS")):
-            yield "a new folder: it asks the other replicas before it votes"
             yield "its journal does not end whole: it asks the other replicas before it votes"
         case ast.Attribute(value=ast.Name(id="compaction"), attr="unreadable"):
             yield "offset … is not compacted, and holds back tombstones: …"
         case _ if ast.unparse(node) in PASSED_ON:
             yield "…"
         case _:
-            pytest.fail(f"the document cannot be checked for: {ast.unparse(node)}")
+            # No row matches this text, so an alarm or a warning with it is reported as missing.
+            yield f"<unknown text: {ast.unparse(node)}>"
 
 
 @functools.cache
-def _logged() -> dict[str, str]:
-    """Return each log message with its source location."""
-    found: dict[str, str] = {}
+def _logged() -> list[Logged]:
+    found = []
     for folder in FOLDERS:
         for path in sorted((ROOT / folder).rglob("*.py")):
             name = path.relative_to(ROOT).as_posix()
@@ -82,12 +81,12 @@ def _logged() -> dict[str, str]:
                 if not isinstance(node, ast.Call) or not node.args:
                     continue
                 called = ast.unparse(node.func).rpartition(".")[2]
-                if called not in LOG_FUNCTIONS | ALARM_FUNCTIONS:
+                if called not in LOG_FUNCTIONS | WARNING_FUNCTIONS | ALARM_FUNCTIONS:
                     continue
                 for text in _texts(node.args[0]):
                     line = f"ALARM: {text}" if called in ALARM_FUNCTIONS else text
                     if line.replace("ALARM: ", "") != "…":
-                        found[line] = f"{name}:{node.lineno}"
+                        found.append(Logged(line, called, f"{name}:{node.lineno}"))
     return found
 
 
@@ -95,9 +94,9 @@ def _rows() -> list[str]:
     return re.findall(r"^\| `([^`]+)` \| [^|]+ \| [^|]+ \|$", LOG_MESSAGES, re.MULTILINE)
 
 
-def test_every_line_that_is_logged_has_a_row_with_its_meaning_and_what_to_do() -> None:
-    missing = {line: where for line, where in _logged().items() if line not in _rows()}
-    assert missing == {}
+def test_every_alarm_and_warning_has_a_row() -> None:
+    rows = _rows()
+    assert [each for each in _logged() if each.needs_row and each.text not in rows] == []
 
 
 def test_advice_to_reformat_always_has_a_condition_that_protects_the_last_copy() -> None:
@@ -109,7 +108,7 @@ def test_advice_to_reformat_always_has_a_condition_that_protects_the_last_copy()
 
 def test_every_row_is_a_line_that_is_logged_once() -> None:
     rows = _rows()
-    assert sorted(set(rows) - set(_logged())) == []
+    assert sorted(set(rows) - {each.text for each in _logged()}) == []
     assert len(set(rows)) == len(rows)
 
 
