@@ -22,6 +22,9 @@ KEEPALIVE_S = 25.0
 KEEPALIVE_RETRY_S = 0.25
 """The delay before an unanswered keepalive is retried. It doubles with each retry."""
 
+RENEWAL_GAP_S_MAX = 2.0
+"""Renewals back off to this interval while timeouts continue, to add little load in an outage."""
+
 _COALESCE_S = 5.0
 """Keepalives due within this time are sent early, so that an idle process wakes up once for all."""
 
@@ -39,7 +42,14 @@ class _Target(Struct):
 class Keepalives:
     """The keepalive schedule for a set of addresses."""
 
-    __slots__ = ("_renewed_at", "_seen_as", "_targets", "deadline", "needs_routes")
+    __slots__ = (
+        "_renewal_gap_s",
+        "_renewed_at",
+        "_seen_as",
+        "_targets",
+        "deadline",
+        "needs_routes",
+    )
 
     def __init__(self) -> None:
         self.deadline = math.inf
@@ -49,6 +59,7 @@ class Keepalives:
         self._targets: dict[Address, _Target] = {}
         self._seen_as = 0
         self._renewed_at = -math.inf
+        self._renewal_gap_s = KEEPALIVE_RETRY_S
 
     def set_targets(self, addresses: Iterable[Address], now: float) -> None:
         """Replace the set of addresses. New ones are due now; the others keep their schedule."""
@@ -60,8 +71,12 @@ class Keepalives:
         self._update_deadline()
 
     def on_timeout(self, now: float) -> None:
-        """Renew the routes after a request has expired, because a NAT may have changed ports."""
-        if self.needs_routes and now >= self._renewed_at + KEEPALIVE_RETRY_S:
+        """Renew the keepalives after a request has expired: a NAT may have lost its mappings."""
+        elapsed_s = now - self._renewed_at
+        if elapsed_s >= self._renewal_gap_s:
+            is_repeated = elapsed_s < 2 * RENEWAL_GAP_S_MAX
+            doubled_s = min(2 * self._renewal_gap_s, RENEWAL_GAP_S_MAX)
+            self._renewal_gap_s = doubled_s if is_repeated else KEEPALIVE_RETRY_S
             self._renew(now)
 
     def _renew(self, now: float) -> None:

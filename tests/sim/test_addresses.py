@@ -1,4 +1,4 @@
-"""Servers that receive each other's addresses, and clients behind NAT with random ports."""
+"""Servers that receive each other's addresses, and clients behind NAT."""
 
 import asyncio
 from statistics import median
@@ -78,6 +78,38 @@ def test_routes_are_renewed_after_a_restart_of_the_nat_or_the_tail_unit(variant)
         assert [each.data async for each in log.scan()] == [b"1", b"2", b"3"]
 
     ClusterScenario(units_per_chain=2, **variant).play(steps)
+
+
+@pytest.mark.rule("greet-through-firewalls")
+@pytest.mark.parametrize(
+    ("keys", "native_share", "spread_share"), [("off", 1, 0), ("on", 0, 0), ("on", 1, 1)]
+)
+def test_client_continues_after_a_one_port_nat_loses_its_table(keys, native_share, spread_share):
+    async def steps(world):
+        world.network.nat.shares_ports = True
+        outside, (log, _) = await world.log(), await client_behind_nat(world)
+        await latency_s(world, log)
+        await log.stream("in").append(b"x")
+        async with log.group("g", streams=["in"]) as member:
+            readers = aiter(member), aiter(log.stream("in").follow(0))
+            await asyncio.gather(*map(anext, readers))
+            for keeps_ports, writer in ((True, outside), (False, outside), (False, log)):
+                reading = asyncio.gather(*map(anext, readers))
+                await asyncio.sleep(1.2)
+                world.network.nat.forget(keeps_ports=keeps_ports)
+                position = await writer.stream("in").append(b"x", timeout=1)
+                records = await asyncio.wait_for(reading, 2)
+                assert [each.position for each in records] == [position] * 2
+        # These clients only write: a read would itself restore the flow to the tail unit.
+        for keeps_ports in (True, False):
+            log, _ = await client_behind_nat(world)
+            await latency_s(world, log)
+            world.network.nat.forget(keeps_ports=keeps_ports)
+            await log.append(b"x", timeout=1)
+
+    ClusterScenario(
+        units_per_chain=3, keys=keys, native_share=native_share, spread_share=spread_share
+    ).play(steps)
 
 
 def test_route_needs_an_address_that_receives_replies():

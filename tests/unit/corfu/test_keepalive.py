@@ -8,7 +8,7 @@ import pytest
 
 from corfu.layout import Segment
 from corfu.link.control import FRAGMENT_PROBE
-from corfu.link.keepalive import KEEPALIVE_RETRY_S, KEEPALIVE_S
+from corfu.link.keepalive import KEEPALIVE_RETRY_S, KEEPALIVE_S, Keepalives
 from corfu.types import Address, Offset, UnitId
 from tests.unit.corfu.client_world import REPLICAS, FakeCluster, address_of, make_layout, run
 from tests.unit.corfu.link_world import A, B, C, World
@@ -65,6 +65,19 @@ def test_unanswered_keepalive_is_retried_with_backoff() -> None:
     times.clear()
     world.run_for(4 * KEEPALIVE_S)
     assert len(times[B]) == 4
+
+
+def test_timeouts_renew_keepalives_with_backoff() -> None:
+    keepalives = Keepalives()
+    keepalives.set_targets((B,), 0.0)
+    for start in (0, 15):
+        sent = []
+        for now in (start + step / 8 for step in range(64)):
+            keepalives.on_timeout(now)
+            if keepalives.take_due(now):
+                sent.append(now - start)
+                keepalives.on_ack(B, 1, now, has_route=False)
+        assert sent == [0, 0.25, 0.75, 1.75, 3.75, 5.75, 7.75]
 
 
 def test_removed_target_gets_no_more_keepalives() -> None:
