@@ -10,8 +10,6 @@ from corfu.client.directory import DirectoryClient
 from corfu.errors import UnavailableError
 from corfu.messages import (
     REMOVAL_VERSION,
-    DirectoryIs,
-    GetDirectory,
     GetGroup,
     GetGroupMapping,
     GroupIs,
@@ -36,14 +34,13 @@ async def group_cursors(
     if not isinstance(info, GroupIs):
         why = info.detail if isinstance(info, GroupRefused) else type(info).__name__
         raise UnavailableError(f"cannot {doing}: the leader answered {why}")
-    if await directory.has_gateways(deadline):
-        leader = await directory.expect(DirectoryIs, GetDirectory(new_request()), deadline, doing)
-        # An older leader would not reply, and has no group that maps by key.
-        if leader.version >= REMOVAL_VERSION:
-            reply = await directory.ask(GetGroupMapping(new_request(), name), deadline, doing)
-            if not isinstance(reply, GroupMappingIs):
-                return None
-            mapping = reply.mapping.current
+    has_gateways = await directory.has_gateways(deadline)
+    # An older leader would not reply, and has no group that maps by key.
+    if has_gateways and await directory.leader_supports(REMOVAL_VERSION, deadline, doing):
+        reply = await directory.ask(GetGroupMapping(new_request(), name), deadline, doing)
+        if not isinstance(reply, GroupMappingIs):
+            return None
+        mapping = reply.mapping.current
     # The summary's cursor has skipped the offsets that hold no record of the group's streams.
     lowest, ranges = info.summary.cursor, (each.slots for each in info.ranges)
     cursors = [(range(each.first, each.end), max(each.cursor, lowest)) for each in ranges]

@@ -16,6 +16,7 @@ from typing import Generic, Protocol, TypeVar
 from msgspec import Struct
 
 from corfu.addresses import UDP_HINT, format_tried
+from corfu.client.server_features import ServerFeatures
 from corfu.client.settings import ClientSettings
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.formats.compression import EntryCodec
@@ -151,6 +152,7 @@ class Cluster:
         self.settings = settings
         self.codec = EntryCodec(settings.compression, native)
         self.rng = rng
+        self.features = ServerFeatures(endpoint)
         self.trim_mark = Offset(0)
         self.archived_until = Offset(0)
         """The offsets from `trim_mark` up to this one must be read from the archive."""
@@ -224,6 +226,7 @@ class Cluster:
             task.cancel()
         self._refreshing.cancel()
         self._tails.cancel()
+        self.features.close()
 
     def backoff(self) -> Backoff:
         """Return a new `Backoff` with the configured bounds."""
@@ -340,6 +343,7 @@ class Cluster:
                 )
                 self._silent = self._resolved(to)
                 self._silent_until = self.endpoint.now() + budget_s
+                self.features.forget(to)
                 self._set_leader(None)
                 silent, to = to, self._next_replica()
                 LOG.info("%s: replica %s does not answer, asking %s", doing, silent, to)
@@ -600,6 +604,7 @@ class Cluster:
         if current is None and self._on_cluster is not None:
             self._on_cluster(layout.cluster)
         self._layout = layout
+        self.features.clear()
         if current is not None:
             self.failovers += 1
             chains = layout.open_segment.chains

@@ -64,6 +64,12 @@ if TYPE_CHECKING:
 _SURVEY_AFTER_S = 0.5
 """Time without a reply after which the client checks for replicas that are too old."""
 
+_VERSION_VALID_S = 1.0
+"""Age up to which the leader's cached version is used for a request that has no fallback.
+
+An idle client misses the epoch of a downgrade, and its request would wait until the deadline.
+"""
+
 _MEASURE_S = 5.0
 """Time allowed for the leader to collect sizes from the units."""
 
@@ -316,6 +322,18 @@ class DirectoryClient:
 
     # Sending requests.
 
+    async def leader_supports(self, version: int, deadline: float, doing: str) -> bool:
+        """Return whether the replica that has last led has a directory version. Raises like `ask`.
+
+        False never comes from the cache. Callers conclude from it that no table or tenant exists,
+        and this client may have missed the epoch of an upgrade.
+        """
+        cluster = self._cluster
+        if cluster.features.supports_version(cluster.leader, version, _VERSION_VALID_S):
+            return True
+        message = GetDirectory(cluster.endpoint.new_request())
+        return (await self.expect(DirectoryIs, message, deadline, doing)).version >= version
+
     async def ask(
         self, message: Message, deadline: float, doing: str, budget_s: float | None = None
     ) -> Message:
@@ -357,7 +375,9 @@ class DirectoryClient:
         cluster = self._cluster
         backoff = cluster.backoff()
         while True:
-            reply = await cluster.ask_leader(message, deadline, doing, budget_s)
+            reply = await cluster.ask_leader(
+                message, deadline, doing, budget_s, ask=cluster.features.ask
+            )
             if not isinstance(reply, Rejected):
                 return reply
             if reply.reason is not Rejection.BUSY:

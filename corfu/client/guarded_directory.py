@@ -12,10 +12,8 @@ from corfu.messages import (
     GUARDED_VERSION,
     NAMES_PER_MESSAGE_MAX,
     CreateGuarded,
-    DirectoryIs,
     DropTable,
     FindGuarded,
-    GetDirectory,
     GuardedAre,
     GuardedInfo,
     GuardedKind,
@@ -142,9 +140,9 @@ class GuardedDirectory:
         """Return False if the replica that has last led is old, so that no stream is guarded."""
         if self._directory.guarded:
             return True
-        message = GetDirectory(self._cluster.endpoint.new_request())
-        reply = await self._directory.expect(DirectoryIs, message, deadline, "find guarded streams")
-        return reply.version >= GUARDED_VERSION
+        return await self._directory.leader_supports(
+            GUARDED_VERSION, deadline, "find guarded streams"
+        )
 
     async def _require_support(self, version: int, what: str) -> None:
         versions = VersionSurvey(version)

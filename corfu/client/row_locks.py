@@ -13,8 +13,6 @@ from corfu.messages import (
     LOCK_LEASE_S_MAX,
     LOCK_POLL_S,
     ROW_LOCKS_VERSION,
-    DirectoryIs,
-    GetDirectory,
     LockRows,
     LockState,
     Message,
@@ -23,7 +21,7 @@ from corfu.messages import (
 from corfu.ports import UnansweredError
 from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.loggers import LOG
-from corfu.types import Epoch, Offset
+from corfu.types import Offset
 
 
 class RowLockClient:
@@ -35,8 +33,6 @@ class RowLockClient:
         self._cluster = cluster
         self._spawn = spawn
         self._numbers = count()
-        self._support = Epoch(0), False
-        """Whether the leader of an epoch has row locks. An older one would not reply."""
 
     def lock(
         self, rows: RowHashes, lease_s: float, released: asyncio.Future[None]
@@ -75,12 +71,11 @@ class RowLockClient:
                 granted.set_result(None)
 
     async def _is_supported(self) -> bool:
-        if self._support[0] != (epoch := self._cluster.layout.epoch):
-            reply = await self._ask(GetDirectory(self._cluster.endpoint.new_request()))
-            if not isinstance(reply, DirectoryIs):
-                return False
-            self._support = epoch, reply.version >= ROW_LOCKS_VERSION
-        return self._support[1]
+        features = self._cluster.features
+        leader = self._cluster.leader
+        if leader is not None and features.supports_version(leader, ROW_LOCKS_VERSION) is None:
+            await features.query_version(leader, self._cluster.settings.replica_budget_s)
+        return bool(features.supports_version(leader, ROW_LOCKS_VERSION))
 
     async def _ask(self, message: Message) -> Message:
         cluster = self._cluster

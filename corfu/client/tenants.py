@@ -15,9 +15,7 @@ from corfu.messages import (
     RIGHTS_PER_MESSAGE_MAX,
     TENANTS_VERSION,
     ChangeRights,
-    DirectoryIs,
     FindLogins,
-    GetDirectory,
     GetLogins,
     GetRightsStatus,
     ListRights,
@@ -190,9 +188,7 @@ class TenantClient:
         """Return False if the replica that has last led is too old for tenants."""
         if self._is_open:
             return True
-        message = GetDirectory(self._new_request())
-        reply = await self._directory.expect(DirectoryIs, message, deadline, "check the rights")
-        return reply.version >= TENANTS_VERSION
+        return await self._directory.leader_supports(TENANTS_VERSION, deadline, "check the rights")
 
     async def require_support(self) -> None:
         """Raise OldReplicaError if a replica is too old for tenants."""

@@ -20,19 +20,13 @@ from corfu.messages import (
     MARK_KEY_BYTES_MAX,
     MARK_KEYS_MAX,
     MARK_TABLES_MAX,
-    FeaturesAre,
-    GetFeatures,
     GetTail,
     GetWriteMarks,
     Message,
     TableKeys,
     WriteMarksAre,
 )
-from corfu.runtime.event_loop import retrieve_error, wait_until_done
-from corfu.types import Address, Epoch, Offset
-
-_FEATURES_AFTER_S = 0.01
-"""A replica is asked for its features only if its first reply takes this long."""
+from corfu.types import Address, Offset
 
 
 class _Call(NamedTuple):
@@ -58,13 +52,11 @@ class WriteMarkClient:
         self._queued: deque[_Call] = deque()
         self._sent: list[_Call] = []
         self._is_sending = False
-        self._support: tuple[tuple[Epoch, Address | None], bool] = (Epoch(0), None), False
-        """Whether a replica had write marks in an epoch. An older one would not reply."""
 
     async def ask(self, name: str, keys: Collection[bytes], deadline: float) -> RowMarks | None:
         """See `Backend.write_marks`. Return None if the leader is old, busy or unreachable."""
         cluster, loop = self._cluster, asyncio.get_running_loop()
-        if self._support == ((cluster.layout.epoch, cluster.leader), False):
+        if cluster.features.supports(cluster.leader, FEATURE_WRITE_MARKS) is False:
             return None
         sent = tuple(islice(keys, MARK_KEYS_MAX))
         sent = sent[: bisect_right(list(accumulate(map(len, sent))), MARK_KEY_BYTES_MAX)]
@@ -131,24 +123,15 @@ class WriteMarkClient:
 
     async def _ask_replica(self, to: Address, message: Message, budget_s: float) -> Message:
         endpoint = self._cluster.endpoint
-        replica = self._cluster.layout.epoch, endpoint.resolve(to)
-        if self._support[0] != replica:
-            # A retry may begin before this task's cancellation, so it needs its own request id.
+        features = self._cluster.features
+        is_supported = features.supports(to, FEATURE_WRITE_MARKS)
+        if is_supported is None:
+            # A retry may begin before this request's cancellation, so it needs its own request id.
             first = replace(message, request=endpoint.new_request())
-            asking = asyncio.ensure_future(endpoint.ask(to, first, budget_s))
-            asking.add_done_callback(retrieve_error)
-            try:
-                if await wait_until_done(asking, _FEATURES_AFTER_S):
-                    reply, self._support = asking.result(), (replica, True)
-                    return reply
-                reply = await endpoint.ask(to, GetFeatures(endpoint.new_request()), budget_s)
-                features = reply.features if isinstance(reply, FeaturesAre) else 0
-                self._support = replica, bool(features & FEATURE_WRITE_MARKS)
-                if self._support[1]:
-                    return await asking
-            finally:
-                asking.cancel()
-        if not self._support[1]:
+            reply = await features.ask_optimistically(to, first, FEATURE_WRITE_MARKS, budget_s)
+            if reply is not None:
+                return reply
+        if not is_supported:
             # An old follower then names the leader, which may be new.
             message = GetTail(endpoint.new_request(), False)
         return await endpoint.ask(to, message, budget_s)

@@ -1,8 +1,8 @@
 """Fan-out writes: an entry is sent to all units of its chain at once to save a round trip.
 
 This pays off when a round trip takes longer than sending several copies, so it is used for small
-entries that are appended one at a time to distant units. Each server's support is probed once per
-epoch, because no process is replaced within an epoch.
+entries that are appended one at a time to distant units. The round-trip times are measured in
+each epoch.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_RELAY,
     FanOutWrite,
-    FeaturesAre,
-    GetFeatures,
     Message,
     Offer,
     Stored,
@@ -46,7 +44,7 @@ Without them, one busy moment would slow a client down for a whole epoch.
 
 
 class FeatureCache:
-    """Per-epoch cache of each server's fan-out and relay support and its round-trip time."""
+    """Round-trip times, in one epoch, to the servers that support fan-out writes and relaying."""
 
     def __init__(
         self,
@@ -172,10 +170,10 @@ class FeatureCache:
         for _ in range(_PROBES_MAX):
             began = endpoint.now()
             try:
-                reply = await endpoint.ask(to, GetFeatures(endpoint.new_request()), budget_s)
+                flags = await self._cluster.features.query(to, budget_s)
             except UnansweredError:
                 return None
-            if not isinstance(reply, FeaturesAre) or not reply.features & feature:
+            if not flags & feature:
                 return None
             rtt_s = min(rtt_s, endpoint.now() - began)
             if rtt_s <= self._threshold_s:

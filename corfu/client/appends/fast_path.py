@@ -209,7 +209,7 @@ class FastPathAppender:
         compiled.endpoint.attach(self._fast_handler, self._after_poll)
         compiled.endpoint.on_address_change = lambda: cluster.on_change()
         tokens.oldest_fast_path_request = self.client.oldest
-        tokens.naming.on_change = self._update_naming
+        cluster.features.on_change = self._update_naming
         self._names_streams: bool | None = None
 
     def defer(self, call: Call) -> None:

@@ -20,7 +20,7 @@ from corfu.client.cluster import Cluster, Spawn
 from corfu.client.process_info import ProcessInfo
 from corfu.errors import CorfuError
 from corfu.layout import Layout
-from corfu.messages import FEATURE_FAN_OUT, FEATURE_RELAY_IF, FeaturesAre, GetFeatures, ReportClient
+from corfu.messages import FEATURE_FAN_OUT, FEATURE_RELAY_IF, ReportClient
 from corfu.ports import UnansweredError
 from corfu.runtime.loggers import LOG
 from corfu.types import Address, Epoch
@@ -267,13 +267,12 @@ class StallMonitor:
         self, server: Address, missing: dict[Address, int], layout: Layout
     ) -> None:
         """Remove a server from `missing` if it has its feature. The last one enables relaying."""
-        endpoint = self._endpoint
+        features = self._cluster.features
         budget_s = self._cluster.settings.unit_budget_s + 4 * min(self._detector.longest_s, 2.0)
-        try:
-            reply = await endpoint.ask(server, GetFeatures(endpoint.new_request()), budget_s)
-        except UnansweredError:
-            return
-        if isinstance(reply, FeaturesAre) and reply.features & missing[server]:
+        if features.supports(server, missing[server]) is None:
+            with contextlib.suppress(UnansweredError):
+                await features.query(server, budget_s)
+        if features.supports(server, missing[server]):
             del missing[server]
             if not missing and layout.epoch == self._cluster.layout.epoch:
                 self._supported = layout.epoch

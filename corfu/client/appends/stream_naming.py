@@ -8,23 +8,19 @@ retransmission, so even a client's first token names its streams, without a roun
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
 from msgspec.structs import asdict
 
-from corfu.client.cluster import Cluster, Spawn
+from corfu.client.cluster import Cluster
 from corfu.messages import (
     FEATURE_TOKEN_STREAMS,
-    FeaturesAre,
-    GetFeatures,
     GetStreamToken,
     GetStreamTokenIf,
     GetToken,
     GetTokenIf,
     Message,
 )
-from corfu.ports import UnansweredError
-from corfu.types import Address, Epoch, StreamId
+from corfu.types import Address, StreamId
 
 Ask = Callable[[Address, Message, float], Awaitable[Message]]
 
@@ -32,25 +28,18 @@ Ask = Callable[[Address, Message, float], Awaitable[Message]]
 class StreamNaming:
     """Sends each token request in the forms that its receiver may support."""
 
-    def __init__(self, cluster: Cluster, spawn: Spawn) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._spawn = spawn
-        self._known: tuple[tuple[Epoch, Address], bool] | None = None
-        self._is_probing = False
-        self.on_change: Callable[[], None] = lambda: None
-        """Called when a result of `is_supported` has changed within an epoch."""
 
     def is_supported(self, replica: Address | None) -> bool | None:
         """Return whether a replica accepts named requests, or None if that is not known."""
-        known = self._known
-        return known[1] if known and known[0] == (self._cluster.layout.epoch, replica) else None
+        return self._cluster.features.supports(replica, FEATURE_TOKEN_STREAMS)
 
     def probe_leader(self) -> None:
         """Ask the leader for its features in the background, unless they are known."""
-        leader = self._cluster.leader
-        if leader is not None and not self._is_probing and self.is_supported(leader) is None:
-            self._is_probing = True
-            self._spawn(self._probe(self._cluster.layout.epoch, leader))
+        cluster = self._cluster
+        if cluster.leader is not None:
+            cluster.features.prefetch(cluster.leader, cluster.settings.replica_budget_s)
 
     def asking(self, request: GetToken, streams: tuple[StreamId, ...], ask: Ask) -> Ask:
         """Wrap `ask`, so that it names `streams` whenever it sends `request`."""
@@ -62,22 +51,6 @@ class StreamNaming:
             if is_supported is None:
                 self._cluster.endpoint.send(to, named)
                 self.probe_leader()
-            try:
-                return await ask(to, named if is_supported else plain, budget_s)
-            except UnansweredError:
-                if is_supported:
-                    # The replica may have been restarted with an older version.
-                    self._known = None
-                    self.on_change()
-                raise
+            return await ask(to, named if is_supported else plain, budget_s)
 
         return ask_replica
-
-    async def _probe(self, epoch: Epoch, leader: Address) -> None:
-        endpoint, budget_s = self._cluster.endpoint, self._cluster.settings.replica_budget_s
-        with suppress(UnansweredError):
-            reply = await endpoint.ask(leader, GetFeatures(endpoint.new_request()), budget_s)
-            features = reply.features if isinstance(reply, FeaturesAre) else 0
-            self._known = (epoch, leader), bool(features & FEATURE_TOKEN_STREAMS)
-            self.on_change()
-        self._is_probing = False

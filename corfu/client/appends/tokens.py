@@ -115,7 +115,7 @@ class TokenFetcher:
                 other classes as `give_back`.
         """
         self.statistics = WriteStatistics()
-        self.naming = StreamNaming(cluster, spawn)
+        self.naming = StreamNaming(cluster)
         self._cluster = cluster
         self._spawn = spawn
         self.give_back = fill

@@ -12,7 +12,6 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Iterable
-from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -20,7 +19,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from corfu.chain_span import ChainSpan, spans_of
-from corfu.client.cluster import Backoff, Cluster, Spawn
+from corfu.client.cluster import Backoff, Cluster
 from corfu.client.reads.cache import memory_cost
 from corfu.client.reads.chain_reader import HoleTimeout, ReadResult, Retry
 from corfu.client.reads.filtered_pipeline import Density, ReadPipeline, Reply
@@ -40,20 +39,11 @@ from corfu.messages import (
     FEATURE_PUSH,
     FEATURE_SLOTS,
     FILTER_STREAMS_MAX,
-    FeaturesAre,
-    GetFeatures,
 )
-from corfu.ports import UnansweredError
-from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State, UnitId
+from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State
 
 CHAINS_AHEAD_MAX = 16
 """Number of chains from which no further segment is read along with the current one."""
-
-_FEATURES_TIMEOUT_S = 0.1
-"""Timeout for a unit to report its features. Older versions do not reply."""
-
-_FEATURES_RETRY_S = 10.0
-"""Interval for querying a unit without filter support again, in case its reply was lost."""
 
 _BUSY_BYTES = 16 << 10
 """Reply size from which a chain counts as busy, and is polled instead of parking a Read.
@@ -71,26 +61,13 @@ An empty reply before half of `follow_wait_s` would be taken for a unit that can
 """
 
 
-class _UnitFeatures(Struct):
-    """Cached features of one unit in one epoch. An upgrade of the unit starts a new epoch."""
-
-    epoch: Epoch
-    asked_at: float = -math.inf
-    flags: int = 0
-    answered: asyncio.Event = field(default_factory=asyncio.Event)
-
-
 class FilteredReader:
-    """Entry point for a client's filtered reads. Caches which units support filters."""
+    """Entry point for a client's filtered reads."""
 
-    def __init__(
-        self, cluster: Cluster, reader: Reader, spawn: Spawn, wall_us: Callable[[], int]
-    ) -> None:
+    def __init__(self, cluster: Cluster, reader: Reader, wall_us: Callable[[], int]) -> None:
         self.cluster = cluster
         self.reader = reader
         self.wall_us = wall_us
-        self._spawn = spawn
-        self._features: dict[UnitId, _UnitFeatures] = {}
         self._prefetched_in = Epoch(0)
         self._bursts = LongBursts()
         self._last_density: tuple[Filter, Density] | None = None
@@ -182,45 +159,19 @@ class FilteredReader:
         """Return the known feature flags of a chain's tail unit, querying it if necessary."""
         if not span.units:
             return 0
-        features = self._request_features(span)
-        if not features.answered.is_set():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_FEATURES_TIMEOUT_S):
-                    await features.answered.wait()
-            features.answered.set()
-        return features.flags
+        budget_s = self.cluster.settings.unit_budget_s
+        return await self.cluster.features.wait_for_flags(span.tail_unit.address, budget_s)
 
     def prefetch_features(self) -> None:
         """Query the tail units in the background, once per epoch. That includes the handshakes."""
         layout = self.cluster.layout
         if self._prefetched_in < layout.epoch:
             self._prefetched_in = layout.epoch
+            budget_s = self.cluster.settings.unit_budget_s
             for segment in layout.segments:
                 for span in spans_of(layout, segment):
                     if span.units:
-                        self._request_features(span)
-
-    def _request_features(self, span: ChainSpan) -> _UnitFeatures:
-        features, now = self._features.get(span.tail_unit.id), self.cluster.endpoint.now()
-        if features is None or features.epoch < span.layout.epoch:
-            features = self._features[span.tail_unit.id] = _UnitFeatures(span.layout.epoch)
-        if not features.flags & FEATURE_FILTERS and now >= features.asked_at + _FEATURES_RETRY_S:
-            features.asked_at = now
-            self._spawn(self._query_features(span, features))
-        return features
-
-    async def _query_features(self, span: ChainSpan, features: _UnitFeatures) -> None:
-        endpoint, budget_s = self.cluster.endpoint, self.cluster.settings.unit_budget_s
-        request = GetFeatures(endpoint.new_request())
-        try:
-            reply = await endpoint.ask(span.tail_unit.address, request, budget_s)
-        except UnansweredError:
-            if not features.answered.is_set():
-                # No read has waited for this query, so the first read from the unit asks again.
-                features.asked_at = -math.inf
-            return
-        features.flags = reply.features if isinstance(reply, FeaturesAre) else 0
-        features.answered.set()
+                        self.cluster.features.prefetch(span.tail_unit.address, budget_s)
 
 
 class _ChainScan(Struct):
