@@ -1,22 +1,29 @@
 """Orders the transactions that have had a conflict, so that each of them commits.
 
 A retry first locks its rows among the transactions of its own client, and then gets a lease on them
-from the leader. See "Row locks" in docs/reference/protocol.md.
+from the leader. So does a commit that the leader keeps refusing although it has no conflict. See
+"Row locks" in docs/reference/protocol.md.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
+from contextlib import closing, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from typing import TypeVar
 
-from corfu.formats.conditions import Condition
+from corfu.errors import AppendError, CorfuError, NotAppendedError
+from corfu.formats.conditions import Condition, RefusalLimitError
 from corfu.lock_queue import LockQueue, RowHashes
 from corfu.log_context import LogContext
 from corfu.messages import CONDITION_HASHES_MAX
 from corfu.runtime.event_loop import call_soon_if_open, wait_until_done
 from corfu.types import Offset
+
+T = TypeVar("T")
 
 _HOLD_S_MIN, _HOLD_S_MAX = 0.25, 10.0
 """Bounds of the time for which a function may run with a lock."""
@@ -28,8 +35,16 @@ _IDLE_S_MIN, _IDLE_S_MAX = 0.002, 0.025
 
 _LEASES_MAX = 64
 
+_LOCK_TIMEOUT = "not appended in time: transactions had locked the rows"
+
 _EXPIRIES_MAX = 3
 """After this many expired locks in a row, all waiters run: the holders may be waiting for one."""
+
+_UNLOCKED_CHECKS, _LOCKED_CHECKS = 1, 8
+"""How many refusals without a conflict a commit accepts before it takes a lock, or a new one.
+
+With a lock, they come from this client's writes in flight, or mean that the lease was lost.
+"""
 
 _LocalLock = asyncio.Future[None]
 """A lock within the client. It is done once the lock is held, or was given up."""
@@ -155,12 +170,37 @@ class TransactionLock:
 
     async def before_retry(self, condition: Condition, deadline: float) -> None:
         """Lock the rows of an attempt that has had a conflict, or wait until the deadline."""
+        await self._lock_with_lease(condition, deadline, needs_all=self._runs > 0)
+
+    async def after_refusals(self, condition: Condition, deadline: float) -> None:
+        """Lock the hashes of a refused condition, and check the log up to the lease's tail."""
+        self._is_unused = False
+        await self._lock_with_lease(condition, deadline, needs_all=True)
+        self._commit_began = math.inf
+        if self._locks.log.now() >= deadline:
+            raise NotAppendedError(_LOCK_TIMEOUT)
+        try:
+            await condition.advance(self.tail or Offset(0), deadline)
+        except AppendError:
+            raise
+        except CorfuError as error:
+            raise NotAppendedError(f"its condition could not be checked: {error}") from error
+
+    def protects(self, condition: Condition) -> bool:
+        """Return True if a granted lease delays all writes that would refuse a condition."""
+        if self._lease is None or self.tail is None:
+            return False
+        return RowHashes.decode(condition.reads, condition.hashes).reads <= self._lease.rows.reads
+
+    async def _lock_with_lease(
+        self, condition: Condition, deadline: float, *, needs_all: bool
+    ) -> None:
         locks, log = self._locks, self._locks.log
         if not self._is_unused:
             await self._acquire(RowHashes.decode(condition.reads, condition.hashes), deadline)
         self._is_unused = False
         if self._local in locks.queue.locks and self._rows.reads and log.now() < deadline:
-            lease = self._lease = locks.lease(self._rows, self._hold_s, needs_all=self._runs > 0)
+            lease = self._lease = locks.lease(self._rows, self._hold_s, needs_all=needs_all)
             if lease is not None and await wait_until_done(lease.granted, deadline - log.now()):
                 lease.shared_until = min(lease.shared_until, log.now() + _TURN_S)
                 self.tail = lease.granted.result()
@@ -170,6 +210,12 @@ class TransactionLock:
         self._timer = asyncio.get_running_loop().call_later(self._hold_s, self._expire)
         self._runs += 1
 
+    def extend_hold(self) -> None:
+        """Restart the time limit of a held lock, because the function keeps reading new rows."""
+        if self.is_held and self._timer is not None and not self._timer.cancelled():
+            self._timer.cancel()
+            self._timer = asyncio.get_running_loop().call_later(self._hold_s, self._expire)
+
     async def before_commit(self, condition: Condition, deadline: float) -> bool:
         """Wait for this client's locks on the written rows. Return False at the deadline."""
         queue = self._locks.queue
@@ -178,7 +224,8 @@ class TransactionLock:
         rows = RowHashes.decode(condition.reads, condition.hashes)
         if self._timer is not None:
             self._timer.cancel()
-        if queue.is_read(rows.writes - self._rows.writes if self.is_held else rows.writes):
+        unlocked = rows.writes - self._rows.writes if self.is_held else rows.writes
+        if queue.is_read(unlocked, self._local):
             await self._acquire(rows, deadline)
             self._is_unused = True
         self._commit_began = self._locks.log.now()
@@ -252,3 +299,40 @@ RUNNING: ContextVar[TransactionLock | None] = ContextVar("corfu_transaction", de
 def is_nested() -> bool:
     """Return True inside a function that holds a lock. A call there must not wait for locks."""
     return (outer := RUNNING.get()) is not None and outer.is_held
+
+
+async def append_with_locks(
+    locks: ClientLocks,
+    append: Callable[[], Awaitable[T]],
+    condition: Condition,
+    deadline: float,
+    lock: TransactionLock | None = None,
+) -> T:
+    """Run a conditional append, and repeat it with a lock if the leader keeps refusing it.
+
+    Rule `refusals-take-lock`: a condition with too many keys has the hashes of whole streams, so
+    writes of unrelated keys refuse it, and a busy writer would precede every token request.
+
+    Args:
+        locks: The log's locks.
+        append: Appends the entry with `condition`. Its errors are passed on.
+        condition: The entry's condition.
+        deadline: The time at which to give up.
+        lock: The caller's lock, after its `before_commit`. The caller releases it.
+    """
+    if lock is None and locks.queue.locks and not is_nested():
+        with closing(TransactionLock(locks)) as own:
+            if not await own.before_commit(condition, deadline):
+                raise NotAppendedError(_LOCK_TIMEOUT)
+            return await append_with_locks(locks, append, condition, deadline, own)
+    is_protected = lock is not None and lock.protects(condition)
+    condition.checks_left = _LOCKED_CHECKS if is_protected else _UNLOCKED_CHECKS
+    with suppress(RefusalLimitError):
+        return await append()
+    # A nested call may now wait for the outer function's lock, which expires.
+    with closing(TransactionLock(locks)) if lock is None else nullcontext(lock) as held:
+        while True:
+            condition.checks_left = _LOCKED_CHECKS
+            await held.after_refusals(condition, deadline)
+            with suppress(RefusalLimitError):
+                return await append()

@@ -13,6 +13,7 @@ from typing import NoReturn
 from corfu.backend import KEPT, STRICT, Backend, ScanRules, TombstoneCheck
 from corfu.client.appends.large_limits import check_large
 from corfu.client.appends.packing import EntrySize
+from corfu.contention import append_with_locks
 from corfu.errors import (
     ChangedError,
     LogStateError,
@@ -121,7 +122,8 @@ class GuardedStream(Stream):
             {stream.id: keys},
             partial(_check_stream, log, stream, read),
         )
-        return list(await backend.append_if(records, condition, deadline))
+        append = partial(backend.append_if, records, condition, deadline)
+        return list(await append_with_locks(log.locks, append, condition, deadline))
 
 
 async def _check_stream(

@@ -59,9 +59,9 @@ class LockQueue(Generic[K]):
         """Each waiting lock is listed under one that it waits for, so a removal checks few."""
         self._added = 0
 
-    def is_read(self, hashes: frozenset[int]) -> bool:
-        """Return True if a lock reads one of the hashes."""
-        return not self._readers.keys().isdisjoint(hashes)
+    def is_read(self, hashes: frozenset[int], own: K | None = None) -> bool:
+        """Return True if a lock other than `own` reads one of the hashes."""
+        return any(lock != own for each in hashes for lock in self._readers.get(each, ()))
 
     def add(self, lock: K, rows: RowHashes) -> bool:
         """Add a lock that was never added before. Return True if it need not wait."""

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from corfu.backend import RowMarks, TombstoneCheck
 from corfu.errors import CorfuError, LostError, TableDroppedError, TrimmedError, UnavailableError
-from corfu.messages import GuardedInfo, GuardedKind
+from corfu.messages import MARK_KEYS_MAX, GuardedInfo, GuardedKind
 from corfu.places import OnLost
 from corfu.row_versions import ROW_OVERHEAD_BYTES, EvictedKeys, RowVersion, RowVersions
 from corfu.runtime.event_loop import background_task, wait_until_done
@@ -239,6 +239,9 @@ class RowCache:
         deadline: float,
     ) -> bool:
         """Return False if the granted offsets `[start, until)` have no record of these keys."""
+        if len(keys) > MARK_KEYS_MAX:
+            # Write marks cannot have validated so many rows, so do not look at each of them.
+            return await self._find_change(table, keys, start, until, deadline)
         if table.rows.has_newer(keys, start):
             return True
         unknown = [
@@ -248,7 +251,7 @@ class RowCache:
         ]
         if not unknown:
             return False
-        check = partial(self._find_change, table, unknown, start, until)
+        check = partial(self._find_change, table, dict.fromkeys(unknown), start, until)
         return await self._shared((table, *unknown, start, until), check, deadline)
 
     async def _shared(
@@ -339,16 +342,23 @@ class RowCache:
             raise TableDroppedError(f"the table {table.stream.name} was dropped")
 
     async def _find_change(
-        self, table: CachedTable, keys: list[bytes], start: Offset, until: Offset, deadline: float
+        self,
+        table: CachedTable,
+        keys: Collection[bytes],
+        start: Offset,
+        until: Offset,
+        deadline: float,
     ) -> bool:
         reader = TableReader(
-            self._scanner, (table.stream,), start, TombstoneCheck.ALL, keys=keys,
+            self._scanner, (table.stream,), start, TombstoneCheck.ALL,
+            keys=keys if len(keys) <= MARK_KEYS_MAX else None,
             timeout_s=max(deadline - self._log.now(), 0.001),
         )  # fmt: skip
         try:
             while True:
                 async with aclosing(reader.batches(until)) as batches:
-                    async for records in batches:
+                    async for batch in batches:
+                        records = [each for each in batch if each.key in keys]
                         for record in records:
                             row = _version_of(record)
                             table.rows.put(record.key or b"", row.value, row.since, row.until)

@@ -71,6 +71,12 @@ class TransactionReads:
         """The tables that were read."""
         return [*(name for name, _ in self._single), *self._followed_reads.keys]
 
+    @property
+    def row_count(self) -> int:
+        """The number of rows that were read by key."""
+        followed = sum(len(keys or ()) for keys in self._followed_reads.keys.values())
+        return followed + sum(len(each.values) for each in self._single.values())
+
     def by_stream(self) -> dict[StreamId, ReadKeys]:
         """Return what was read, for a `Condition`."""
         followed = self._followed_reads.keys

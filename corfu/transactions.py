@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, TypeVar, overload
 
 from corfu.client.directory import checked_name
-from corfu.contention import RUNNING, TransactionLock, is_nested
+from corfu.contention import RUNNING, TransactionLock, append_with_locks, is_nested
 from corfu.errors import (
     ChangedError,
     NotAppendedError,
@@ -35,6 +35,9 @@ from corfu.types import Offset, Position
 T = TypeVar("T")
 
 _RowName = tuple[str, bytes]
+
+_READS_PER_PAUSE = 256
+"""A function with a lock yields to the event loop after this many reads, to renew its lease."""
 
 
 class Transaction:
@@ -69,6 +72,8 @@ class Transaction:
         self._failure: ChangedError | UnavailableError | None = None
         """Why a read has failed. The attempt is void then, even if the function caught that."""
         self._has_ended = False
+        self._locked_reads = 0
+        self._rows_at_pause = 0
 
     @overload
     async def get(self, table: Table, key: bytes | str) -> bytes | None: ...
@@ -87,6 +92,10 @@ class Transaction:
             if (rows := self._reads.cached(table, own)) is None:
                 rows = await self._read(self._reads.read_row(table, own, self._deadline()))
             value = rows.get(own)
+            if self._lock is not None and self._lock.is_held:
+                self._locked_reads += 1
+                if not self._locked_reads % _READS_PER_PAUSE:
+                    await self._keep_lock(self._lock)
         return default if value is None else value
 
     async def items(self, table: Table, prefix: bytes | str = b"") -> list[tuple[bytes, bytes]]:
@@ -154,6 +163,13 @@ class Transaction:
     def _deadline(self) -> float:
         return self._log.deadline(None) if self._fixed_deadline is None else self._fixed_deadline
 
+    async def _keep_lock(self, lock: TransactionLock) -> None:
+        """Keep the lock during a long series of reads, unless they only repeat earlier ones."""
+        if (rows := self._reads.row_count) > self._rows_at_pause:
+            self._rows_at_pause = rows
+            lock.extend_hold()
+        await asyncio.sleep(0)
+
     async def _read(self, read: Awaitable[T]) -> T:
         try:
             result = await read
@@ -203,7 +219,7 @@ class Transaction:
         Without writes, the transaction took effect in its snapshot. Raises TooLargeError, and the
         errors of `Log.append`.
         """
-        log, backend, tables = self._log, self._log.backend, self._written_tables
+        backend, tables = self._log.backend, self._written_tables
         rows = [tables[name]._record(key, value) for (name, key), value in self._writes.items()]
         if not (records := (*rows, *self._appends)):
             if self._reads.is_unconfirmed:
@@ -219,6 +235,13 @@ class Transaction:
             raise
         finally:
             self._has_ended = True
+        slots = [None] * len(rows) + self._slots if self._slots else None
+        await self._commit_records(records, slots)
+
+    async def _commit_records(
+        self, records: tuple[NewRecord, ...], slots: list[int | None] | None
+    ) -> None:
+        log, backend, tables = self._log, self._log.backend, self._written_tables
         deadline = self._deadline()
         try:
             await self._open_streams(deadline)
@@ -228,15 +251,19 @@ class Transaction:
         if any(name not in backend.guarded for name in tables):
             raise TableDroppedError("a table was dropped")
         streams = [backend.guarded[name] for name in tables]
-        slots = [None] * len(rows) + self._slots if self._slots else None
         condition = self._condition(snapshot, written_keys(records, backend.guarded))
         if self._lock is not None and log.locks.queue.locks:
-            is_in_time = await self._lock.before_commit(condition, deadline)
-            if not is_in_time or any(backend.guarded.get(each.name) != each for each in streams):
+            if not await self._lock.before_commit(condition, deadline):
                 raise ChangedError(CHANGED)
             self._reads.check_unchanged()
+
+        def append() -> Awaitable[tuple[Position, ...]]:
+            if any(backend.guarded.get(each.name) != each for each in streams):
+                raise TableDroppedError("a table was dropped")
+            return self._append_if(records, condition, deadline, slots)
+
         try:
-            first, *_ = await self._append_if(records, condition, deadline, slots)
+            first, *_ = await append_with_locks(log.locks, append, condition, deadline, self._lock)
         except TableDroppedError:
             with suppress(UnavailableError):
                 await backend.refresh_guarded([*self._reads.table_names, *tables], deadline)
@@ -374,6 +401,9 @@ async def run_transaction(
                 tx._raise_failure()
                 await caller.in_loop(tx._commit())
                 return result
+            if not is_nested():
+                # An outer function's lock may have expired since the first attempt.
+                tx._lock = lock
             tx = await caller.in_loop(tx._next_attempt(next_pause_s() if attempts > 1 else 0))
             if log.now() >= deadline:
                 raise ChangedError(f"not committed in time, after {attempts} attempts: {CHANGED}")

@@ -6,11 +6,13 @@ reading the log (rule `log-decides`).
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping
 
 from xxhash import xxh3_64_intdigest
 
+from corfu.errors import NotAppendedError
 from corfu.formats.labels import NewRecord
 from corfu.messages import CONDITION_HASHES_MAX
 from corfu.types import Offset, StreamId
@@ -35,6 +37,10 @@ A write of too many keys marks the second instead of them, which all readers of 
 """
 
 
+class RefusalLimitError(NotAppendedError):
+    """The leader has refused a condition again after its last allowed check of the log."""
+
+
 class Condition:
     """The condition of one entry.
 
@@ -42,9 +48,10 @@ class Condition:
         snapshot: The reads are valid as of this offset. It rises with each passed `check_log`.
         reads: The number of leading `hashes` that stand for reads.
         hashes: See `GetTokenIf`.
+        checks_left: How often `advance` may still check the log. By default, there is no limit.
     """
 
-    __slots__ = ("_check_log", "hashes", "reads", "snapshot")
+    __slots__ = ("_check_log", "checks_left", "hashes", "reads", "snapshot")
 
     def __init__(
         self,
@@ -60,8 +67,8 @@ class Condition:
             writes = [_hash(id_ + seed) for id_ in written for seed in (_ANY_RECORD, _EVERY_KEY)]
         else:
             writes = [h for id_, keys in written.items() for h in _hashes(id_, keys, _ANY_RECORD)]
-        if read_count + len(writes) > CONDITION_HASHES_MAX:
-            read = dict.fromkeys(read)
+        if (excess := read_count + len(writes) - CONDITION_HASHES_MAX) > 0:
+            read = _with_whole_streams(read, excess)
         reads = [
             each
             for id_, keys in read.items()
@@ -72,6 +79,7 @@ class Condition:
         self.snapshot = snapshot
         self.reads = len(reads)
         self.hashes = struct.pack(f">{len(reads) + len(writes)}Q", *reads, *writes)
+        self.checks_left = math.inf
         self._check_log = check_log
 
     @classmethod
@@ -87,13 +95,28 @@ class Condition:
         """Return the condition of another entry that reads and writes the same keys."""
         other = Condition.__new__(Condition)
         other.snapshot, other.reads, other.hashes = snapshot, self.reads, self.hashes
+        other.checks_left = math.inf
         other._check_log = self._check_log
         return other
 
     async def advance(self, until: Offset, deadline: float) -> None:
-        """Raise the snapshot to at least `until`. Raises the errors of `CheckLog`."""
+        """Raise the snapshot to at least `until`. Raises RefusalLimitError; see `CheckLog`."""
         if self.reads and self.snapshot < until:
+            if self.checks_left < 1:
+                raise RefusalLimitError("other writes keep preceding the token request")
+            self.checks_left -= 1
             self.snapshot = await self._check_log(self.snapshot, until, deadline)
+
+
+def _with_whole_streams(read: Mapping[StreamId, ReadKeys], excess: int) -> dict[StreamId, ReadKeys]:
+    """Replace the largest sets of keys by their whole streams, to save `excess` hashes."""
+    result = dict(read)
+    for count, id_ in sorted([(len(keys or ()), id_) for id_, keys in read.items()], reverse=True):
+        if excess > 0:
+            result[id_] = None
+            excess -= count
+    assert excess <= 0
+    return result
 
 
 def stream_hashes(stream: StreamId) -> tuple[int, int]:

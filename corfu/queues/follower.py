@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
 from corfu.backend import TombstoneCheck
+from corfu.contention import append_with_locks
 from corfu.errors import ChangedError, TableDroppedError, UsageError
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord, new_record
@@ -18,7 +19,7 @@ from corfu.queues.ranges import RangeChange
 from corfu.queues.table import QueueTable
 from corfu.queues.view import QueueView
 from corfu.table_reader import GAP_ERRORS, TableReader
-from corfu.types import Offset
+from corfu.types import Offset, Position
 
 
 class QueueFollower:
@@ -84,8 +85,15 @@ class QueueFollower:
         written = {guarded[name].id: keys for name, keys in written_keys(records, guarded).items()}
         read = {self._existing_stream().id: change.reads}
         condition = Condition(self.offset, read, written, partial(self._check_log, self._reads))
+        deadline = log.deadline(None)
+
+        def append() -> Awaitable[tuple[Position, ...]]:
+            if guarded.get(self._name) != self._stream:
+                raise TableDroppedError("the queue was dropped")
+            return log.backend.append_if(records, condition, deadline)
+
         try:
-            positions = await log.backend.append_if(records, condition, log.deadline(None))
+            positions = await append_with_locks(log.locks, append, condition, deadline)
         except TableDroppedError:
             # The next attempt ends the worker.
             self._is_dropped = True
