@@ -39,6 +39,7 @@ from corfu.formats.entry import (
     packed_bytes,
     timestamp_us_of,
 )
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import (
     BATCH_COPY,
     HEADERS_BYTES_MAX,
@@ -56,7 +57,6 @@ from corfu.formats.large import is_main
 from corfu.formats.origins import BatchOrigin, encode_origins, origins_of, thin_origins
 from corfu.formats.value import Value
 from corfu.gateway.kafka.state.partitions import native_slices, time_ms_of
-from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM
 from corfu.steps import finish
 from corfu.stream_records import batches_in, expand_counted

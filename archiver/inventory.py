@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from corfu.formats.archive_results import ArchiveUsage, StreamUsage
 from corfu.formats.compression import EntryCodec
-from corfu.gateway.kafka.state.topics import stream_of
+from corfu.formats.generations import stream_of
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 

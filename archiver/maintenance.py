@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.formats.compression import EntryCodec
-from corfu.gateway.kafka.state.topics import Topic, stream_of
+from corfu.formats.generations import stream_of
+from corfu.gateway.kafka.state.topics import Topic
 from corfu.messages import (
     STATES_PER_MESSAGE_MAX,
     AgesAre,

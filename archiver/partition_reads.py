@@ -12,7 +12,7 @@ from corfu.formats.archived_entry import KafkaSpan, Row
 from corfu.formats.batch_search import TIME_MAX
 from corfu.formats.batches import at_offset
 from corfu.formats.compression import EntryCodec
-from corfu.gateway.kafka.state.topics import stream_of
+from corfu.formats.generations import stream_of
 from corfu.messages import ReadPartition, SeekPartition
 from corfu.types import OFFSET_MAX, Offset
 

@@ -13,9 +13,9 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from corfu.formats.compression import EntryCodec
+from corfu.formats.generations import stream_of
 from corfu.gateway.kafka.broker.topic_policies import policy_of
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import PolicyOwner, StreamState
 from corfu.types import OFFSET_MAX, Offset, StreamId
 

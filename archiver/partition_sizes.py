@@ -9,8 +9,8 @@ from contextlib import suppress
 from corfu.errors import WireError
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import BATCH_COPY, BatchLabel, batch_labels
-from corfu.gateway.kafka.state.topics import stream_of
 from corfu.types import StreamId
 
 from .data_file import PartitionBytes, StreamSizes

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, CorfuError, UsageError
-from corfu.gateway.kafka.state.topics import stream_of
+from corfu.formats.generations import stream_of
 from corfu.messages import (
     CommitManifest,
     ManifestCommit,

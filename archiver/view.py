@@ -7,7 +7,7 @@ from functools import cached_property
 
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
-from corfu.gateway.kafka.state.topics import stream_of
+from corfu.formats.generations import stream_of
 from corfu.messages import UNKNOWN_STREAM, ArchiveStatus, StreamState
 from corfu.types import Offset, StreamId
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from corfu.archiver.manifest import Manifest
 from corfu.client.empty_ranges import EMPTY_RANGES_CELL, decode_empty_ranges
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import NO_STREAM
-from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import PolicyOwner, StreamPolicy, StreamState
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.gateways import cell_of

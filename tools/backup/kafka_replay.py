@@ -17,12 +17,12 @@ from corfu.archiver.store import ArchiveStore
 from corfu.errors import MissingCodecError
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import BATCH_COPY, BATCH_TRANSACTIONAL
 from corfu.formats.value import Value
 from corfu.gateway.kafka.broker.checkpoints import read_checkpoint
 from corfu.gateway.kafka.state.commands import apply_entry
 from corfu.gateway.kafka.state.model import GatewayState, InternalStreams, ParsedEntry
-from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import INTERNAL_STREAMS
 from corfu.types import Offset, State, StreamId
 

@@ -8,13 +8,14 @@ from typing import NamedTuple
 
 from msgspec import msgpack
 
+from corfu.formats.generations import GENERATION_STEP
 from corfu.formats.labels import BATCH_COPY, batch_labels
 from corfu.formats.value import Value
 from corfu.gateway.kafka.state.commands import UpdateGroup
 from corfu.gateway.kafka.state.groups import CommittedOffset, OffsetsCommitted
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
-from corfu.gateway.kafka.state.topics import GENERATION_STEP, Topic
+from corfu.gateway.kafka.state.topics import Topic
 from corfu.table_reader import Rows
 from corfu.types import Position
 

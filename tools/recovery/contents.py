@@ -11,6 +11,7 @@ from msgspec import DecodeError
 from corfu.client.reads.internal_streams import COMMAND_MAGIC, has_gateway_format
 from corfu.errors import WireError
 from corfu.formats.compression import Compression, EntryCodec, MissingCodec
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import (
     NO_STREAM,
     Columns,
@@ -23,7 +24,6 @@ from corfu.formats.large import head_of_main, is_main, is_part
 from corfu.formats.value import Value, head_value
 from corfu.gateway.kafka.state.commands import apply_entry
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.gateway.kafka.state.topics import stream_of
 from corfu.types import Offset, StreamId
 
 _SAMPLE_BYTES = 40

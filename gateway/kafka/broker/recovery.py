@@ -25,6 +25,7 @@ from corfu.errors import UnavailableError
 from corfu.formats.compression import dictionary_id
 from corfu.formats.disk_reserve import Reserve
 from corfu.formats.entry import encode_entry
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import BatchLabel, Label, encode_headers
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.formats.value import Value
@@ -35,7 +36,7 @@ from corfu.gateway.kafka.state.deferred import complete
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.model import GatewayState, InternalStreams, ParsedEntry
 from corfu.gateway.kafka.state.partitions import ApplyContext
-from corfu.gateway.kafka.state.topics import TopicSpec, stream_of
+from corfu.gateway.kafka.state.topics import TopicSpec
 from corfu.messages import INTERNAL_STREAMS, Retention
 from corfu.types import Offset, Position, State
 

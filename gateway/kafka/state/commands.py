@@ -15,6 +15,7 @@ from msgspec import DecodeError, Struct, field, msgpack
 from msgspec.structs import replace
 
 from corfu.errors import WireError
+from corfu.formats.generations import GENERATION_STEP, stream_of
 from corfu.formats.labels import SLOTS, BatchLabel, Columns
 from corfu.formats.value import Value
 from corfu.gateway.core.usage import KeyUsage, add_usage
@@ -43,7 +44,7 @@ from .partitions import (
     PartitionKey,
     make_page,
 )
-from .topics import GENERATION_STEP, NATIVE_PARTITIONS, TopicSpec, stream_of
+from .topics import NATIVE_PARTITIONS, TopicSpec
 from .transactions import (
     TIMEOUT_MS_MAX,
     ProducerIdentity,

@@ -14,6 +14,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable
 
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import BATCH_COPY, BATCH_TRANSACTIONAL, NO_STREAM, BatchLabel
 from corfu.types import StreamId
 
@@ -37,7 +38,6 @@ from .commands import (
     command_type_of,
 )
 from .model import GatewayState, ParsedEntry
-from .topics import stream_of
 from .transactions import OpenTransaction
 
 

@@ -14,6 +14,7 @@ from functools import partial
 
 from msgspec import Struct
 
+from corfu.formats.generations import stream_of
 from corfu.types import Offset, StreamId
 
 from .commands import (
@@ -37,7 +38,6 @@ from .conflicts import (
 from .model import GatewayState, ParsedEntry
 from .partitions import ApplyContext
 from .topic_changes import TOPIC_CHANGES, affected_streams
-from .topics import stream_of
 
 OPEN_OFFSETS_MAX = 1024
 DEFERRED_BYTES_MAX = 64 << 20

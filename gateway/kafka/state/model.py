@@ -21,6 +21,7 @@ from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import MissingCodecError, WireError
 from corfu.formats.compression import EntryCodec, MissingCodec
+from corfu.formats.generations import GENERATION_STEP, stream_of
 from corfu.formats.labels import (
     BATCH_COPY,
     BATCH_TRANSACTIONAL,
@@ -51,7 +52,7 @@ from .partitions import (
     Partition,
     native_slices,
 )
-from .topics import GENERATION_STEP, NATIVE_PARTITIONS, PARTITIONS_MAX, Topic, TopicSpec, stream_of
+from .topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic, TopicSpec
 from .transactions import Transactions
 
 NO_NODE = -1

@@ -13,6 +13,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from corfu.errors import WireError
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import BATCH_COPY, BATCH_TRANSACTIONAL, BatchLabel
 from corfu.types import Offset, Range, StreamId
 
@@ -21,7 +22,7 @@ from .conflicts import REORDERABLE, ResourceKind, has_commands, resources_of
 from .model import GatewayState, ParsedEntry
 from .partitions import ApplyContext
 from .topic_changes import affected_streams
-from .topics import NATIVE_PARTITIONS, stream_of
+from .topics import NATIVE_PARTITIONS
 
 ALL_STREAMS = StreamId(-1)
 """Stands for all streams together, including those that the directory no longer lists."""

@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from corfu.errors import WireError
+from corfu.formats.generations import stream_of
 from corfu.types import StreamId
 
 from .commands import (
@@ -24,7 +25,7 @@ from .commands import (
     decode_command,
 )
 from .model import GatewayState
-from .topics import NATIVE_PARTITIONS, stream_of
+from .topics import NATIVE_PARTITIONS
 
 TOPIC_CHANGES = (
     *(CreateTopic, CreateReadOnlyTopic, CreateTopicIfCurrent, CreatePartitions, DeleteTopic),

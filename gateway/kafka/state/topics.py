@@ -6,6 +6,7 @@ from functools import lru_cache
 
 from msgspec import Struct, field
 
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import SLOTS, first_slot
 from corfu.messages import KeyHash
 from corfu.types import Offset, StreamId
@@ -17,13 +18,6 @@ NATIVE_PARTITIONS = 4
 
 PARTITIONS_MAX = 100_000
 """Limit on the partitions of all topics together, since every gateway keeps them in memory."""
-
-GENERATION_STEP = 1 << 32
-
-
-def stream_of(generation: int) -> StreamId:
-    """Return the id of the stream that stores the topic with this generation."""
-    return StreamId(generation % GENERATION_STEP)
 
 
 class Topic(Struct):

@@ -15,8 +15,8 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from corfu.archiver.manifest import DataFile, Manifest, PartitionKey
+from corfu.formats.generations import stream_of
 from corfu.formats.labels import NO_STREAM
-from corfu.gateway.kafka.state.topics import stream_of
 from corfu.messages import UNKNOWN_STREAM, PolicyOwner, Retention, StoredFile, StreamState
 from corfu.sequencer.state.archive import config_of, progress_of
 from corfu.sequencer.state.directory import STREAMS_REVISION, Directory, Kind
