@@ -280,7 +280,8 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
             sending.result()
         finally:
             sending.cancel()
-            await asyncio.wait((sending,))
+            failing.cancel()
+            await asyncio.wait((sending, failing))
             cluster.close()
             await endpoint.close()
 

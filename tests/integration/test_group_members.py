@@ -10,6 +10,7 @@ import time
 import pytest
 
 import corfu
+from corfu.client import connecting
 from tests.integration import running
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.xdist_group("group members")]
@@ -35,6 +36,29 @@ def test_handler_that_blocks_the_loop_for_longer_than_a_lease_keeps_its_slots(cl
             assert (second.data, second.fence) == (b"1", first.fence)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["group", "queue"])
+async def test_consumer_that_leaves_ends_all_its_tasks(cluster, kind):
+    async def unrelated():
+        await asyncio.sleep(running.DEADLINE_S)
+
+    # Other tasks keep the shared threads running, whose end would cancel what is left.
+    shared = connecting._HEARTBEAT_LOOP, connecting._QUEUE_LOOP
+    cancels = [each.start(unrelated, lambda _: None) for each in shared]
+    loops = [each._thread.loop for each in shared]
+    try:
+        async with corfu.connect(cluster) as log:
+            async with getattr(log, kind)("leaves", streams=["s"]) as consumer:
+                await anext(aiter(consumer))
+                tasks = [task for loop in loops for task in asyncio.all_tasks(loop)]
+            assert len(tasks) > len(shared)
+            assert [t.get_coro().__name__ for t in tasks if not (t.done() or t.cancelling())] == [
+                "unrelated"
+            ] * 2
+    finally:
+        for cancel in cancels:
+            cancel()
 
 
 def test_sync_member_loops_and_runs_in_threads(cluster):
