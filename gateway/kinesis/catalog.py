@@ -16,6 +16,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UnavailableError
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import new_record
+from corfu.gateway.core.kinesis_rows import TABLE, StreamRow, decode_row, encode_row
 from corfu.messages import GuardedInfo
 from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error
@@ -24,7 +25,6 @@ from corfu.table_reader import Rows, TableReader
 from corfu.types import Offset
 
 from .errors import ErrorType, KinesisError
-from .rows import TABLE, StreamRow, decode_row, encode_row
 
 
 class StreamCatalog:

@@ -12,10 +12,10 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from corfu.gateway.core.kinesis_rows import Shard
 from corfu.types import Offset, Position, StreamId
 
 from .errors import invalid_argument
-from .shards import Shard
 
 T = TypeVar("T")
 

@@ -12,8 +12,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-RECORD_KIB_MIN, RECORD_KIB_MAX = 1024, 10240
-"""The range of a stream's maximum record size."""
+from corfu.gateway.core.kinesis_rows import RECORD_KIB_MAX, RECORD_KIB_MIN, StreamMode
 
 _ARN = r"^arn:aws[^:]*:kinesis:[^:]*:\d{12}:stream/"
 
@@ -37,7 +36,6 @@ _Tags = Annotated[
 ]
 _TagKeys = Annotated[list[_TagKey], Meta(min_length=1, max_length=50)]
 
-StreamMode = Literal["PROVISIONED", "ON_DEMAND"]
 IteratorType = Literal[
     "AT_SEQUENCE_NUMBER", "AFTER_SEQUENCE_NUMBER", "TRIM_HORIZON", "LATEST", "AT_TIMESTAMP"
 ]

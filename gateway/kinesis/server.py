@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
+from corfu.gateway.core.kinesis_rows import TABLE
 from corfu.gateway.core.reports import report_stop, run_reports
 from corfu.gateway.core.tables import load_at_start
 from corfu.gateway.core.tasks import LOG, run_until_first
@@ -23,7 +24,6 @@ from corfu.types import Address
 
 from .app import KinesisApp
 from .authentication import Authenticator
-from .rows import TABLE
 from .service import KinesisService
 
 

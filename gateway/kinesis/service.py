@@ -10,6 +10,7 @@ from typing import NamedTuple, Self
 from corfu.client.log_client import LogClient
 from corfu.errors import UnknownStreamError
 from corfu.gateway.core.catalog_entries import Interface
+from corfu.gateway.core.kinesis_rows import RETENTION_HOURS_MIN, TABLE, StreamRow
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.guarded import open_guarded
@@ -21,7 +22,7 @@ from .catalog import StreamCatalog
 from .chunks import ChunkCache
 from .errors import KinesisError, not_found
 from .followers import StreamFollowers
-from .rows import DEFAULT_ROW, RETENTION_HOURS_MIN, TABLE, StreamRow
+from .rows import DEFAULT_ROW
 from .shards import ShardMap
 
 HOUR_S = 3600

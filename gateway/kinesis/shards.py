@@ -12,9 +12,9 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
-from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.gateway.core.kinesis_rows import THIS_ENTRY, Shard
 from corfu.types import Offset
 
 from .errors import ErrorType, KinesisError, check_limit, invalid_argument, not_found
@@ -26,40 +26,6 @@ HASH_HEADER = "kinesis.hash"
 OPEN_SHARDS_MAX = 1024
 SHARDS_MAX = 8192
 """Includes the closed shards whose records are still retained."""
-
-THIS_ENTRY = Offset(-1)
-"""In a stored row, the offset of the row's own entry, which its writer cannot know."""
-
-
-class Shard(Struct, frozen=True, array_like=True):
-    """The records at the offsets `[start, end)` whose hash keys are in `[first_hash, end_hash)`."""
-
-    number: int
-    first_hash: int
-    end_hash: int
-    parents: tuple[int, ...]
-    start: Offset
-    start_ms: int
-    end: Offset | None = None
-    end_ms: int | None = None
-
-    @property
-    def id(self) -> str:
-        """The shard's id in the API."""
-        return shard_id(self.number)
-
-    def covers(self, offset: Offset) -> bool:
-        """Return True if the shard was open at this offset."""
-        return self.start <= offset and not self.ends_by(offset)
-
-    def ends_by(self, offset: Offset) -> bool:
-        """Return True if the shard has no record at or above this offset."""
-        return self.end is not None and self.end <= offset
-
-
-def shard_id(number: int) -> str:
-    """Return the id of the shard with this number."""
-    return f"shardId-{number:012}"
 
 
 def hash_key(partition_key: bytes) -> int:

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import LogStateError, MissedTombstoneError
+from corfu.gateway.core.pulsar_rows import TopicRow, state_table
 from corfu.gateway.core.reachability import ReachabilityMonitor
 from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.guarded import open_guarded
 from corfu.messages import PULSAR_CATALOG, GuardedKind, PulsarCounters
-from corfu.messages.transactions import PULSAR_PREFIX
 from corfu.places import OnLost
 from corfu.table_reader import TableSource
 from corfu.types import Offset
@@ -30,10 +30,10 @@ from .protocol.names import TopicName
 from .topics.batch_cache import BatchCache
 from .topics.catalog import (
     PulsarCatalog,
-    TopicRow,
     checked_partitions,
     deleted_row,
     topic_not_found,
+    topic_of_row,
 )
 from .topics.ownership import GatewayUrls, TopicOwnership, slot_of_topic
 from .topics.schemas import SchemaRegistry
@@ -164,7 +164,7 @@ class PulsarService:
             await self._require_ownership(name)
             found = await self.find(name)
             await self._unload(name.stream, "it is being loaded again")
-            listed = None if found.is_managed else found.topic_name(name.stream)
+            listed = None if found.is_managed else topic_of_row(found, name.stream)
             topic = await self._load(listed or name.base, found)
             if not self.ownership.holds(name.stream, needs_lease=False):
                 raise not_ready(f"{name} has moved to another gateway")
@@ -273,7 +273,7 @@ class PulsarService:
     async def _load(self, name: TopicName, found: TopicRow) -> LoadedTopic:
         log, catalog = self.log, self.catalog
         stream = await catalog.open_stream(name, found)
-        table_name, deadline = f"{PULSAR_PREFIX}state.{stream.id}", log.internals.deadline(None)
+        table_name, deadline = state_table(stream.id), log.internals.deadline(None)
         table = await open_guarded(log.internals.backend, table_name, GuardedKind.TABLE, deadline)
         # The fence comes first: rows that are read before it may miss the last owner's last append.
         fence = await self._take_fence(name, found)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from corfu.gateway.kinesis import positions, rows
+from corfu.gateway.core import kinesis_rows
+from corfu.gateway.kinesis import positions
 from corfu.gateway.kinesis.catalog import StreamCatalog
 from corfu.gateway.kinesis.handlers import puts, reads
 from corfu.gateway.kinesis.router import ROUTES
@@ -28,7 +29,7 @@ BUGS = {
         # A later version of the row does not spell out the boundary's offset.
         [
             edit(
-                rows,
+                kinesis_rows,
                 "encode_row",
                 (
                     "encode(row)",

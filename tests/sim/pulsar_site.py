@@ -4,6 +4,7 @@ import asyncio
 import json
 
 from corfu.client.keys import KeyAdmin
+from corfu.gateway.core.pulsar_rows import NamespaceRow
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.pulsar.admin.app import AdminApp
 from corfu.gateway.pulsar.authentication import TokenAuthenticator
@@ -14,7 +15,6 @@ from corfu.gateway.pulsar.protocol.wire import (
     Command,
 )
 from corfu.gateway.pulsar.service import PulsarService
-from corfu.gateway.pulsar.topics.catalog import NamespaceRow
 from corfu.gateway.pulsar.topics.ownership import GatewayUrls
 from corfu.keys import Role, parse_key
 from corfu.rights import RightsChange

@@ -1,6 +1,7 @@
 """What queues and the clients of the gateways read after a failover and a failback."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -17,7 +18,7 @@ from corfu.queues.table import QueueTable
 from corfu.tools.lab.sim.kafka_transactions import TOPIC
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.promotion import Promotion
-from corfu.tools.mirror.state import MirrorSpec
+from corfu.tools.mirror.state import MirrorSpec, internal_table
 from tests.sim.archived_topics import consume, produce
 from tests.sim.kafka_transactions import started
 from tests.sim.kinesis import arn
@@ -214,6 +215,41 @@ async def test_escaped_pulsar_name_and_the_owner_of_a_subscription_are_copied(ea
     await promote(west)
     assert name in await target.call(lambda service: service.catalog.topics())
     assert (await target.call(subscription)).owner == "ads"
+
+
+@mirror_test()
+async def test_unknown_fields_are_copied_and_unknown_rows_are_named(east, west):
+    source, target = await east.log(), await west.log()
+    for name in "stu":
+        await source.stream(name).append(b"x")
+    shard = [0, 0, 2**128, [], 0, 0, None, None, "new"]
+    consumers = {"c": {"created_ms": 1, "tags": {}, "new": 1}}
+    copied = {
+        ("kinesis:streams", "s"): {
+            "start": 0,
+            "created_ms": 1,
+            "shards": [shard],
+            "consumers": consumers,
+            "new": 2,
+        },
+        ("pulsar:topics", "topic/t"): {"namespace": "a/b", "new": [3]},
+        ("pulsar:topics", "namespace/a/b"): {"new": 4},
+    }
+    others = {
+        ("pulsar:topics", "state/t"): {"start": 0, "end": None},
+        (f"pulsar:state.{source.directory.known['t']}", "Z1"): 5,
+        ("pulsar:topics", "new/s"): 6,
+        ("pulsar:topics", "topic/u"): {"format": 2},
+        ("pulsar:topics", "tenant/u"): {},
+    }
+    for (table, key), row in (copied | others).items():
+        await internal_table(source, table).put(key, json.dumps(row))
+    found = await catch_up(east, west, MirrorSpec(("s", "t", "u"), (), ""))
+    expected = "b'new/s'", "sequence numbers", "b'Z1'", "Pulsar partitions are not copied"
+    for text, part in zip(found, expected, strict=True):
+        assert part in text
+    for (table, key), row in copied.items():
+        assert json.loads(await internal_table(target, table).get(key)).items() >= row.items()
 
 
 @mirror_test(east_archivers=1)

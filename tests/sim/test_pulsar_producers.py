@@ -10,6 +10,7 @@ import pytest
 
 from corfu.backend import STRICT
 from corfu.formats.origins import origins_of
+from corfu.gateway.core.pulsar_rows import NamespaceRow
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.pulsar.handlers import producers
 from corfu.gateway.pulsar.protocol.errors import ServerError
@@ -17,7 +18,6 @@ from corfu.gateway.pulsar.protocol.messages import decode_metadata
 from corfu.gateway.pulsar.protocol.names import parse_topic
 from corfu.gateway.pulsar.protocol.wire import AccessMode, Command
 from corfu.gateway.pulsar.service import PulsarTopicSettings
-from corfu.gateway.pulsar.topics.catalog import NamespaceRow
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.pulsar_clients import Sent, batch_body
 from corfu.tools.lab.sim.pulsar_hosts import PulsarHost

@@ -6,11 +6,11 @@ from pathlib import Path
 
 from corfu import messages
 from corfu.formats.labels import _Column
+from corfu.gateway.core.kinesis_rows import StreamRow
+from corfu.gateway.core.pulsar_rows import NamespaceRow, TopicRow
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import Partition
 from corfu.gateway.kafka.state.topics import Topic
-from corfu.gateway.kinesis.rows import StreamRow
-from corfu.gateway.pulsar.topics.catalog import NamespaceRow, TopicRow
 from corfu.messages import Shape, StreamState
 from corfu.messages.transactions import _INTERNAL_PREFIXES
 from corfu.sequencer.state.directory import Kind

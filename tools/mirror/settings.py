@@ -197,4 +197,9 @@ class SettingsCopier:
         if row.keeps_partitions_from not in (None, BEGINNING):
             end = row.keeps_partitions_from
             yield f"the copies from below {end} of the source may be in other Kafka partitions"
+        if keys := snapshot.unknown_pulsar_keys.get(name):
+            yield (
+                f"its Pulsar rows of an unknown kind, such as {min(keys)!r:.60}, are not copied: "
+                "upgrade this mirror"
+            )
         yield from catalog_differences(self._store, shapes.catalogs, name)

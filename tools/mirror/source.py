@@ -30,6 +30,7 @@ class SourceSnapshot(NamedTuple):
         other_groups: The native groups of the streams that are not mirrored.
         queues: The mirrored queues, and the Pulsar subscriptions.
         pulsar_rows: The other state rows of Pulsar topics.
+        unknown_pulsar_keys: See `PulsarState.unknown_keys`.
         letter_rows: The rows about the queues' dead letters.
         kafka: The positions of Kafka groups and partitions; None if the stored ones must stay.
         kafka_groups: The names of the Kafka groups of the streams.
@@ -43,6 +44,7 @@ class SourceSnapshot(NamedTuple):
     other_groups: list[str]
     queues: dict[QueueName, MirroredQueue]
     pulsar_rows: Rows
+    unknown_pulsar_keys: dict[str, list[bytes]]
     letter_rows: Rows
     kafka: KafkaPositions | None
     kafka_groups: list[str]
@@ -84,7 +86,7 @@ class SourceReader:
         """Read the consumers and policies."""
         log, spec, states = self._log, self._spec, {}
         groups = await read_groups(log, spec)
-        queues, pulsar_rows = await self._subscriptions.read(self._ids)
+        queues, pulsar_rows, unknown_pulsar_keys = await self._subscriptions.read(self._ids)
         letter_rows: Rows = {}
         for name, group in groups.items():
             if name.endswith(QUEUE_GROUP_SUFFIX):
@@ -99,6 +101,7 @@ class SourceReader:
             [each.name for each in readers if each.name not in spec.groups],
             queues,
             pulsar_rows,
+            unknown_pulsar_keys,
             letter_rows,
             await self._kafka_groups.read(with_groups=options.kafka_groups),
             groups_of(self.kafka.state, spec.streams),

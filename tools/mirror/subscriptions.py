@@ -1,19 +1,31 @@
-"""Copies the state rows of Pulsar topics, and creates their subscriptions at a promotion.
-
-The rows are described in docs/reference/formats.md. A queue's name is its partition as a u16,
-followed by the subscription's name.
-"""
+"""Copies the state rows of Pulsar topics, and creates their subscriptions at a promotion."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import partial
 from itertools import groupby
+from typing import NamedTuple, assert_never
+
+from msgspec.json import encode
 
 from corfu.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError
+from corfu.errors import UnavailableError, UsageError
+from corfu.gateway.core.json_rows import decode_json_row
+from corfu.gateway.core.pulsar_rows import (
+    StateRange,
+    StateRowKind,
+    fence_key,
+    increment_fence,
+    namespace_key,
+    parse_queue_name,
+    state_key,
+    state_row_kind,
+    state_table,
+    tenant_key,
+    topic_key,
+)
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.messages import GROUP_SLOTS, PULSAR_CATALOG
 from corfu.queues.rows import Row, encode_write, load_queues
@@ -24,25 +36,63 @@ from corfu.tables import read_rows
 from corfu.transactions import Transaction
 from corfu.types import Offset, Position, StreamId
 
-from .catalogs import pulsar_fence_key, take_pulsar_fence
 from .promoted import FencedWrite, PromotedGroup, PromotedMirror
 from .queues import MirroredQueue, QueueName
 from .state import BEGINNING, PULSAR_PREFIX, internal_table, row_key
-
-_HORIZON = b"H"
-_OTHER_ROWS = (b"p/", b"e/", b"O", _HORIZON)
-"""Producers' sequence ids, topic epochs, subscriptions' owners, and the ends of compacted views."""
 
 _FIRST_GENERATION = 1 << 32
 """With the promotion's offset, a generation that no earlier parked row of the target has."""
 
 
-def _table_name(stream: StreamId) -> str:
-    return f"pulsar:state.{stream}"
+class PulsarState(NamedTuple):
+    """The state rows of the source's Pulsar topics.
+
+    Attributes:
+        subscriptions: The queue of each partition of a subscription.
+        rows: The other rows, with their keys in the mirror's table.
+        unknown_keys: By stream, the keys of rows that this version cannot interpret. They are not
+            copied, because they may contain offsets of the source.
+    """
+
+    subscriptions: dict[QueueName, MirroredQueue]
+    rows: Rows
+    unknown_keys: dict[str, list[bytes]]
+
+    def add_topic(self, stream: str, rows: Rows) -> None:
+        """Add the rows of a topic's state table."""
+        queue_rows = []
+        for key, value in rows.items():
+            match kind := state_row_kind(key):
+                case StateRowKind.PARKED | StateRowKind.CURSOR:
+                    queue_rows.append((key, value))
+                case (
+                    StateRowKind.OWNER
+                    | StateRowKind.SEQUENCE
+                    | StateRowKind.EPOCH
+                    | StateRowKind.HORIZON
+                ):
+                    self.rows[row_key(PULSAR_PREFIX, stream, key)] = value
+                case None:
+                    self.unknown_keys.setdefault(stream, []).append(key)
+                case _:
+                    assert_never(kind)
+        for queue, state in load_queues(queue_rows).items():
+            if not state.is_removed:
+                self.subscriptions[stream, queue] = MirroredQueue(
+                    [(0, GROUP_SLOTS, state.read_position)], dict(state.unfinished())
+                )
 
 
-def _range_key(stream: str) -> bytes:
-    return b"state/" + stream.encode()
+def _unknown_catalog_keys(catalog: Rows, streams: Container[str]) -> dict[str, list[bytes]]:
+    """Return, by stream, the keys `KIND/STREAM` of the kinds that mirrors do not handle."""
+    handled = tuple(key("") for key in (topic_key, namespace_key, tenant_key, fence_key, state_key))
+    found: dict[str, list[bytes]] = {}
+    for key in catalog:
+        if not key.startswith(handled):
+            for part in key.decode(errors="replace").split("/")[1:]:
+                if part in streams:
+                    found.setdefault(part, []).append(key)
+    return found
 
 
 class SubscriptionReader:
@@ -53,42 +103,29 @@ class SubscriptionReader:
         self._tables: dict[str, dict[bytes, tuple[Offset, bytes]]] = {}
         self._offset = Offset(0)
 
-    async def read(
-        self, streams: Mapping[str, StreamId]
-    ) -> tuple[dict[QueueName, MirroredQueue], Rows]:
-        """Return the subscriptions, and the topics' other rows for the mirror's table."""
+    async def read(self, streams: Mapping[str, StreamId]) -> PulsarState:
+        """Return the state of the topics of these streams."""
         log = self._log.internals
         catalog = await read_rows(log, PULSAR_CATALOG, "skip", log.deadline(None))
-        names = {_table_name(id_): n for n, id_ in streams.items() if _range_key(n) in catalog}
-        ranges = {table: json.loads(catalog[_range_key(name)]) for table, name in names.items()}
+        found = PulsarState({}, {}, _unknown_catalog_keys(catalog, streams))
+        names = {state_table(id_): n for n, id_ in streams.items() if state_key(n) in catalog}
+        ranges = {
+            table: _decode_range(catalog[state_key(name)], name) for table, name in names.items()
+        }
         try:
-            await self._advance(
-                {t: (r["start"], r["end"]) for t, r in ranges.items()}, log.tables.offset
-            )
+            await self._advance(ranges, log.tables.offset)
         except GAP_ERRORS as error:
             self._tables = {}
             raise UnavailableError(f"Pulsar's subscriptions are read again: {error}") from error
-        queues, others = {}, Rows()
         for table, name in names.items():
             # Rows below the range belong to a deleted topic.
-            rows = {
-                k: v for k, (at, v) in self._tables[table].items() if at >= ranges[table]["start"]
-            }
-            for queue, state in load_queues(rows.items()).items():
-                if not state.is_removed:
-                    queues[name, queue] = MirroredQueue(
-                        [(0, GROUP_SLOTS, state.read_position)], dict(state.unfinished())
-                    )
-            others |= {
-                row_key(PULSAR_PREFIX, name, k): v
-                for k, v in rows.items()
-                if k.startswith(_OTHER_ROWS)
-            }
-        return queues, others
+            start = ranges[table].start
+            found.add_topic(
+                name, {k: v for k, (at, v) in self._tables[table].items() if at >= start}
+            )
+        return found
 
-    async def _advance(
-        self, ranges: Mapping[str, tuple[Offset, Offset | None]], offset: Offset
-    ) -> None:
+    async def _advance(self, ranges: Mapping[str, StateRange], offset: Offset) -> None:
         """Read the tables up to the tail. `ranges` are those of the catalog at `offset`."""
         log, scanner, guarded = self._log, self._log.internals.scanner, self._log.directory.guarded
         self._tables = {name: rows for name, rows in self._tables.items() if name in ranges}
@@ -96,19 +133,28 @@ class SubscriptionReader:
             return
         await log.guarded.find(list(ranges), request_deadline(log))
         self._offset = self._offset if self._tables else offset
-        for name, (start, end) in ranges.items():
+        for name, range_ in ranges.items():
             if name not in self._tables:
                 new: dict[str, dict[bytes, tuple[Offset, bytes]]] = {name: {}}
                 reader = TableReader(
-                    scanner, [guarded[name]], start, TombstoneCheck.SINCE_FIRST_PAGE, "skip"
+                    scanner, [guarded[name]], range_.start, TombstoneCheck.SINCE_FIRST_PAGE, "skip"
                 )
-                await reader.read(min(end or offset, self._offset), partial(_apply, new))
+                await reader.read(min(range_.end or offset, self._offset), partial(_apply, new))
                 self._tables |= new
         reader = TableReader(
             scanner, [guarded[name] for name in ranges], self._offset, TombstoneCheck.ALL, "skip"
         )
         await reader.read_snapshot(await log.tail(), partial(_apply, self._tables))
         self._offset = reader.offset
+
+
+def _decode_range(data: bytes, stream: str) -> StateRange:
+    if (range_ := decode_json_row(StateRange, data)) is None:
+        raise UsageError(
+            f"the Pulsar state of stream {stream} is unreadable: a newer version may have written "
+            "it, so upgrade this program"
+        )
+    return range_
 
 
 def _apply(
@@ -129,30 +175,34 @@ async def promote_subscriptions(
     horizons = {
         k: Position(Offset(int.from_bytes(v)), 0)
         for k, v in others.items()
-        if k.startswith(_HORIZON)
+        if k.startswith(StateRowKind.HORIZON)
     }
     found = await mirror.positions.translate(horizons.values())
     rows: list[Row] = [
         *(others | {k: found.cursors[at].offset.to_bytes(8) for k, at in horizons.items()}).items()
     ]
     results = []
-    for name, same in groupby(sorted(queues, key=lambda each: each[2:]), lambda each: each[2:]):
+    for name, same in groupby(sorted(queues, key=_subscription_of), _subscription_of):
         written, problem = await _translate(mirror, own, {each: queues[each] for each in same})
         rows += written
-        title = f"{name.decode(errors='replace')} (Pulsar, {own})"
+        title = f"{name} (Pulsar, {own})"
         results.append(PromotedGroup(title, True, problem))
     catalog = internal_table(log, PULSAR_CATALOG)
 
     async def take_fence(tx: Transaction) -> None:
-        await take_pulsar_fence(tx, catalog, own)
-        old = await tx.get(catalog, _range_key(own))
-        start = log.internals.tables.offset if old is None else json.loads(old)["start"]
-        tx.put(catalog, _range_key(own), json.dumps({"start": start, "end": None}))
+        await increment_fence(tx, catalog, own)
+        old = await tx.get(catalog, state_key(own))
+        start = log.internals.tables.offset if old is None else _decode_range(old, own).start
+        tx.put(catalog, state_key(own), encode(StateRange(start, None)))
 
     (id_,) = await log.directory.stream_ids([own], request_deadline(log), create=False)
-    table = internal_table(log, _table_name(id_))
-    write = FencedWrite((catalog, pulsar_fence_key(own)), take_fence, table, lambda _: rows)
+    table = internal_table(log, state_table(id_))
+    write = FencedWrite((catalog, fence_key(own)), take_fence, table, lambda _: rows)
     return await mirror.complete("pulsar", stream, results, write)
+
+
+def _subscription_of(queue: bytes) -> str:
+    return parse_queue_name(queue)[1]
 
 
 def _last_message(batch: Position, unfinished: Unfinished) -> Position:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from corfu.gateway.core.kinesis_rows import ConsumerRow, StreamRow
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, resource_of
@@ -17,7 +18,7 @@ from corfu.gateway.kinesis.errors import (
     not_found,
 )
 from corfu.gateway.kinesis.positions import decode_token, encode_token
-from corfu.gateway.kinesis.rows import ConsumerRow, StreamRow, with_tags
+from corfu.gateway.kinesis.rows import with_tags
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.rights import Operation
 

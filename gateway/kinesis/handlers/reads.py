@@ -11,6 +11,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from corfu.gateway.core.chunks import seek_stream
+from corfu.gateway.core.kinesis_rows import Shard, shard_id
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, end_dry_run, resource_of
 from corfu.gateway.kinesis.chunks import DecodedEntry
@@ -23,7 +24,7 @@ from corfu.gateway.kinesis.positions import (
     record_number,
 )
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream, missing_stream
-from corfu.gateway.kinesis.shards import Shard, find_shard, shard_id
+from corfu.gateway.kinesis.shards import find_shard
 from corfu.rights import Operation, QuotaKind
 from corfu.types import Offset, Position
 

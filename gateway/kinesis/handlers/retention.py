@@ -6,6 +6,7 @@ import math
 
 from msgspec.structs import replace
 
+from corfu.gateway.core.kinesis_rows import RETENTION_HOURS_MAX, RETENTION_HOURS_MIN, StreamRow
 from corfu.gateway.core.ownership import RetentionRight
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply
 from corfu.gateway.kinesis.errors import invalid_argument
@@ -13,7 +14,6 @@ from corfu.gateway.kinesis.requests import (
     DecreaseStreamRetentionPeriodInput,
     IncreaseStreamRetentionPeriodInput,
 )
-from corfu.gateway.kinesis.rows import RETENTION_HOURS_MAX, RETENTION_HOURS_MIN, StreamRow
 from corfu.gateway.kinesis.service import HOUR_S, KinesisService, KinesisStream
 from corfu.messages import StreamPolicy, StreamState
 from corfu.rights import Operation

@@ -9,6 +9,7 @@ from typing import assert_never
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.gateway.core.kinesis_rows import Shard, StreamRow, shard_id
 from corfu.gateway.core.partition_quota import (
     PartitionAllowance,
     PartitionQuotaError,
@@ -25,9 +26,8 @@ from corfu.gateway.kinesis.requests import (
     StreamRequest,
     UpdateShardCountInput,
 )
-from corfu.gateway.kinesis.rows import StreamRow
 from corfu.gateway.kinesis.service import KinesisService, missing_stream
-from corfu.gateway.kinesis.shards import Resharding, Shard, find_shard, shard_id
+from corfu.gateway.kinesis.shards import Resharding, find_shard
 from corfu.rights import Operation
 from corfu.types import Offset
 

@@ -6,13 +6,14 @@ from msgspec.structs import replace
 
 from corfu.errors import AccessError, LimitError, UsageError
 from corfu.gateway.core.catalog_entries import Interface
+from corfu.gateway.core.kinesis_rows import RECORD_KIB_MIN, THIS_ENTRY, StreamRow
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply
 from corfu.gateway.kinesis.errors import ErrorType, KinesisError, invalid_argument
 from corfu.gateway.kinesis.positions import decode_token, encode_token
-from corfu.gateway.kinesis.rows import DEFAULT_ROW, DEFAULT_SHARDS, StreamRow, with_tags
+from corfu.gateway.kinesis.rows import DEFAULT_ROW, DEFAULT_SHARDS, with_tags
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
-from corfu.gateway.kinesis.shards import OPEN_SHARDS_MAX, THIS_ENTRY, uniform_shards
+from corfu.gateway.kinesis.shards import OPEN_SHARDS_MAX, uniform_shards
 from corfu.messages import STREAMS_MAX, name_problem
 from corfu.rights import Operation
 
@@ -66,7 +67,7 @@ def _first_row(request: r.CreateStreamInput, time_ms: int) -> StreamRow:
         created_ms=time_ms,
         shards=uniform_shards(request.shard_count or DEFAULT_SHARDS, THIS_ENTRY, time_ms),
         mode=mode.stream_mode if mode else "PROVISIONED" if request.shard_count else "ON_DEMAND",
-        record_kib_max=request.max_record_size_in_kib or r.RECORD_KIB_MIN,
+        record_kib_max=request.max_record_size_in_kib or RECORD_KIB_MIN,
         tags=with_tags({}, request.tags or {}),
     )
 

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator
 
 from msgspec.structs import replace
 
+from corfu.gateway.core.kinesis_rows import shard_id
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, end_dry_run
 from corfu.gateway.kinesis.errors import ErrorType, KinesisError
@@ -13,7 +14,7 @@ from corfu.gateway.kinesis.followers import StreamFollower
 from corfu.gateway.kinesis.positions import ShardIterator, gap_number
 from corfu.gateway.kinesis.requests import SubscribeToShardInput
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
-from corfu.gateway.kinesis.shards import find_shard, shard_id
+from corfu.gateway.kinesis.shards import find_shard
 from corfu.rights import Operation, QuotaKind
 from corfu.types import Offset
 

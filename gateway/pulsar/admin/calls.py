@@ -10,10 +10,11 @@ import msgspec
 from msgspec import Struct
 
 from corfu.gateway.core.http_exchange import HttpError
+from corfu.gateway.core.pulsar_rows import TopicRow
 from corfu.gateway.pulsar.authentication import PulsarCaller
 from corfu.gateway.pulsar.protocol.names import TopicName, checked_namespace, parse_topic
 from corfu.gateway.pulsar.service import PulsarService
-from corfu.gateway.pulsar.topics.catalog import TopicRow, topic_not_found
+from corfu.gateway.pulsar.topics.catalog import topic_not_found
 
 T = TypeVar("T")
 

@@ -22,6 +22,7 @@ from corfu.gateway.pulsar.handlers.producers import TopicProducers
 from corfu.gateway.pulsar.protocol.message_ids import LATEST, MessageId
 from corfu.gateway.pulsar.protocol.names import NO_PARTITION
 from corfu.gateway.pulsar.protocol.wire import decode_body
+from corfu.gateway.pulsar.topics.catalog import check_partition
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.rights import Operation
 
@@ -233,7 +234,7 @@ async def _loaded(call: AdminCall) -> tuple[LoadedTopic, list[int]]:
     topic = await call.service.topic(name)
     if name.partition == NO_PARTITION:
         return topic, list(range(topic.row.partitions or 1))
-    topic.row.check_partition(name)
+    check_partition(topic.row, name)
     return topic, [name.partition]
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from msgspec import Struct
 
 from corfu.gateway.core.partition_quota import partition_allowance
+from corfu.gateway.core.pulsar_rows import TopicRow
 from corfu.gateway.pulsar.handlers import creation
 from corfu.gateway.pulsar.handlers.lookup import check_listener
 from corfu.gateway.pulsar.protocol.names import NO_PARTITION, TopicName
-from corfu.gateway.pulsar.topics.catalog import TopicRow, checked_partitions
+from corfu.gateway.pulsar.topics.catalog import checked_partitions, partition_names
 from corfu.rights import Operation
 
 from .calls import AdminCall, conflict, not_found, precondition_failed
@@ -39,7 +40,7 @@ async def list_topics(call: AdminCall) -> list[str]:
     if call.query.get("mode") == "NON_PERSISTENT":
         return []
     topics = await _visible_topics(call)
-    return [str(each) for name, row in topics.items() for each in row.partition_names(name)]
+    return [str(each) for name, row in topics.items() for each in partition_names(row, name)]
 
 
 async def list_partitioned_topics(call: AdminCall) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corfu.gateway.core.pulsar_rows import owner_key
 from corfu.gateway.pulsar.topics.entries import ROW_OVERHEAD_BYTES, RowChanges, rows_bytes
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.rows import encode_write, row_bytes_max
@@ -11,18 +12,6 @@ from corfu.queues.state import QueueState, QueueWrite
 
 _CURSOR_LAG_MAX = 10_000
 """A cursor is stored without an ack once the queue has read this many offsets beyond it."""
-
-_OWNER_PREFIX = b"O"
-
-
-def queue_name(partition: int, subscription: str) -> bytes:
-    """Return the name under which a subscription's rows are stored."""
-    return partition.to_bytes(2) + subscription.encode()
-
-
-def parse_queue_name(name: bytes) -> tuple[int, str]:
-    """Reverse `queue_name`."""
-    return int.from_bytes(name[:2]), name[2:].decode(errors="replace")
 
 
 class StoredQueue:
@@ -45,7 +34,7 @@ class StoredQueue:
         self.state = state
         self.mask_bits = max([e.mask for e in state.unfinished().values()], default=1).bit_length()
         self._topic, self._name, self._on_deleted = topic, name, on_deleted
-        self._owner_key = _OWNER_PREFIX + name
+        self._owner_key = owner_key(name)
         self._stored_owner = self._written_owner = topic.rows.get(self._owner_key)
         self.owner = None if self._stored_owner is None else self._stored_owner.decode()
         self._write: QueueWrite | None = None

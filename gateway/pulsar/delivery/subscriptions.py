@@ -10,13 +10,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from weakref import WeakValueDictionary
 
+from corfu.gateway.core.pulsar_rows import TopicRow, horizon_key, parse_queue_name, queue_name
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
 from corfu.gateway.pulsar.protocol.message_ids import MessageId
 from corfu.gateway.pulsar.protocol.names import NAME_BYTES_MAX
 from corfu.gateway.pulsar.topics.batch_cache import TopicSource
 from corfu.gateway.pulsar.topics.batch_reader import BatchReader, CompactedView, Start
-from corfu.gateway.pulsar.topics.catalog import TopicRow
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.rows import load_queues, new_queue
 from corfu.queues.state import QueueCursor, QueueState
@@ -24,7 +24,7 @@ from corfu.rights import Operation
 from corfu.types import Offset, Position
 
 from .dispatchers import KeySharedDispatcher, SingleActiveDispatcher
-from .stored_queue import StoredQueue, parse_queue_name, queue_name
+from .stored_queue import StoredQueue
 from .subscription import PulsarSubscription
 
 SUBSCRIPTIONS_MAX = 20_000
@@ -177,15 +177,15 @@ class TopicSubscriptions:
     async def compact(self, partition: int) -> None:
         """Extend the compacted view to the tail, for the consumers that subscribe from now on."""
         tail = await self._topic.log.tail()
-        await self._topic.write_rows({_horizon_key(partition): tail.to_bytes(8)})
+        await self._topic.write_rows({horizon_key(partition): tail.to_bytes(8)})
 
     def is_compacted(self, partition: int) -> bool:
         """Return True if `compact` was ever called for a partition."""
-        return _horizon_key(partition) in self._topic.rows
+        return horizon_key(partition) in self._topic.rows
 
     async def compacted_view(self, partition: int) -> CompactedView | None:
         """Return a partition's view, or None without `compact`. Its consumers share it."""
-        if (row := self._topic.rows.get(_horizon_key(partition))) is None:
+        if (row := self._topic.rows.get(horizon_key(partition))) is None:
             return None
         horizon = Offset(int.from_bytes(row))
         async with self._view_lock:
@@ -239,11 +239,6 @@ class TopicSubscriptions:
         key = subscription.reader.partition, subscription.name
         if self._subscriptions.get(key) is subscription:
             del self._subscriptions[key]
-
-
-def _horizon_key(partition: int) -> bytes:
-    """Return the key of the row with the offset up to which a partition has a compacted view."""
-    return b"H" + partition.to_bytes(2)
 
 
 def _stats(subscription: PulsarSubscription, backlog: int, now: float) -> dict[str, object]:

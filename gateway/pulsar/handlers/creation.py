@@ -5,11 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 
 from corfu.gateway.core.partition_quota import partition_allowance
+from corfu.gateway.core.pulsar_rows import TopicRow
 from corfu.gateway.pulsar.authentication import PulsarCaller
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.names import NO_PARTITION, TopicName
 from corfu.gateway.pulsar.service import PulsarService
-from corfu.gateway.pulsar.topics.catalog import TopicExistsError, TopicRow
+from corfu.gateway.pulsar.topics.catalog import TopicExistsError, check_partition
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.rights import Operation
 
@@ -50,5 +51,5 @@ async def open_topic(
     await service.catalog.catch_up()
     service.refresh_topic(topic)
     topic.check_open()
-    topic.row.check_partition(name)
+    check_partition(topic.row, name)
     return topic

@@ -13,7 +13,7 @@ from corfu.gateway.pulsar.protocol.wire import (
 )
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.session import Session
-from corfu.gateway.pulsar.topics.catalog import topic_not_found
+from corfu.gateway.pulsar.topics.catalog import check_partition, partition_names, topic_not_found
 from corfu.rights import Operation
 
 from .retry_topics import keeps_dead_letter_topic
@@ -51,7 +51,7 @@ async def handle_partitions(service: PulsarService, session: Session, request: P
     if row is None and (is_partition or not may_create):
         raise topic_not_found(name)
     if row is not None and is_partition:
-        row.check_partition(name)
+        check_partition(row, name)
     session.send(
         Command.PARTITIONED_TOPIC_METADATA_RESPONSE,
         request_id=request.request_id,
@@ -66,7 +66,7 @@ async def handle_list_topics(service: PulsarService, session: Session, request: 
     if request.mode != TOPICS_NON_PERSISTENT:
         for name, row in (await service.catalog.topics(namespace)).items():
             if session.caller.allows(Operation.DESCRIBE, name.stream):
-                names += row.partition_names(name)
+                names += partition_names(row, name)
     session.send(
         Command.GET_TOPICS_OF_NAMESPACE_RESPONSE,
         request_id=request.request_id,

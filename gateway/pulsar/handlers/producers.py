@@ -13,6 +13,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+from corfu.gateway.core.pulsar_rows import StateRowKind, epoch_key, sequence_key
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.messages import SentBatch, unpack_opaque, unpack_send
 from corfu.gateway.pulsar.protocol.names import TopicName
@@ -30,7 +31,6 @@ SEQUENCE_EXPIRY_MS = 6 * 3600 * 1000
 """The sequence id of a disconnected producer is deleted this long after its last send."""
 
 _EXPIRY_CHECK_MS = 600 * 1000
-_SEQUENCE_PREFIX = b"p/"
 _SEQUENCE_ROW = struct.Struct(">qqq")
 _SEQUENCE_ID_MAX = 2**63 - 1
 _REPLY_BYTES = 512
@@ -85,7 +85,7 @@ class Producer:
             request.producer_name and request.user_provided_producer_name
         )
         self.metadata = {each.key: each.value for each in request.metadata}
-        self.row_key = b"%s%d/%s" % (_SEQUENCE_PREFIX, self.partition, name.encode())
+        self.row_key = sequence_key(self.partition, name)
         self.phase = ProducerPhase.CREATING
         self.sequence_ids = SequenceIds()
         self.messages = self.bytes = 0
@@ -253,7 +253,7 @@ class TopicProducers:
         producer.owner = self
 
     def _epoch(self, partition: int) -> int:
-        stored = int(self.topic.rows.get(_epoch_key(partition), b"-1"))
+        stored = int(self.topic.rows.get(epoch_key(partition), b"-1"))
         return self._epochs.get(partition, stored)
 
     def _check_epoch(self, producer: Producer) -> None:
@@ -268,7 +268,7 @@ class TopicProducers:
         if producer.epoch is None:
             producer.epoch = min(self._epoch(producer.partition) + 1, _SEQUENCE_ID_MAX)
         self._epochs[producer.partition] = producer.epoch
-        await self.topic.write_rows({_epoch_key(producer.partition): b"%d" % producer.epoch})
+        await self.topic.write_rows({epoch_key(producer.partition): b"%d" % producer.epoch})
 
     def expired_rows(self) -> list[bytes]:
         """Return the keys of the sequence ids that have expired."""
@@ -277,7 +277,7 @@ class TopicProducers:
         return [
             key
             for key, value in self.topic.rows.items()
-            if key.startswith(_SEQUENCE_PREFIX)
+            if key.startswith(StateRowKind.SEQUENCE)
             and key not in in_use
             and _SEQUENCE_ROW.unpack(value)[-1] < before_ms
         ]
@@ -398,10 +398,6 @@ def _send_error(producer: Producer, sequence_id: int, error: PulsarError) -> Non
 
 def _sequence_ids(row: bytes) -> SequenceIds:
     return SequenceIds(*_SEQUENCE_ROW.unpack(row)[:2])
-
-
-def _epoch_key(partition: int) -> bytes:
-    return b"e/%d" % partition
 
 
 def _busy(text: str) -> PulsarError:

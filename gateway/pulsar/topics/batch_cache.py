@@ -20,12 +20,12 @@ from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
 from corfu.gateway.core.followers import Follower, FollowerPool
+from corfu.gateway.core.pulsar_rows import TopicRow
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded
 from corfu.types import Offset, Position, State
 
 from .batches import BatchDecoder, ForeignRecord, StoredBatch
-from .catalog import TopicRow
 
 _IDLE_S = 1.0
 """An open scan that nobody continues is closed after one to two times this long."""

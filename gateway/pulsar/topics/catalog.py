@@ -1,23 +1,32 @@
-"""The catalog of topics: the table `pulsar:topics`, which every gateway keeps in memory.
-
-Its rows are JSON. `topic/STREAM` is a `TopicRow`, `namespace/TENANT/NAMESPACE` a `NamespaceRow`,
-`fence/STREAM` the number of the topic's latest fence, and `state/STREAM` a `StateRange`.
-`tenant/TENANT` is an empty object.
-"""
+"""The catalog of topics: the table `pulsar:topics`, which every gateway keeps in memory."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal, TypeVar
+from typing import TypeVar
 
 import msgspec
-from msgspec import Struct
 from msgspec.json import encode
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import LimitError
-from corfu.gateway.core.catalog_entries import PULSAR_TOPIC_PREFIX, Interface
+from corfu.gateway.core.catalog_entries import Interface
+from corfu.gateway.core.pulsar_rows import (
+    NAMESPACE_PREFIX,
+    TENANT_PREFIX,
+    TOPIC_PREFIX,
+    NamespaceRow,
+    StateRange,
+    Strategy,
+    TopicRow,
+    fence_key,
+    increment_fence,
+    namespace_key,
+    state_key,
+    tenant_key,
+    topic_key,
+)
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.names import (
@@ -32,77 +41,7 @@ from corfu.tables import Table
 from corfu.transactions import Transaction
 from corfu.types import Offset
 
-from .schemas import Strategy
-
 _Row = TypeVar("_Row")
-
-_TOPIC, _NAMESPACE, _TENANT = PULSAR_TOPIC_PREFIX, b"namespace/", b"tenant/"
-
-
-class TopicRow(Struct, frozen=True, kw_only=True):
-    """A topic's partitions and policies.
-
-    Attributes:
-        format: The version of this format.
-        namespace: The namespace in which the topic is listed.
-        local: The name within the namespace if the stream's name is escaped, and otherwise None.
-        start: The topic has no record below this offset. Any there belong to a deleted topic.
-        partition_counts: (first offset, partition count) pairs, ascending; empty if the topic is
-            not partitioned.
-        is_deleted: Whether the topic was deleted.
-        is_managed: Whether a Pulsar gateway created the stream. Such a topic has only one name.
-        deduplication: The topic's own policy, or None if that of the namespace applies.
-    """
-
-    format: Literal[1] = 1
-    namespace: str
-    local: str | None = None
-    start: Offset = Offset(0)
-    partition_counts: tuple[tuple[Offset, int], ...] = ()
-    is_deleted: bool = False
-    is_managed: bool = False
-    deduplication: bool | None = None
-
-    @property
-    def partitions(self) -> int:
-        """The number of partitions; 0 if the topic is not partitioned."""
-        return self.partition_counts[-1][1] if self.partition_counts else 0
-
-    def topic_name(self, stream: str) -> TopicName | None:
-        """Return the name of the topic, given that of its stream. See `topic_of_stream`."""
-        if self.local is None:
-            return topic_of_stream(stream, self.namespace)
-        return TopicName(self.namespace, self.local)
-
-    def partitions_at(self, offset: int) -> int:
-        """Return the count by which the records of other protocols at an offset are partitioned."""
-        return next((n for first, n in reversed(self.partition_counts) if first <= offset), 1)
-
-    def partition_names(self, name: TopicName) -> list[TopicName]:
-        """Return the names of the topic's partitions, or just `name` if it has none."""
-        return [name.with_partition(each) for each in range(self.partitions)] or [name]
-
-    def check_partition(self, name: TopicName) -> None:
-        """Raise PulsarError unless producers and consumers can attach to this name."""
-        if name.partition >= self.partitions:
-            raise topic_not_found(name)
-        if name.partition == NO_PARTITION and self.partitions:
-            raise not_allowed(f"{name} is partitioned: use its {self.partitions} partitions")
-
-
-class NamespaceRow(Struct, frozen=True, kw_only=True):
-    """A namespace's policies. None stands for the gateway's default."""
-
-    format: Literal[1] = 1
-    deduplication: bool | None = None
-    schema_strategy: Strategy = Strategy.UNDEFINED
-
-
-class StateRange(Struct, frozen=True):
-    """The offsets `[start, end)` that hold all of a topic's state rows. None is the tail."""
-
-    start: Offset
-    end: Offset | None
 
 
 class TopicExistsError(PulsarError):
@@ -114,14 +53,24 @@ def topic_not_found(name: TopicName) -> PulsarError:
     return PulsarError(ServerError.TOPIC_NOT_FOUND, f"topic {name} does not exist")
 
 
-def fence_key(stream: str) -> bytes:
-    """Return the key of a topic's fence, which every append of its owner reads."""
-    return b"fence/" + stream.encode()
+def topic_of_row(row: TopicRow, stream: str) -> TopicName | None:
+    """Return the name of a topic, given that of its stream. See `topic_of_stream`."""
+    if row.local is None:
+        return topic_of_stream(stream, row.namespace)
+    return TopicName(row.namespace, row.local)
 
 
-def state_key(stream: str) -> bytes:
-    """Return the key of a topic's `StateRange`."""
-    return b"state/" + stream.encode()
+def partition_names(row: TopicRow, name: TopicName) -> list[TopicName]:
+    """Return the names of a topic's partitions, or just `name` if it has none."""
+    return [name.with_partition(each) for each in range(row.partitions)] or [name]
+
+
+def check_partition(row: TopicRow, name: TopicName) -> None:
+    """Raise PulsarError unless producers and consumers can attach to this name."""
+    if name.partition >= row.partitions:
+        raise topic_not_found(name)
+    if name.partition == NO_PARTITION and row.partitions:
+        raise not_allowed(f"{name} is partitioned: use its {row.partitions} partitions")
 
 
 def checked_partitions(count: int) -> int:
@@ -167,23 +116,23 @@ class PulsarCatalog:
 
     def row(self, stream: str) -> TopicRow | None:
         """Return the row of a stream's topic, which may be deleted; None if it has none."""
-        return _decode(TopicRow, self._rows.get(_TOPIC + stream.encode()))
+        return _decode(TopicRow, self._rows.get(topic_key(stream)))
 
     def namespace(self, name: str) -> NamespaceRow:
         """Return a namespace's policies. One without a row has the defaults."""
-        return _decode(NamespaceRow, self._rows.get(_NAMESPACE + name.encode())) or NamespaceRow()
+        return _decode(NamespaceRow, self._rows.get(namespace_key(name))) or NamespaceRow()
 
     def rows(self) -> dict[str, TopicRow]:
         """Return the rows of all topics, including deleted ones, by stream name."""
-        return self._with_prefix(TopicRow, _TOPIC)
+        return self._with_prefix(TopicRow, TOPIC_PREFIX)
 
     def namespaces(self) -> dict[str, NamespaceRow]:
         """Return the namespaces that have a row. A topic's namespace does not need one."""
-        return self._with_prefix(NamespaceRow, _NAMESPACE)
+        return self._with_prefix(NamespaceRow, NAMESPACE_PREFIX)
 
     def tenants(self) -> list[str]:
         """Return the tenants that have a row. A namespace's tenant does not need one."""
-        return list(self._with_prefix(dict, _TENANT))
+        return list(self._with_prefix(dict, TENANT_PREFIX))
 
     def schema_strategy(self, stream: str) -> Strategy:
         """Return the schema compatibility strategy of a topic's namespace."""
@@ -202,8 +151,8 @@ class PulsarCatalog:
 
     def version(self, name: TopicName) -> object:
         """Return a value that changes with a topic's fence, its row, or its namespace's row."""
-        row, stream, namespace = self._rows.get, name.stream, name.namespace.encode()
-        return row(fence_key(stream)), row(_TOPIC + stream.encode()), row(_NAMESPACE + namespace)
+        row, stream, namespace = self._rows.get, name.stream, name.namespace
+        return row(fence_key(stream)), row(topic_key(stream)), row(namespace_key(namespace))
 
     def state_range(self, stream: str) -> StateRange | None:
         """Return where a topic's state rows are; None if it has none."""
@@ -235,7 +184,7 @@ class PulsarCatalog:
         stored = (s for s, e in rows.items() if e.is_managed or (s in known and self._is_used(s)))
         for stream in {*streams, *stored}:
             row = rows.get(stream)
-            name = topic_of_stream(stream) if row is None else row.topic_name(stream)
+            name = topic_of_stream(stream) if row is None else topic_of_row(row, stream)
             if name and namespace in (None, name.namespace) and not (row and row.is_deleted):
                 found[name] = row or TopicRow(namespace=name.namespace)
         return dict(sorted(found.items()))
@@ -243,7 +192,7 @@ class PulsarCatalog:
     async def has_namespace(self, namespace: str) -> bool:
         """Return True if a namespace is the default one, has a row, or has a topic."""
         await self.catch_up()
-        is_stored = _NAMESPACE + namespace.encode() in self._rows
+        is_stored = namespace_key(namespace) in self._rows
         return namespace == DEFAULT_NAMESPACE or is_stored or bool(await self.topics(namespace))
 
     async def create(self, name: TopicName, partitions: int = 0) -> TopicRow:
@@ -251,7 +200,7 @@ class PulsarCatalog:
         counts = ((Offset(0), checked_partitions(partitions)),) if partitions else ()
         log, table, stream = self._log, self._table, name.stream
         # If the stream is missing after this, it has no record below the tail.
-        tail, key = Offset(await log.tail()), _TOPIC + stream.encode()
+        tail, key = Offset(await log.tail()), topic_key(stream)
 
         async def write(tx: Transaction) -> TopicRow:
             old = _decode(TopicRow, await tx.get(table, key))
@@ -262,7 +211,7 @@ class PulsarCatalog:
                 raise TopicExistsError(ServerError.NOT_ALLOWED_ERROR, f"{name.base} already exists")
             if is_live:
                 # A gateway may still serve the topic of the stream that had this name.
-                await self._increment_fence(tx, stream)
+                await increment_fence(tx, table, stream)
                 tx.delete(table, state_key(stream))
             row = TopicRow(
                 namespace=name.namespace,
@@ -292,19 +241,19 @@ class PulsarCatalog:
 
     async def set_namespace(self, namespace: str, row: NamespaceRow | None) -> None:
         """Store a namespace's row, or delete it if `row` is None."""
-        key = _NAMESPACE + namespace.encode()
+        key = namespace_key(namespace)
         await (self._table.put(key, encode(row)) if row else self._table.delete(key))
 
     async def change_namespace(
         self, namespace: str, change: Callable[[NamespaceRow], NamespaceRow]
     ) -> None:
         """Change a namespace's row atomically, and create it if it is missing."""
-        key = _NAMESPACE + namespace.encode()
+        key = namespace_key(namespace)
         await self._change(key, NamespaceRow, lambda old: change(old or NamespaceRow()))
 
     async def set_tenant(self, tenant: str, *, exists: bool) -> None:
         """Store or delete a tenant's row."""
-        key = _TENANT + tenant.encode()
+        key = tenant_key(tenant)
         await (self._table.put(key, "{}") if exists else self._table.delete(key))
 
     async def take_fence(self, name: TopicName, found: TopicRow) -> int:
@@ -312,14 +261,14 @@ class PulsarCatalog:
 
         `found` is the result of `find`. It is stored if the topic has no row yet.
         """
-        table, key = self._table, _TOPIC + name.stream.encode()
+        table, key = self._table, topic_key(name.stream)
 
         async def take(tx: Transaction) -> int:
             if (stored := await tx.get(table, key)) is None:
                 tx.put(table, key, encode(found))
             elif _live(name, _decode(TopicRow, stored)) is None:
                 raise topic_not_found(name)
-            return await self._increment_fence(tx, name.stream)
+            return await increment_fence(tx, table, name.stream)
 
         return await self._log.transact(take)
 
@@ -327,7 +276,7 @@ class PulsarCatalog:
         self, stream: str, fence: int, change: Callable[[TopicRow], TopicRow]
     ) -> None:
         """Change a topic's row while `fence` is its latest. Deleting it also drops its state."""
-        table, key = self._table, _TOPIC + stream.encode()
+        table, key = self._table, topic_key(stream)
 
         async def write(tx: Transaction) -> None:
             old = _decode(TopicRow, await tx.get(table, key))
@@ -366,11 +315,6 @@ class PulsarCatalog:
         has_settings = row is not None and row != TopicRow(namespace=row.namespace)
         return has_settings or self.state_range(stream) is not None
 
-    async def _increment_fence(self, tx: Transaction, stream: str) -> int:
-        number = int(await tx.get(self._table, fence_key(stream), b"0")) + 1
-        tx.put(self._table, fence_key(stream), str(number))
-        return number
-
     async def _read_rows(self, deadline: float) -> Rows:
         await self._log.internals.tables.catch_up((self.source,), deadline)
         return self._rows
@@ -382,7 +326,7 @@ class PulsarCatalog:
     async def _change_topic(
         self, name: TopicName, change: Callable[[TopicRow | None], TopicRow]
     ) -> TopicRow:
-        return await self._change(_TOPIC + name.stream.encode(), TopicRow, change)
+        return await self._change(topic_key(name.stream), TopicRow, change)
 
     async def _change(
         self, key: bytes, class_: type[_Row], change: Callable[[_Row | None], _Row]
@@ -415,7 +359,7 @@ def _live(name: TopicName, row: TopicRow | None) -> TopicRow | None:
         return row
     # A row has no `local` after an older gateway has rewritten it.
     if row.namespace != name.namespace or row.local not in (None, name.local):
-        other = row.topic_name(name.stream)
+        other = topic_of_row(row, name.stream)
         raise not_allowed(
             f"{name.base} would share the stream {name.stream} with {other}: use another name"
         )

@@ -9,24 +9,22 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from contextlib import suppress
-from enum import IntEnum, StrEnum
+from enum import IntEnum
 from typing import Literal
 
 import msgspec
 from msgspec import Struct, field
 
+from corfu.gateway.core.pulsar_rows import SCHEMAS_TABLE, Strategy
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.wire import Proto
 from corfu.log import Log
-from corfu.messages.transactions import PULSAR_PREFIX
 from corfu.places import OnLost
 from corfu.tables import Table
 from corfu.transactions import Transaction
 
 from .avro_resolution import SchemaResolution
 from .avro_types import AvroSchema
-
-TABLE = f"{PULSAR_PREFIX}schemas"
 
 SCHEMA_BYTES_MAX = 700 << 10
 """The limit on one definition, which fits in a row as base64."""
@@ -64,25 +62,6 @@ class SchemaType(IntEnum):
     PROTOBUF_NATIVE = 20
     AUTO_CONSUME = 21
     EXTERNAL = 22
-
-
-class Strategy(StrEnum):
-    """A namespace's rule for new versions of a schema.
-
-    With BACKWARD, the new version must read the messages of the latest one, with FORWARD the
-    reverse, and with FULL both. The transitive strategies compare it with all earlier versions.
-    UNDEFINED means FULL.
-    """
-
-    UNDEFINED = "UNDEFINED"
-    ALWAYS_COMPATIBLE = "ALWAYS_COMPATIBLE"
-    ALWAYS_INCOMPATIBLE = "ALWAYS_INCOMPATIBLE"
-    BACKWARD = "BACKWARD"
-    BACKWARD_TRANSITIVE = "BACKWARD_TRANSITIVE"
-    FORWARD = "FORWARD"
-    FORWARD_TRANSITIVE = "FORWARD_TRANSITIVE"
-    FULL = "FULL"
-    FULL_TRANSITIVE = "FULL_TRANSITIVE"
 
 
 _AVRO_TYPES = (SchemaType.AVRO, SchemaType.JSON, SchemaType.PROTOBUF)
@@ -188,7 +167,7 @@ class SchemaRegistry:
         self.strategy_of = strategy_of
         self._log = log
         self._now_ms = now_ms
-        self._table = Table(log.internals, TABLE, on_lost)
+        self._table = Table(log.internals, SCHEMAS_TABLE, on_lost)
 
     async def load(self) -> None:
         """Create and read the table. Doing that later would delay the reads of all other tables."""

@@ -18,6 +18,7 @@ import msgspec
 from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, CorfuError
 from corfu.formats.conditions import Condition
+from corfu.gateway.core.pulsar_rows import StateRange, TopicRow, fence_key, state_key
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.pulsar.protocol.errors import PulsarError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.names import TopicName
@@ -26,7 +27,7 @@ from corfu.runtime.event_loop import background_task
 from corfu.types import Offset, StreamId
 
 from .batch_cache import BatchCache
-from .catalog import PulsarCatalog, StateRange, TopicRow, fence_key, state_key
+from .catalog import PulsarCatalog
 from .entries import EntryBuilder, QueuedSend, RowChanges, partition_slot, rows_bytes
 from .topic_state import TopicState
 

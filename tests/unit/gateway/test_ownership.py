@@ -6,11 +6,12 @@ import pytest
 from msgspec.json import encode
 from msgspec.structs import replace
 
-from corfu.gateway.core.catalog_entries import CATALOGS, CatalogEntry, Interface, catalog_entry
+from corfu.gateway.core.catalog_entries import CatalogEntry, Interface, catalog_entry
 from corfu.gateway.core.deleted_topics import decode_deleted_topics, encode_deleted_topics
+from corfu.gateway.core.kinesis_rows import encode_row
 from corfu.gateway.core.ownership import Actor, StreamOwnership
-from corfu.gateway.kinesis.rows import DEFAULT_ROW, TABLE, encode_row
-from corfu.gateway.pulsar.topics.catalog import TopicRow
+from corfu.gateway.core.pulsar_rows import TopicRow
+from corfu.gateway.kinesis.rows import DEFAULT_ROW
 from corfu.messages import CELL_BYTES_MAX, Cell, PolicyOwner, StreamState
 
 KINESIS, PULSAR = Interface.KINESIS, Interface.PULSAR
@@ -26,7 +27,6 @@ def stream(entries, **state):
 def test_entries_are_read_from_the_rows_of_both_gateways():
     created = replace(DEFAULT_ROW, created_ms=1, is_managed=True)
     topic = TopicRow(namespace="a/b", partition_counts=((0, 2), (9, 3)))
-    assert CATALOGS[KINESIS] == TABLE
     assert catalog_entry(KINESIS, {b"s": encode_row(DEFAULT_ROW)}, "s") == (False, False, 0)
     assert catalog_entry(KINESIS, {b"s": encode_row(created)}, "s") == (True, False, 4)
     assert catalog_entry(PULSAR, {b"topic/s": encode(topic)}, "s") == (False, False, 3)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncIterator, Iterator, Mapping
 
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.escaping import escape_name
+from corfu.gateway.core.pulsar_rows import parse_queue_name
 from corfu.queues.ranges import parked_records, stored_ranges
 from corfu.queues.table import QueueTable
 from corfu.tools.cli.clients.group_listing import GroupListing, list_groups
@@ -85,11 +85,11 @@ async def _gateway_warnings(
     log: LogClient, name: str, start: Offset, *, hides: bool
 ) -> AsyncIterator[str]:
     catalogs = await CatalogReader(log, [name]).read(await log.tail())
-    if name in catalogs.topics and not json.loads(catalogs.topics[name])["is_deleted"]:
-        partitions, _ = await SubscriptionReader(log).read({name: log.directory.known[name]})
-        # The name of a subscription's queue starts with its partition, as a u16.
+    topic = catalogs.topics.get(name)
+    if name in catalogs.topics and not (topic and topic.row.is_deleted):
+        partitions, _, _ = await SubscriptionReader(log).read({name: log.directory.known[name]})
         behind = {
-            queue[2:].decode(errors="replace")
+            parse_queue_name(queue)[1]
             for (_, queue), state in partitions.items()
             if min([*state.parked, *(cursor for *_, cursor in state.cursors)]).offset < start
         }
@@ -98,8 +98,8 @@ async def _gateway_warnings(
         if hides:
             kinds = {PULSAR_SUBSCRIPTIONS: bool(partitions), SCHEMAS: name in catalogs.schemas}
             yield _remains("Pulsar", f"topic {name}", kinds)
-    if hides and (row := catalogs.kinesis.get(name)) is not None and not row.is_deleted:
-        yield _remains("Kinesis", f"stream {name}", {KINESIS_CONSUMERS: bool(row.consumers)})
+    if hides and (stream := catalogs.kinesis.get(name)) and not stream.row.is_deleted:
+        yield _remains("Kinesis", f"stream {name}", {KINESIS_CONSUMERS: bool(stream.row.consumers)})
 
 
 def _remains(protocol: str, what: str, kinds: Mapping[StateKind, bool]) -> str:

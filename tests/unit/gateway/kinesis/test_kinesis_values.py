@@ -9,14 +9,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from corfu.gateway.core.kinesis_rows import ConsumerRow, Shard, decode_row, encode_row
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.aggregates import AggregateReader
 from corfu.gateway.kinesis.encodings import CBOR, JSON
 from corfu.gateway.kinesis.errors import KinesisError
 from corfu.gateway.kinesis.positions import gap_number, parse_sequence_number, record_number
 from corfu.gateway.kinesis.router import ROUTES
-from corfu.gateway.kinesis.rows import DEFAULT_ROW, ConsumerRow, decode_row, encode_row
-from corfu.gateway.kinesis.shards import HASH_KEYS, Resharding, Shard, ShardMap, uniform_shards
+from corfu.gateway.kinesis.rows import DEFAULT_ROW
+from corfu.gateway.kinesis.shards import HASH_KEYS, Resharding, ShardMap, uniform_shards
 from corfu.types import OFFSET_MAX
 from tests.unit.gateway.kinesis.aggregation import aggregate, field, with_digest
 

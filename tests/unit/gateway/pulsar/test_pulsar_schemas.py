@@ -4,6 +4,7 @@ import json
 import pytest
 
 import corfu
+from corfu.gateway.core.pulsar_rows import Strategy
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.fields import CLASSES
 from corfu.gateway.pulsar.topics import schemas
@@ -12,7 +13,6 @@ from corfu.gateway.pulsar.topics.schemas import (
     SchemaRegistry,
     SchemaType,
     SchemaVersion,
-    Strategy,
     check_new_version,
     decode_version,
     encode_version,

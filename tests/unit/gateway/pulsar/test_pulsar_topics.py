@@ -8,9 +8,9 @@ from corfu.config import ENTRY_BYTES_MAX
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import SLOTS
 from corfu.formats.origins import OriginBatch
+from corfu.gateway.core.pulsar_rows import StateRange
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.names import parse_topic, stream_prefix, topic_of_stream
-from corfu.gateway.pulsar.topics.catalog import StateRange
 from corfu.gateway.pulsar.topics.entries import EntryBuilder, measured_send, partition_slot
 from corfu.gateway.pulsar.topics.topic_state import TopicState
 from corfu.messages import name_problem
