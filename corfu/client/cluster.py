@@ -162,6 +162,8 @@ class Cluster:
         """Whether a read has found an offset LOST, which the archive may still have."""
         self.tail = Offset(0)
         """Lower bound of the tail: all offsets below it were granted, and maybe more."""
+        self.tail_seen_at = -math.inf
+        """A time at which the log's tail was not above `tail`."""
         self.on_change: Callable[[], None] = lambda: None
         """Called whenever the layout or the leader changes."""
         self.on_fatal_error: Callable[[UsageError], None] = lambda why: None
@@ -236,8 +238,9 @@ class Cluster:
         """Count a retry: an entry written at another offset, or a restarted read."""
         self.retries += 1
 
-    def saw(self, offset: Offset) -> None:
-        """Record that `offset` was granted."""
+    def saw(self, offset: Offset, asked_at: float = -math.inf) -> None:
+        """Record that `offset` was granted, to a request that was first sent at `asked_at`."""
+        self.tail_seen_at = max(self.tail_seen_at, asked_at)
         self.tail = max(self.tail, Offset(offset + 1))
 
     async def open(self, timeout_s: float) -> None:
@@ -434,11 +437,12 @@ class Cluster:
     async def unconfirmed_tail(self, deadline: float) -> TailIs:
         """Return a tail that was correct at some moment in the replying leader's term."""
         backoff = self.backoff()
-        while self.endpoint.now() < deadline:
+        while (asked_at := self.endpoint.now()) < deadline:
             message = GetTail(self.endpoint.new_request(), False)
             reply = await self.ask_leader(message, deadline, "tail")
             if isinstance(reply, TailIs):
                 self.learn_tail(reply)
+                self.tail_seen_at = max(self.tail_seen_at, asked_at)
                 return reply
             await self.endpoint.sleep(backoff.next_s())
         raise UnavailableError("tail: no leader answered in time")

@@ -9,6 +9,7 @@ finished before it began.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Container, Generator, Mapping, Sequence
 from itertools import chain, groupby
@@ -348,6 +349,8 @@ class RelayRequest(Struct, frozen=True):
     layout: Layout
     first: Offset
     is_stalling: bool
+    asked_at: float = -math.inf
+    """When the request was first sent, if that is known."""
 
 
 class OutgoingEntry:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 
 from corfu.client.appends.fan_out import FeatureCache
 from corfu.client.appends.packing import GrantedToken, OutgoingEntry, RelayRequest
-from corfu.client.appends.stalls import StallMonitor
+from corfu.client.appends.stalls import TAIL_AGE_S, StallMonitor
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Inconclusive, describe_reply, offset_state_in
 from corfu.client.cluster import Cluster
@@ -58,6 +58,9 @@ _STALLING_BURST_BYTES = _STALLING_BYTES_S / 4
 
 _STALLING_ACK_S = 0.05
 """A stalling client waits at least this long for the units, whose distance it cannot measure."""
+
+_TAIL_AGE_S_MAX = 60.0
+"""The bound of `tail_age_s_max`, because a single stall may have lasted for hours."""
 
 
 class _RelayBudget:
@@ -163,6 +166,19 @@ class RelayWriter:
         self._lag_s = 0.0
         self._lag_variation_s = 0.0
 
+    @property
+    def tail_age_s_max(self) -> float:
+        """The age of the known tail up to which new entries are relayed.
+
+        Rule `relay-from-recent-tail`: the search for an unanswered relay begins at that tail, and
+        is inconclusive if the offsets there have been trimmed or evicted meanwhile.
+        """
+        delay_s = self._features.max_rtt_s + self._stalls.longest_s
+        return min(TAIL_AGE_S + 4 * delay_s, _TAIL_AGE_S_MAX)
+
+    def _is_tail_recent(self) -> bool:
+        return self._endpoint.now() - self._cluster.tail_seen_at <= self.tail_age_s_max
+
     def _is_faster(self, entry: OutgoingEntry) -> bool:
         """Return True if the entry should be relayed to save a round trip."""
         if entry.condition is not None or self._stalls.relays or not self._tokens.may_relay(entry):
@@ -173,7 +189,7 @@ class RelayWriter:
             # Send nothing after the deadline, so that the entry is certainly not appended.
             return False
         self._reset_if_new_epoch()
-        return self._silent_relays < _SILENT_RELAYS_MAX
+        return self._silent_relays < _SILENT_RELAYS_MAX and self._is_tail_recent()
 
     def _reset_if_new_epoch(self) -> None:
         """Reset the failure count and delay estimates if the epoch has changed."""
@@ -201,10 +217,15 @@ class RelayWriter:
             relay = self._new_request(is_stalling=False)
         if relay is not None and (offset := await self._relay(entry, relay)) is not None:
             return offset
-        return await self.append_if_stalling(entry)
+        if self._stalls.relays and self._is_tail_recent():
+            return await self.append_if_stalling(entry)
+        return None
 
     async def append_if_stalling(self, entry: OutgoingEntry) -> Offset | None:
-        """Like `append`, but relay only while this client keeps stalling."""
+        """Like `append`, but relay only while this client keeps stalling.
+
+        The known tail must be recent, as it is for a retry, whose entry has just had a token.
+        """
         while self._stalls.relays and entry.granted is None:
             await self._tokens.check_refusal(entry)
             if not self._admits(entry):
@@ -228,7 +249,13 @@ class RelayWriter:
 
     def _new_request(self, *, is_stalling: bool) -> RelayRequest:
         cluster = self._cluster
-        return RelayRequest(self._endpoint.new_request(), cluster.layout, cluster.tail, is_stalling)
+        return RelayRequest(
+            self._endpoint.new_request(),
+            cluster.layout,
+            cluster.tail,
+            is_stalling,
+            self._endpoint.now(),
+        )
 
     async def _relay(self, entry: OutgoingEntry, relay: RelayRequest) -> Offset | None:
         endpoint, cluster = self._endpoint, self._cluster
@@ -254,7 +281,7 @@ class RelayWriter:
             self._tokens.answered(message.request)
         granted = replies.granted
         if granted is not None:
-            cluster.saw(granted.token.offset)
+            cluster.saw(granted.token.offset, relay.asked_at)
         if replies.sent is False:
             # The leader did not relay the entry, so no unit has it.
             entry.unsettled, entry.offered, entry.granted = None, False, granted

@@ -55,6 +55,9 @@ _IDLE_S = 120.0
 _SAMPLE_S = (0.002, 0.019, 0.037)
 """The timer's intervals. They vary, so that periodic stalls cannot always end just in time."""
 
+TAIL_AGE_S = 1.0
+"""How long a known tail counts as recent, not counting round trips and stalls."""
+
 _REFRESH_S = 1.0
 _WARN_S = 60.0
 """The interval between warnings, and between the reports of a client that appends."""
@@ -151,6 +154,11 @@ class StallMonitor:
     def relays(self) -> bool:
         """Whether the client keeps stalling, and the current epoch's servers can relay for it."""
         return self._relays_in is not None and self._relays_in == self._cluster.layout.epoch
+
+    @property
+    def longest_s(self) -> float:
+        """The longest recent stall while this client relays because of its stalls; otherwise 0."""
+        return 0.0 if self._relays_in is None else self._detector.longest_s
 
     def on_sent(self, now: float) -> None:
         """Record that an append is in flight."""
@@ -292,7 +300,7 @@ class StallMonitor:
                 if reply.epoch > cluster.layout.epoch:
                     await cluster.refresh(cluster.leader)
                 self._probe(endpoint.now())
-            await endpoint.sleep(_REFRESH_S)
+            await endpoint.sleep(TAIL_AGE_S / 2)
             if endpoint.now() - self._detector.sampled_at > _IDLE_S:
                 self._detector = StallDetector()
                 self._update()

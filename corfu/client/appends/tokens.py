@@ -242,6 +242,7 @@ class TokenFetcher:
         """
         backoff = self._cluster.backoff()
         while (waiters := self._still_waiting(waiters)) or pending is not None:
+            asked_at = self._cluster.endpoint.now() if pending is None else -math.inf
             pending = pending or self._new_request(len(waiters))
             layout = pending.layout
             grant = await self._ask([entry for entry, _ in waiters], pending)
@@ -263,7 +264,7 @@ class TokenFetcher:
                 self._cluster.schedule_latency_report(lambda: self.statistics.usual_s)
             for number in range(grant.count):
                 offset = Offset(grant.offset + number)
-                self._cluster.saw(offset)
+                self._cluster.saw(offset, asked_at)
                 granted = GrantedToken(Token(grant.epoch, offset), layout, grant.window_end)
                 if number < len(waiters) and not waiters[number][1].done():
                     waiters[number][1].set_result(granted)

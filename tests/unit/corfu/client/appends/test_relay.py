@@ -55,7 +55,7 @@ async def ready(cluster: FakeCluster, log: LogClient) -> None:
     """Append to both chains, so that all servers are probed for features."""
     for _ in range(2):
         await log.append(b"first")
-        await asyncio.sleep(1)
+        await asyncio.sleep(0.5)
     cluster.asked.clear()
 
 
