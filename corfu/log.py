@@ -182,8 +182,8 @@ class Log(abc.ABC):
 
         A str is encoded as UTF-8, and readers get the bytes.
 
-        Cancelling the call stops the wait, but does not always stop the append. A record that has
-        not yet been packed into an entry is withdrawn. Any other record may still be appended.
+        If the call is cancelled, the record may still be appended, but never after a later write of
+        this log object.
 
         Raises:
             NotAppendedError: The record is not in the log and never will be.

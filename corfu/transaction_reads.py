@@ -312,7 +312,7 @@ class TransactionReads:
 
     def end(self) -> None:
         """Stop tracking the reads. Any thread may call this."""
-        # The append of a cancelled call continues, and must no longer advance its snapshot.
+        # An interrupted thread's append may not be cancelled yet, and must keep its snapshot.
         self._followed_reads.has_changed = True
         if (uncommitted := self._uncontended) is not None:
             uncommitted.uncontended_commits = 0

@@ -25,6 +25,7 @@ from corfu.backend import (
 from corfu.chain_span import spans_of
 from corfu.client import backlog_queries, stream_policies
 from corfu.client.appends.append import Appender
+from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED
 from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.client.appends.write import Inconclusive, ask_fill
@@ -84,6 +85,7 @@ from corfu.messages import (
     not_guarded_refusal,
 )
 from corfu.refusals import TrimLimitError, error_of
+from corfu.runtime.event_loop import wait_until_done
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, Range, State, StreamId
 
@@ -251,7 +253,8 @@ class ClusterBackend(Backend):
 
     async def drop_table(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
         """See `Backend`."""
-        await self._run(self.guarded_directory.drop(table, marker, deadline))
+        run = self._run if marker is None else self._run_change
+        await run(self.guarded_directory.drop(table, marker, deadline))
 
     async def remove_group(self, name: str, deadline: float) -> None:
         """See `Backend`."""
@@ -418,7 +421,8 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         await self._run(self.archive.status(deadline))
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
-        await self._run(stream_policies.set_policy(self.archive, id_, policy, deadline))
+        await self._wait_for_cancelled_writes(deadline)
+        await self._run_change(stream_policies.set_policy(self.archive, id_, policy, deadline))
 
     async def delete_below(
         self, stream: str, start: Offset, deadline: float, *, hides: bool
@@ -426,6 +430,7 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         await self._run(self.archive.status(deadline))
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        await self._wait_for_cancelled_writes(deadline)
         if hides:
             self.directory.deleted.add(stream)
         state = await self._run(self.archive.state_of(id_, deadline))
@@ -585,6 +590,30 @@ class ClusterBackend(Backend):
             raise
         finally:
             self._calls.discard(task)
+
+    async def _run_change(self, work: Coroutine[object, object, None]) -> None:
+        """Like `_run`, for a directory change, which cannot be withdrawn once it may be in Paxos.
+
+        If the caller is cancelled, it continues, and later writes wait (rule `later-write-waits`).
+        """
+        task = asyncio.get_running_loop().create_task(work)
+        self._work.add(task)
+        task.add_done_callback(self._work.discard)
+        try:
+            await wait_until_done(task)
+        except asyncio.CancelledError:
+            self.appender.barrier.close_until(task)
+            raise
+        if self._end_error and task.cancelled():
+            raise copy(self._end_error)
+        task.result()
+
+    async def _wait_for_cancelled_writes(self, deadline: float) -> None:
+        try:
+            async with asyncio.timeout(deadline - self._endpoint.now()):
+                await self.appender.barrier.wait()
+        except TimeoutError:
+            raise UnavailableError(EARLIER_WRITE_UNFINISHED) from None
 
     def _spawn(self, work: Coroutine[object, object, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)

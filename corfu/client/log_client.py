@@ -257,7 +257,7 @@ class LogClient(Log):
                 try:
                     return await future
                 except asyncio.CancelledError:
-                    client.withdraw(future)
+                    self._backend.withdraw(future)
                     raise
         return await super().append(data, timeout=timeout)
 
@@ -270,10 +270,10 @@ class LogClient(Log):
         """Append the output of `corfu.formats.entry.encode_entry` unchanged. For gateways.
 
         The entry is sent immediately, regardless of what is queued or in flight, so the caller is
-        responsible for order and limits. Cancelling stops the wait but not the append. Raises the
-        errors of `append`.
+        responsible for order and limits. See `append` for cancellation and errors.
         """
-        return (await self._backend.begin_entry(entry, self.internals.deadline(timeout))).offset
+        future = self._backend.begin_entry(entry, self.internals.deadline(timeout))
+        return (await self._backend.appender.wait(future)).offset
 
     async def entry_at(self, offset: Offset, *, timeout: float | None = None) -> Value:
         """Return the units' value at an offset below the tail, after `joined`. For gateways.
@@ -403,6 +403,6 @@ class _FastPathStream(Stream):
                 try:
                     return await future
                 except asyncio.CancelledError:
-                    client.withdraw(future)
+                    log._backend.withdraw(future)
                     raise
         return await super().append(data, key=key, headers=headers, time=time, timeout=timeout)

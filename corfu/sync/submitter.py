@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import operator
 import time
+from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
@@ -77,6 +78,8 @@ class Submitter:
         """The batches that were open when the timer was set."""
         self._timer: asyncio.TimerHandle | None = None
         self._has_reported = False
+        self._cancelled: deque[SubmittedBatch] = deque()
+        """The batches with newly cancelled records. Any thread may add one."""
 
     # Methods for any thread.
 
@@ -156,9 +159,10 @@ class Submitter:
         return SubmittedBatch(buffer, timeout, self._on_cancel, self._report_unobserved)
 
     def _on_cancel(self, batch: SubmittedBatch) -> None:
+        self._cancelled.append(batch)
         # A closed loop has nothing left to withdraw.
         with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._withdraw, batch)
+            self._loop.call_soon_threadsafe(self._withdraw_cancelled)
 
     def _report_unobserved(self, failure: BaseException) -> None:
         """Print an unretrieved failure. Only once, since later ones may have the same cause."""
@@ -229,6 +233,8 @@ class Submitter:
             if self._is_polling and self._timer is None:
                 self._overdue = list(still_open)
                 self._timer = self._loop.call_later(_POLL_S, self._on_timer)
+        # These batches may have records that were submitted after a cancellation.
+        self._withdraw_cancelled()
         for batch in complete:
             self._begin(batch)
 
@@ -282,6 +288,10 @@ class Submitter:
             self._finish(batch)
         for batch in waiting:
             batch.complete(NotAppendedError(EARLIER_APPEND_FAILED), self._run_callback)
+
+    def _withdraw_cancelled(self) -> None:
+        while self._cancelled:
+            self._withdraw(self._cancelled.popleft())
 
     def _withdraw(self, batch: SubmittedBatch) -> None:
         append = batch.append

@@ -89,8 +89,8 @@ BUGS = (
                 Appender,
                 "__init__",
                 (
-                    "self._mark_stalled, self._features)",
-                    "self._mark_stalled, self._features)\n\n"
+                    "self._mark_stalled, self._features, prune)",
+                    "self._mark_stalled, self._features, prune)\n\n"
                     "    def late(entry):\n"
                     "        calls = self._queue.take(self._settings.entry_bytes_target)\n"
                     "        if planted.when(bool(calls)):\n"

@@ -17,6 +17,7 @@ from functools import partial
 from itertools import accumulate
 from typing import cast
 
+from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED, WriteBarrier
 from corfu.client.appends.deadlines import CallDeadlines
 from corfu.client.appends.fan_out import FAN_OUT_BYTES_MAX, FeatureCache
 from corfu.client.appends.fast_path import FastPathAppender, FastPathBinding, Handover, PendingLoad
@@ -147,13 +148,19 @@ class Appender:
         self._is_ahead = False
         """Whether the fast path was last told to wait for calls in Python."""
         self._tasks: set[asyncio.Task[None]] = set()
+        self.barrier = WriteBarrier(self._on_barrier_change)
+        self._relay_wait: asyncio.Task[None] | None = None
         self._tokens = TokenFetcher(cluster, self._spawn, self._fill_unused)
         self._features = FeatureCache(cluster, self._spawn, self._update_fast_path_relay)
         self._stalls = StallMonitor(
             cluster, process, self._spawn, self._update_fast_path_relay, self._sync_fast_path
         )
-        self._relay = RelayWriter(cluster, self._tokens, self._features, self._stalls)
-        self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features)
+        prune = partial(
+            OutgoingEntry.remove_abandoned_calls,
+            new_id=self._new_entry_id, wall_us=wall_us, encode=self._encode,
+        )  # fmt: skip
+        self._relay = RelayWriter(cluster, self._tokens, self._features, self._stalls, prune)
+        self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features, prune)
         self._large_writer = LargeWriter(
             cluster, self._tokens, self._features, ids, self._begin_part
         )
@@ -236,16 +243,18 @@ class Appender:
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """Append records atomically, as one entry or a large append, and return their positions.
 
-        Cancelling removes records that are still queued. Records that are already in an entry are
-        still appended.
+        See `withdraw` for the effect of cancelling.
 
         Raises:
             NotAppendedError: The records are not in the log and never will be.
             AppendUnknownError: The deadline passed before the outcome was known.
         """
-        future = self.begin_append(records, deadline)
+        return positions_from(await self.wait(self.begin_append(records, deadline)), len(records))
+
+    async def wait(self, future: asyncio.Future[Position]) -> Position:
+        """Return the result of a call that has begun. Cancelling withdraws the call."""
         try:
-            return positions_from(await future, len(records))
+            return await future
         except asyncio.CancelledError:
             self.withdraw(future)
             raise
@@ -285,20 +294,39 @@ class Appender:
         """See `Backend`."""
         if self._fast_path is not None and self._fast_path.client.remove_records(future, indexes):
             return True
-        return self._queue.remove_records(future, indexes)
+        if self._queue.remove_records(future, indexes):
+            return True
+        # The call's other records need its entry, which may still move to a higher offset.
+        self.barrier.close_until(future)
+        return False
 
     def withdraw(self, future: asyncio.Future[Position]) -> None:
-        """Remove a call whose future was cancelled, unless it is already in an entry."""
-        # The queue in Python drops cancelled calls by itself.
+        """Ensure that a call whose future was cancelled precedes all later calls, or is dropped.
+
+        It may be appended only if its entry already has a token or was sent to the leader.
+        """
+        # The queue and the entries in Python drop cancelled calls by themselves.
         if self._fast_path is not None:
             self._fast_path.withdraw(future)
+        self._order_after_relays()
+
+    def _order_after_relays(self) -> None:
+        """Delay new writes while the leader may still relay an entry that a caller has given up."""
+        is_waiting = self._relay_wait is not None and not self._relay_wait.done()
+        if not (self._closing or is_waiting) and self._tokens.may_overtake_relay():
+            self._relay_wait = self._spawn(self._tokens.wait_for_relays())
+            self.barrier.close_until(self._relay_wait)
+
+    def _on_barrier_change(self) -> None:
+        self._sync_fast_path()
+        if self._queued and not self.barrier.is_closed:
+            self._flush_in(0.0)
 
     def begin_entry(self, body: bytes, deadline: float) -> asyncio.Future[Position]:
         """Send an encoded entry now, bypassing the queue, and return a future of its position."""
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
-        fast_path = (
-            None if len(body) <= FAN_OUT_BYTES_MAX and self.uses_fan_out else self._fast_path
-        )
+        fans_out = len(body) <= FAN_OUT_BYTES_MAX and self.uses_fan_out
+        fast_path = None if fans_out or self.barrier.is_closed else self._fast_path
         if fast_path is not None and fast_path.put_entry(body, deadline, future):
             fast_path.pump()
         else:
@@ -323,7 +351,7 @@ class Appender:
         """Start to append an entry in Python, for a single call that has bypassed the queue."""
         if condition is not None:
             entry.set_condition(condition)
-        self._put_in_flight(entry)
+        self._put_in_flight(entry, is_delayed=self.barrier.is_closed)
         self._sync_fast_path()
         self._deadlines.add(entry.calls[0])
 
@@ -336,7 +364,7 @@ class Appender:
     ) -> tuple[Position, ...]:
         """Like `append`, but bypass the queue, and get each token only if `condition` holds.
 
-        The ids of the records' streams must be known. Cancelling stops only the wait.
+        The ids of the records' streams must be known.
         """
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         call = Call(records, deadline, future, self._endpoint.now())
@@ -346,7 +374,7 @@ class Appender:
         else:
             body = self._encode([call], self._new_entry_id(), self._wall_us())
             self._begin_entry_if(body, condition, deadline, future)
-        return positions_from(await future, len(records))
+        return positions_from(await self.wait(future), len(records))
 
     def begin_columns_if(
         self,
@@ -375,7 +403,8 @@ class Appender:
     ) -> None:
         # Only a stalling client relays a conditional entry, and only Python can fan it out.
         fans_out = self._features.fan_out_pays and len(body) <= FAN_OUT_BYTES_MAX and self.is_idle
-        fast_path = None if fans_out and not self._stalls.relays else self._fast_path
+        needs_python = self.barrier.is_closed or (fans_out and not self._stalls.relays)
+        fast_path = None if needs_python else self._fast_path
         if fast_path is not None and fast_path.put_entry(body, deadline, future, condition):
             fast_path.pump()
         else:
@@ -565,7 +594,11 @@ class Appender:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
             self._flush_timer = None
-        while self._queue and self._has_room() and not self._waits_for_large():
+        while (
+            self._queue
+            and self._has_room()
+            and not (self.barrier.is_closed or self._waits_for_large())
+        ):
             calls = self._queue.take(self._entry_bytes_target())
             if not calls:
                 break
@@ -599,7 +632,7 @@ class Appender:
         """Report to the fast path what is queued and in flight here."""
         fast_path = self._fast_path
         if fast_path is not None:
-            self._is_ahead = bool(self._queue or self._awaiting_token)
+            self._is_ahead = bool(self._queue or self._awaiting_token or self.barrier.is_closed)
             fast_path.client.set_python_load(*self._active_load, self._is_ahead)
             fast_path.client.observe_tail(self._cluster.tail)
 
@@ -665,12 +698,12 @@ class Appender:
         check = partial(check_large_allowed, names)
         return LargeEntry(call, self._ids, contents, ordered=self._settings.ordered, check=check)
 
-    def _put_in_flight(self, entry: OutgoingEntry) -> None:
+    def _put_in_flight(self, entry: OutgoingEntry, *, is_delayed: bool = False) -> None:
         """Register an entry as in flight and start the task that appends it."""
         assert len(entry.body) <= ENTRY_BYTES_MAX
         self._entries[entry] = len(entry.body)
         self._bytes_in_flight += len(entry.body)
-        entry.task = self._spawn(self._append_entry(entry))
+        entry.task = self._spawn(self._append_entry(entry, is_delayed=is_delayed))
         self._stalls.on_sent(self._endpoint.now())
 
     # Cooperation with the fast path.
@@ -747,10 +780,11 @@ class Appender:
             entries[0].refused_until = refused_until
         elif request is not None and layout is not None and relayed is not None:
             first, any_unit_replied, is_stalling = relayed
-            entries[0].take_over_relay(RelayRequest(request, layout, first, is_stalling), granted)
+            relay = RelayRequest(request, layout, first, is_stalling)
+            entries[0].take_over_relay(relay, granted)
             if granted is None:
                 # The leader must keep its reply, even if other requests precede the repetition.
-                self._tokens.pending.add(request.sequence)
+                self._tokens.track_relay(relay)
             else:
                 self._relay.record_timeout(any_unit_replied=any_unit_replied)
         elif granted is not None:
@@ -758,11 +792,14 @@ class Appender:
         elif request is not None and layout is not None:
             self._tokens.take_over(entries, TokenRequest(request, layout, len(entries)))
 
-    async def _append_entry(self, entry: OutgoingEntry) -> None:
-        """Append an entry and resolve its calls with the outcome."""
+    async def _append_entry(self, entry: OutgoingEntry, *, is_delayed: bool) -> None:
+        """Append an entry and resolve its calls. A delayed one first waits for the barrier."""
         entry.started = True
         began = self._endpoint.now()
         try:
+            if is_delayed:
+                entry.last_error = EARLIER_WRITE_UNFINISHED
+                await self.barrier.wait()
             offset: Offset | None
             if isinstance(entry, LargeEntry):
                 offset = await self._large_writer.append(entry, self._on_token)
@@ -847,6 +884,11 @@ class Appender:
             room.set_result(None)
 
     def _fail(self, entry: OutgoingEntry, error: AppendError | UsageError) -> None:
+        if entry.unsettled is not None:
+            self._order_after_relays()
+        if entry.is_abandoned:
+            # A cancellation fails no later call, even in ordered mode.
+            return
         kind = type(error)
         for call in entry.calls:
             # Each call gets its own exception object, so that callers do not share a traceback.
@@ -884,19 +926,21 @@ class Appender:
             for other in entry.calls:
                 other.fail(self._timeout_error(entry, "an append in the same entry failed"))
             self._fail_queued(None)
-        if entry.unsettled is None:
-            # No write of the entry is in flight, so it can be rebuilt without this call.
-            entry.withdraw(call, self._new_entry_id(), self._wall_us(), self._encode)
-            if entry.task is not None and (self._settings.ordered or not entry.calls):
-                entry.task.cancel()
-                if not entry.started:
-                    # A task cancelled before its first step runs none of its code, so complete the
-                    # entry here, or ordered mode would block forever. No Write was sent, so
-                    # NotAppendedError remains correct.
-                    self._tokens.leave(entry)
-                    self._complete(entry)
+        # If other calls remain, `remove_abandoned_calls` precedes the entry's next attempt.
+        if entry.unsettled is not None:
+            self._order_after_relays()
+        elif entry.task is not None and entry.is_abandoned:
+            entry.task.cancel()
+            if not entry.started:
+                # A task cancelled before its first step runs none of its code, so complete the
+                # entry here, or ordered mode would block forever. No Write was sent, so
+                # NotAppendedError remains correct.
+                self._tokens.leave(entry)
+                self._complete(entry)
 
     def _why_queued(self) -> str:
+        if self.barrier.is_closed:
+            return f": {EARLIER_WRITE_UNFINISHED}"
         first = self._queue.first()
         if first is not None and first.unresolved:
             return ": still waiting for a stream id from the leader"

@@ -218,9 +218,10 @@ class FastPathAppender:
         self.client.put_placeholder(call.packed, call.deadline, call.future)
 
     def withdraw(self, future: asyncio.Future[Position]) -> None:
-        """Remove the call with this future, if it is still queued."""
+        """Remove the call with this future from the queue, or hand over its token request."""
         self.client.withdraw(future)
         self._deferred.pop(future, None)
+        self._hand_over()
 
     def put_entry(
         self,

@@ -138,6 +138,8 @@ class LargeWriter:
         offsets: list[Offset] = []
         entry.last_error = "its parts were still being written"
         while cluster.layout.epoch == granted.token.epoch:
+            if entry.is_abandoned:
+                raise NotAppendedError("the append was cancelled")
             if len(offsets) == len(bounds):
                 return offsets
             for start, end in bounds[len(offsets) + len(in_flight) : len(offsets) + window]:

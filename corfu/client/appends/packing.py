@@ -415,7 +415,7 @@ class OutgoingEntry:
         self.digest = Digest(xxhash.xxh3_64_intdigest(body))
 
     def streams(self, codec: EntryCodec) -> TokenStreams:
-        """Return the streams that the entry's token must name. `withdraw` never adds one."""
+        """Return the streams that the entry's token must name. Removing calls adds none."""
         return streams_of_entry(self.body, codec)
 
     def set_condition(self, condition: Condition) -> None:
@@ -440,26 +440,41 @@ class OutgoingEntry:
             self.granted, self.unsettled = granted, granted.token.offset
 
     @property
+    def is_abandoned(self) -> bool:
+        """Whether all its calls were cancelled or have timed out."""
+        # Calls usually end in order, so the last one decides at once.
+        return all(call.future.done() for call in reversed(self.calls))
+
+    @property
     def deadline(self) -> float:
         """The time at which to give up on the entry: the latest deadline of its calls.
 
         In ordered mode it is the earliest, because a record must not be appended after an earlier
-        one has failed.
+        one has failed. An abandoned entry only settles the offset that it may already have (rule
+        `abandoned-takes-no-token`).
         """
+        if self.unsettled is None and self.is_abandoned:
+            return 0.0
         times = map(attrgetter("deadline"), self.calls)
         return (min if self.ordered else max)(times, default=0.0)
 
-    def withdraw(self, call: Call, id_: EntryId, now_us: int, encode: Encode) -> None:
-        """Remove a call from an entry that is not in the log and has no Write in flight.
+    def remove_abandoned_calls(
+        self, new_id: Callable[[], EntryId], wall_us: Callable[[], int], encode: Encode
+    ) -> None:
+        """Remove the calls that were cancelled or have timed out, unless an offset is unsettled.
+
+        Call this directly before the entry is sent. Their records must not get a new offset, which
+        may be above that of their caller's next write (rule `abandoned-takes-no-token`).
 
         Every offset tried so far is settled with another value, so the old bytes will never be
         read. The remainder is a new entry with a new id, because one id must never have two
         digests. Removing records keeps the order of the rest; only adding could break it.
         """
-        assert self.unsettled is None
-        self.calls.remove(call)
-        if self.calls:
-            self._form(id_, now_us, encode)
+        waiting = [call for call in self.calls if not call.future.done()]
+        if self.unsettled is None and len(waiting) < len(self.calls):
+            self.calls = waiting
+            if waiting:
+                self._form(new_id(), wall_us(), encode)
 
     def appended(self, offset: Offset) -> None:
         """Resolve every waiting call with its position."""

@@ -152,8 +152,15 @@ class RelayWriter:
     """Appends entries through the leader, when that is faster or the client keeps stalling."""
 
     def __init__(
-        self, cluster: Cluster, tokens: TokenFetcher, features: FeatureCache, stalls: StallMonitor
+        self,
+        cluster: Cluster,
+        tokens: TokenFetcher,
+        features: FeatureCache,
+        stalls: StallMonitor,
+        before_send: Callable[[OutgoingEntry], None],
     ) -> None:
+        """`before_send` removes an entry's abandoned calls."""
+        self._before_send = before_send
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._tokens = tokens
@@ -259,6 +266,8 @@ class RelayWriter:
 
     async def _relay(self, entry: OutgoingEntry, relay: RelayRequest) -> Offset | None:
         endpoint, cluster = self._endpoint, self._cluster
+        self._before_send(entry)
+        assert entry.calls
         message = self._tokens.relay_message(entry, relay)
         replies = _RelayReplies(entry, relay.layout, endpoint.now)
         # From now on the entry may be stored at this offset or a higher one.

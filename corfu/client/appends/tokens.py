@@ -41,6 +41,8 @@ from corfu.types import Offset, RequestId, Token
 
 _SAMPLES_MAX = 256
 
+_RELAY_POLL_S = 0.002
+
 
 class TokenRequest(Struct, frozen=True):
     """A request for `count` tokens in the epoch of `layout`."""
@@ -125,6 +127,7 @@ class TokenFetcher:
         self.pending: set[int] = set()
         """Sequence numbers of requests in flight. The leader forgets replies to older ones."""
         self._taken_over: dict[OutgoingEntry, asyncio.Future[GrantedToken | None]] = {}
+        self._last_relay: RelayRequest | None = None
         self._scheduled = False
         self._unsent = 0
         """Number of requests whose tasks have not started."""
@@ -168,7 +171,7 @@ class TokenFetcher:
     async def check_refusal(self, entry: OutgoingEntry) -> None:
         """Check the log if the leader has refused an entry's condition. Raises as `take` does."""
         until, entry.refused_until = entry.refused_until, None
-        if until is None or (condition := entry.condition) is None:
+        if until is None or (condition := entry.condition) is None or entry.is_abandoned:
             return
         self._cluster.saw(Offset(until - 1))
         entry.last_error = f"the offsets below {until} were still being checked for changes"
@@ -200,9 +203,33 @@ class TokenFetcher:
         self.pending.add(pending.request.sequence)
         self._spawn(self._get(waiters, pending))
 
+    def track_relay(self, relay: RelayRequest) -> None:
+        """Record that a relay request is in flight, and that its token is unknown."""
+        self.pending.add(relay.request.sequence)
+        if self._last_relay is None or self._last_relay.request.sequence < relay.request.sequence:
+            self._last_relay = relay
+
+    def may_overtake_relay(self) -> bool:
+        """Return True if a new request could be granted before an earlier relay request.
+
+        It cannot in a newer epoch, or if its `oldest` makes the leader refuse the earlier one.
+        """
+        relay = self._last_relay
+        if relay is not None and relay.layout.epoch == self._cluster.layout.epoch:
+            in_flight = (*self.pending, self.oldest_fast_path_request())
+            if any(each is not None and each <= relay.request.sequence for each in in_flight):
+                return True
+        self._last_relay = None
+        return False
+
+    async def wait_for_relays(self) -> None:
+        """Wait while `may_overtake_relay`. It polls, because the fast path reports no grants."""
+        while self.may_overtake_relay():
+            await self._cluster.endpoint.sleep(_RELAY_POLL_S)
+
     def relay_message(self, entry: OutgoingEntry, relay: RelayRequest) -> AnyRelayAppend:
         """Return the message that relays `entry`. Call `answered` when it is finished."""
-        self.pending.add(relay.request.sequence)
+        self.track_relay(relay)
         reports = (self._oldest(), *self.statistics.take())
         fields = (relay.request, relay.layout.epoch, relay.first, *reports, entry.id)
         if (condition := entry.condition) is not None:
@@ -274,8 +301,7 @@ class TokenFetcher:
     def _still_waiting(self, waiters: list[_Waiter]) -> list[_Waiter]:
         """Return the waiters that still need a token, and resolve expired ones with None.
 
-        Nothing else checks the deadline of a cancelled call, so without this its entry would stay
-        in flight forever.
+        An entry whose calls were all cancelled counts as expired.
         """
         now = self._cluster.endpoint.now()
         waiting: list[_Waiter] = []

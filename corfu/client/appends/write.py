@@ -204,8 +204,13 @@ class Writer:
         tokens: TokenFetcher,
         on_stalled: Callable[[OutgoingEntry], None],
         features: FeatureCache,
+        before_send: Callable[[OutgoingEntry], None] = lambda _: None,
     ) -> None:
-        """`on_stalled` is called with an entry that is waiting for unresponsive units."""
+        """`on_stalled` is called with an entry that is waiting for unresponsive units.
+
+        `before_send` removes abandoned calls. Only entries of several calls need it.
+        """
+        self._before_send = before_send
         self._features = features
         self._cluster = cluster
         self._on_stalled = on_stalled
@@ -275,6 +280,7 @@ class Writer:
         """Write with one token and settle its offset. Return None if the deadline passes."""
         token = granted.token
         began = self._endpoint.now()
+        self._before_send(entry)
         outcome = await self._write(entry, granted)
         if entry.unsettled is None:
             # No Write was sent with this token, and none will be.

@@ -556,6 +556,23 @@ impl<C> Client<C> {
         self.calls_handed_over.append(&mut self.queue.take_all());
     }
 
+    /// Hands over the token request of a cancelled call, so that Python leaves the call out of its
+    /// entry (rule `abandoned-takes-no-token`). An entry that already has its token continues.
+    pub fn hand_over_cancelled(&mut self, matches: impl Fn(&C) -> bool) {
+        let has_call = |entry: &Entry<C>| entry.calls.iter().any(|call| matches(&call.caller));
+        let found = self.requests_in_flight.iter().find(|(_, pending)| match &pending.step {
+            Step::Token(entries) => entries.iter().any(|(_, entry)| has_call(entry)),
+            Step::Relay(relay) => relay.token.is_none() && has_call(&relay.entry),
+            Step::Write { .. } => false,
+        });
+        if let Some((&request, _)) = found {
+            // A cancellation must not count as a timeout of the relay route.
+            let relay_route = self.relay_route.take();
+            self.give_up(request);
+            self.relay_route = relay_route;
+        }
+    }
+
     /// Hands over everything that is queued or in flight.
     pub fn hand_over_all(&mut self) {
         self.hand_over_entries();

@@ -374,11 +374,12 @@ impl Client {
         self.with(|appender| appender.put_entry(entry))
     }
 
-    /// Removes the call with this future, if it is not in an entry yet.
+    /// Removes the call with this future from the queue, or else hands over its token request.
     fn withdraw(&self, py: Python<'_>, future: &Bound<'_, PyAny>) -> PyResult<()> {
-        let call =
-            self.with(|appender| appender.queue.withdraw(|waiting| waiting.has(py, future)))?;
-        let Some(call) = call else { return Ok(()) };
+        let matches = |waiting: &Waiting| waiting.has(py, future);
+        let Some(call) = self.with(|appender| appender.queue.withdraw(matches))? else {
+            return self.with(|appender| appender.hand_over_cancelled(matches));
+        };
         drop(call.caller.released());
         // It may have blocked the queue while it waited for a stream id.
         self.wake_in(py, self.with(|appender| appender.batch_delay_s())?)

@@ -142,7 +142,7 @@ def test_append_cancelled_before_its_entry_is_complete_is_taken_out() -> None:
     run(test)
 
 
-def test_append_cancelled_after_its_entry_is_complete_goes_on() -> None:
+def test_append_cancelled_after_its_write_was_sent_goes_on() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.0015):
