@@ -20,7 +20,6 @@ from corfu.tools.cli.local.processes import Process
 from corfu.tools.lab.history.operations import Operation
 from corfu.tools.lab.history.options import CheckOptions
 from tests.integration.bad_cases.clients import ClientProcess, Clients, judge
-from tests.integration.bad_cases.selection import only
 from tests.integration.bad_cases.unit_contents import above
 from tests.integration.redundancy import leader_process, units_by_place
 from tests.integration.running import DEADLINE_S, local_cluster
@@ -78,7 +77,7 @@ async def _open(
     return appending
 
 
-@pytest.mark.parametrize("phase", only(("only the head has it",), PHASES))
+@pytest.mark.parametrize("phase", PHASES)
 async def test_every_role_killed_in_a_phase_of_an_append(tmp_path: Path, phase: str) -> None:
     stopped = PHASES[phase]
     lost: list[Operation] = []
@@ -112,7 +111,6 @@ async def test_every_role_killed_in_a_phase_of_an_append(tmp_path: Path, phase: 
         )
 
 
-@pytest.mark.long
 async def test_every_role_killed_before_the_client_reads_the_acknowledgement(
     tmp_path: Path,
 ) -> None:

@@ -36,7 +36,7 @@ from tests.integration.bad_cases.network import Cut, OwnNetwork
 from tests.integration.redundancy import leader_process, units_by_place
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
 OPENS_S = 15.0
 """By then a phase is open, or the new epoch went by without it."""

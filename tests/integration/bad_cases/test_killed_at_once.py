@@ -11,10 +11,9 @@ from tests.integration.bad_cases.clients import Clients, judge
 from tests.integration.redundancy import whole
 from tests.integration.running import local_cluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
-@pytest.mark.long
 async def test_whole_cluster_killed_at_once_under_load_and_trims(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
         async with Clients(cluster) as clients:

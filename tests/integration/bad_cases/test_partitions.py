@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
-from corfu.messages import Heartbeat
+from corfu.messages import Heartbeat, StatusIs
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from tests.integration.bad_cases.clients import Clients, judge
 from tests.integration.bad_cases.network import Cut, OwnNetwork
 from tests.integration.redundancy import status_of, whole
 from tests.integration.running import local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 CUT_S = 3.0
 """Longer than all timeouts of an election and of a unit that is left out."""
@@ -61,6 +62,11 @@ async def test_two_leaders_by_a_one_way_partition_do_no_harm(
         await judge(cluster, clients.history)
 
 
+def _links(status: StatusIs) -> set[tuple[int, int]]:
+    (chain,) = status.layout.open_segment.chains
+    return set(pairwise(chain))
+
+
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 3)])
 async def test_partition_between_chain_neighbours_removes_one_of_them(
     tmp_path: Path, network: OwnNetwork, before: int, after: int
@@ -73,12 +79,10 @@ async def test_partition_between_chain_neighbours_removes_one_of_them(
                 network.cut(sources=one, targets=other),
                 network.cut(sources=other, targets=one),
             ]
-            # Both answer all replicas: what tells on them is that one does not hear the other.
+            # Both units still answer the replicas, and fan-out appends succeed without this link.
+            # The removed unit may have rejoined at the end of the chain by the next poll.
+            await status_of(cluster, lambda status: (before, after) not in _links(status))
             await clients.more()
-            status = await status_of(cluster)
-            (chain,) = status.layout.open_segment.chains
-            assert len(chain) == 2
-            assert not {before, after} <= set(chain), "one of the two was left out"
             # What does not get there is not answered either.
             assert cuts[0].dropped
             for cut in cuts:

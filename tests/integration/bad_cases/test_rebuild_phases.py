@@ -16,7 +16,7 @@ from tests.integration.bad_cases.network import Cut, OwnNetwork
 from tests.integration.redundancy import appended_to, leader_process, status_of, whole
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
 DIES, SOURCE, OTHER, NEW = 1, 2, 3, 4
 RECORDS = 30

@@ -13,7 +13,7 @@ from tests.integration.bad_cases.clients import Clients, judge
 from tests.integration.redundancy import leader_process, status_of
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 BEGINS = "a new epoch is needed"
@@ -41,7 +41,6 @@ async def _says(leader: Process, text: str, said_before: int) -> None:
 
 
 # The simulator kills leaders at any moment of a change; here are some of a real one.
-@pytest.mark.long
 @pytest.mark.parametrize(("died", "text", "delay_ms"), MOMENTS)
 async def test_leader_killed_while_it_removes_a_dead_unit(
     tmp_path: Path, died: int, text: str, delay_ms: int

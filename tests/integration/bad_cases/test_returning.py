@@ -15,7 +15,7 @@ from tests.integration.bad_cases.unit_contents import above, held
 from tests.integration.redundancy import leader_process, status_of, whole
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 HEAD, MIDDLE, TAIL = 1, 2, 3
 
@@ -24,7 +24,6 @@ def _lists(status: StatusIs, unit: int) -> bool:
     return any(each.id == unit for each in status.layout.units)
 
 
-@pytest.mark.long
 async def test_returning_unit_never_serves_its_superseded_value(
     tmp_path: Path,
 ) -> None:
@@ -65,7 +64,6 @@ async def test_returning_unit_never_serves_its_superseded_value(
         await judge(cluster, quiet.history + clients.history)
 
 
-@pytest.mark.long
 async def test_disk_wiped_and_wiped_again_on_the_same_address_during_a_failover(
     tmp_path: Path,
 ) -> None:

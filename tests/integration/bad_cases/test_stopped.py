@@ -13,7 +13,7 @@ from tests.integration.bad_cases.clients import Clients, judge
 from tests.integration.redundancy import leader_process, status_of
 from tests.integration.running import local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 UNITS = {"head": 1, "middle": 2, "tail": 3}
 
