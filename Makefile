@@ -14,6 +14,8 @@ DOCS_TOOLS := build/docs-tools
 DEMO := build/demo
 DIST := dist
 SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
+# Chooses the long tests of `make test-more`.
+SAMPLE_SEED ?= $(shell git rev-parse HEAD 2>/dev/null)
 
 .DEFAULT_GOAL := help
 # The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
@@ -109,9 +111,9 @@ check-lane: check-fastpath
 test: check ## Run the checks, and every kind of test at a small size
 	$(BIN)/pytest $(SPREAD) -n 3
 
-test-more: $(INSTALLED) ## Run the randomised tests at a medium size, and all other tests that are not marked long
+test-more: $(INSTALLED) ## Run the randomised tests at a medium size, the tests marked more, and a sample of the long ones
 	@# Four workers on two CPUs, because tests with real processes mostly wait (tests/conftest.py).
-	CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) -n 4 -m '(more or sized) and not long'
+	CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) -n 4 --sample-seed=$(SAMPLE_SEED) -m '((more or sized) and not long) or sampled'
 
 test-all: check ## Run all tests; some need system packages, which are installed if run as root
 	@sh .ci/packages all

@@ -11,6 +11,8 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+from tests.file_times import FileTimes
+from tests.sampling import SAMPLE_CPU_S, Sampler
 from tests.size import some
 
 _COMPUTES = ("sim", "crash", "exhaustive", "fuzz", "planted")
@@ -23,9 +25,29 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="Fail the run if an integration test is skipped, for example for a missing tool.",
     )
+    parser.addoption(
+        "--file-times", action="store_true", help="Print the elapsed and CPU time of each file."
+    )
+    parser.addoption(
+        "--sample-seed", help="Mark some long tests as `sampled`, chosen by this commit or text."
+    )
+    parser.addoption(
+        "--sample-seconds",
+        type=float,
+        default=SAMPLE_CPU_S,
+        help="Limit the stated CPU time of the sample; `inf` selects all candidates.",
+    )
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    _normalize_process()
+    if config.getoption("--file-times"):
+        config.pluginmanager.register(FileTimes())
+    if (seed := config.getoption("--sample-seed")) is not None:
+        config.pluginmanager.register(Sampler(seed, config.getoption("--sample-seconds")))
+
+
+def _normalize_process() -> None:
     """Make test processes behave the same, however they were started and whatever they import.
 
     A shell starts a background job with SIGINT ignored, and every child inherits that, but the
