@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import sys
 
-from .server import main
+from corfu.runtime.startup import imports_without_gc
+
+with imports_without_gc():
+    from .server import main
 
 if __name__ == "__main__":
     sys.exit(main())

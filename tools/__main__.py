@@ -33,7 +33,10 @@ def load() -> Callable[[], None]:
     # If the parent process ignores the signal, as `nohup` does, keep it ignored.
     if before is signal.default_int_handler:
         signal.signal(signal.SIGINT, lambda _number, _frame: os._exit(_INTERRUPTED))
-    from .cli.main import main as command
+    from corfu.runtime.startup import imports_without_gc
+
+    with imports_without_gc():
+        from .cli.main import main as command
 
     signal.signal(signal.SIGINT, before)
     return command

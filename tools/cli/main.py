@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 import click
 
 from corfu.errors import CorfuError
+from corfu.runtime.startup import imports_without_gc
 from corfu.version import installed_version
 
 from .common.failure import STATUS_HELP, CommandError, SilentExit, Status, status_of, text_of
@@ -95,7 +96,8 @@ class LazyGroup(click.Group):
         if cmd_name not in self._locations:
             return None
         module_name, attribute = self._locations[cmd_name].split(":")
-        command = getattr(importlib.import_module(module_name), attribute)
+        with imports_without_gc():
+            command = getattr(importlib.import_module(module_name), attribute)
         assert isinstance(command, click.Command)
         _summarise(command)
         return command

@@ -1,4 +1,4 @@
-"""Ctrl-C while the `corfu` command is loading exits silently with status 130."""
+"""Loading the `corfu` command: Ctrl-C exits silently, and the garbage collector is only paused."""
 
 import subprocess
 import sys
@@ -43,3 +43,9 @@ def test_ignored_interrupts_stay_ignored_while_it_loads() -> None:
     )
     assert result.returncode == 3, "no replica answers"
     assert result.stderr.startswith(b"corfu: ")
+
+
+def test_garbage_collector_runs_again_after_loading_but_skips_the_modules() -> None:
+    script = "import gc, corfu.tools.__main__ as m; n = gc.get_freeze_count(); m.load(); "
+    script += "print(gc.isenabled(), gc.get_freeze_count() > n)"
+    assert subprocess.check_output([sys.executable, "-c", script], timeout=60) == b"True True\n"
