@@ -6,7 +6,7 @@ import asyncio
 
 import corfu
 from corfu.tools.cli.local.local_cluster import LocalCluster
-from tests.integration.running import DEADLINE_S
+from tests.integration.running import DEADLINE_S, Running
 
 GAP_S = 0.01
 """Pause between appends. These tests do not measure speed, and share the machine."""
@@ -18,7 +18,7 @@ RESUME_DEADLINE_S = 20.0
 class ContinuousAppender:
     """Appends numbered records one after the other, for as long as the block lasts."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: Running) -> None:
         self.acknowledged: dict[corfu.Position, bytes] = {}
         self._cluster = cluster
         self._stop = asyncio.Event()

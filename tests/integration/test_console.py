@@ -24,6 +24,7 @@ from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import MARKUP, console, get
 from tests.integration.running import (
     DEADLINE_S,
+    Dev,
     command,
     complaint,
     corfu,
@@ -68,25 +69,22 @@ async def test_console_serves_records_metrics_and_layouts(tmp_path: Path) -> Non
             assert await status(url, Host="log.example") == 421
 
 
-async def test_console_with_a_token_requires_it(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
-        async with console(cluster.cluster, "--token", "secret") as url:
-            assert [await status(f"{url}/{page}") for page in ("", "metrics", "?token=x")] == [
-                401
-            ] * 3
-            assert await get(f"{url}/livez") == b"ok\n"
-            assert b"corfu_epoch" in await get(f"{url}/metrics", Authorization="Bearer secret")
-            assert b"corfu_epoch" in await get(
-                f"{url}/metrics", Cookie=f"corfu_token_{urlsplit(url).port}=secret"
-            )
-        reached = await asyncio.to_thread(
-            corfu, "console", "--listen", "0.0.0.0:0", cluster=cluster.cluster
+async def test_console_with_a_token_requires_it(shared_cluster: Dev) -> None:
+    async with console(shared_cluster.cluster, "--token", "secret") as url:
+        assert [await status(f"{url}/{page}") for page in ("", "metrics", "?token=x")] == [401] * 3
+        assert await get(f"{url}/livez") == b"ok\n"
+        assert b"corfu_epoch" in await get(f"{url}/metrics", Authorization="Bearer secret")
+        assert b"corfu_epoch" in await get(
+            f"{url}/metrics", Cookie=f"corfu_token_{urlsplit(url).port}=secret"
         )
-        assert (reached.returncode, "--token" in complaint(reached)) == (2, True)
-        admin = await asyncio.to_thread(
-            corfu, "console", "--allow-admin", "--listen", "127.0.0.1:0", cluster=cluster.cluster
-        )
-        assert (admin.returncode, "--token" in complaint(admin)) == (2, True)
+    reached = await asyncio.to_thread(
+        corfu, "console", "--listen", "0.0.0.0:0", cluster=shared_cluster.cluster
+    )
+    assert (reached.returncode, "--token" in complaint(reached)) == (2, True)
+    admin = await asyncio.to_thread(
+        corfu, "console", "--allow-admin", "--listen", "127.0.0.1:0", cluster=shared_cluster.cluster
+    )
+    assert (admin.returncode, "--token" in complaint(admin)) == (2, True)
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs a browser: install chromium")
@@ -185,17 +183,14 @@ async def test_console_outlives_its_cluster_and_follows_the_next_one(tmp_path: P
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs a browser: install chromium")
-async def test_page_reconnects_after_a_console_restart(tmp_path: Path) -> None:
-    async with (
-        local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster,
-        browser(tmp_path / "profile") as page,
-    ):
-        async with console(cluster.cluster) as url:
+async def test_page_reconnects_after_a_console_restart(shared_cluster: Dev, tmp_path: Path) -> None:
+    async with browser(tmp_path / "profile") as page:
+        async with console(shared_cluster.cluster) as url:
             await page.open(url)
             await page.until("health.textContent == 'healthy'")
         await page.until("problems.textContent.includes('reconnects automatically')")
         listen = ("--listen", url.removeprefix("http://"))
-        async with console(cluster.cluster, *listen):
+        async with console(shared_cluster.cluster, *listen):
             await page.until("health.textContent == 'healthy'")
             # Notes about this machine, such as a disk that is filling up, may remain.
             assert await page.evaluate("problems.querySelectorAll('li:not(.note)').length") == 0

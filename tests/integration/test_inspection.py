@@ -27,6 +27,7 @@ from tests.integration.appending import ContinuousAppender
 from tests.integration.redundancy import WHOLE_S
 from tests.integration.running import (
     DEADLINE_S,
+    Dev,
     command,
     corfu,
     environment,
@@ -192,14 +193,11 @@ async def test_chains_are_shown_and_compared(tmp_path: Path) -> None:
         assert "0 differences" in await run(cluster, "chain", "check", "1", "--from", "0")
 
 
-async def test_busy_cluster_is_shown(tmp_path: Path) -> None:
-    async with (
-        local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster,
-        ContinuousAppender(cluster) as appending,
-    ):
+async def test_busy_cluster_is_shown(shared_cluster: Dev) -> None:
+    async with ContinuousAppender(shared_cluster) as appending:
         await appending.more(20)
-        text = await run(cluster, "top", "-n", "1", "--every", "0.5")
-        told = await run_json(cluster, "top", "-n", "1", "--every", "0.5")
+        text = await run(shared_cluster, "top", "-n", "1", "--every", "0.5")
+        told = await run_json(shared_cluster, "top", "-n", "1", "--every", "0.5")
         assert told["leader"] in (1, 2, 3)
         assert [[unit["state"] for unit in chain] for chain in told["chains"]]
     assert "replica 1 leads" in text
@@ -207,43 +205,48 @@ async def test_busy_cluster_is_shown(tmp_path: Path) -> None:
     assert "no answer" not in text
 
 
-async def test_top_keeps_refreshing_while_keys_are_pressed(tmp_path: Path) -> None:
+async def test_top_keeps_refreshing_while_keys_are_pressed(shared_cluster: Dev) -> None:
     """Who holds a key down to scroll sees what is, not what was."""
     ours, its = pty.openpty()
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
-        process = await asyncio.create_subprocess_exec(
-            *command("top", "--every", "1", "-n", "2"),
-            stdin=its,
-            stdout=its,
-            env={**environment(cluster.cluster), "TERM": "xterm", "COLUMNS": "80", "LINES": "24"},
-        )
-        os.set_blocking(ours, False)
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                while process.returncode is None:
-                    with contextlib.suppress(BlockingIOError):
-                        os.read(ours, 1 << 16)
-                    os.write(ours, b"j")
-                    await asyncio.sleep(0.1)
-        finally:
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
-            os.close(ours)
-            os.close(its)
+    process = await asyncio.create_subprocess_exec(
+        *command("top", "--every", "1", "-n", "2"),
+        stdin=its,
+        stdout=its,
+        env={
+            **environment(shared_cluster.cluster),
+            "TERM": "xterm",
+            "COLUMNS": "80",
+            "LINES": "24",
+        },
+    )
+    os.set_blocking(ours, False)
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            while process.returncode is None:
+                with contextlib.suppress(BlockingIOError):
+                    os.read(ours, 1 << 16)
+                os.write(ours, b"j")
+                await asyncio.sleep(0.1)
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+        os.close(ours)
+        os.close(its)
     assert process.returncode == 0
 
 
-async def test_bundle_describes_the_cluster_and_contains_no_records(tmp_path: Path) -> None:
+async def test_bundle_describes_the_cluster_and_contains_no_records(
+    shared_cluster: Dev, tmp_path: Path
+) -> None:
     log = tmp_path / "unit.log"
     log.write_text("a line of a server\n")
     secret = b"nobody else is to read this"
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
-        async with connect(cluster.cluster) as opened:
-            await opened.append(secret)
-        target = tmp_path / "report.tar.gz"
-        told = await run(cluster, "debug", "bundle", "-o", str(target), "--log", str(log))
-        assert str(target) in told
+    async with connect(shared_cluster.cluster) as opened:
+        await opened.append(secret)
+    target = tmp_path / "report.tar.gz"
+    told = await run(shared_cluster, "debug", "bundle", "-o", str(target), "--log", str(log))
+    assert str(target) in told
     with tarfile.open(target) as archive:
         parts = {
             Path(member.name).name: archive.extractfile(member).read()  # type: ignore[union-attr]
