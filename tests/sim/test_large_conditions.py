@@ -10,24 +10,32 @@ from corfu import row_cache, transactions
 from corfu.errors import ChangedError
 from corfu.formats import conditions
 from corfu.manual_transaction import ManualTransaction
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.archive import archive_test
 
 pytestmark = pytest.mark.more
 
-cluster_test = archive_test(archivers=0)
+cluster_test = archive_test(archivers=0, latency=DiskLatency(stall_probability=0))
 
 HASHES_MAX = 32
 KEYS = [str(n) for n in range(2 * HASHES_MAX)]
 
 
 @pytest.fixture(autouse=True)
-def _small_limits(monkeypatch):
+def _small_limits_and_slow_checks(monkeypatch):
+    advance = conditions.Condition.advance
+
+    async def advance_slowly(condition, until, deadline):
+        await advance(condition, until, deadline)
+        await asyncio.sleep(0.01 if condition.reads else 0)
+
+    monkeypatch.setattr(conditions.Condition, "advance", advance_slowly)
     monkeypatch.setattr(conditions, "CONDITION_HASHES_MAX", HASHES_MAX)
     monkeypatch.setattr(row_cache, "MARK_KEYS_MAX", HASHES_MAX)
 
 
 @contextlib.asynccontextmanager
-async def writing(write, tasks=4, pause_s=0):
+async def writing(write, tasks=2, pause_s=0):
     """Repeat a write in several tasks, so that one precedes every token request of the block."""
     is_running = True
 
@@ -39,6 +47,7 @@ async def writing(write, tasks=4, pause_s=0):
     await write()
     writers = asyncio.gather(*(repeat() for _ in range(tasks)))
     try:
+        await asyncio.sleep(0.005)
         yield
     finally:
         is_running = False
@@ -88,6 +97,7 @@ async def test_small_transaction_commits_beside_writes_of_too_many_keys(scenario
 
     async def copy(tx):
         tx.put(log.table("t"), "copy", await tx.get(log.table("t"), "0"))
+        await asyncio.sleep(0.01)
 
     async with writing(lambda: other.transact(fill, other.table("t"), "other")):
         await log.transact(copy, timeout=0.1)

@@ -121,6 +121,23 @@ def test_cancelled_record_is_withdrawn_until_it_is_in_an_entry(is_queued, cancel
 
 
 @each_way
+def test_cancelled_record_of_a_retried_batch_precedes_later_records():
+    async def test(cluster, log):
+        async def lose_first(_to, message):
+            return DROP if isinstance(message, Write) and message.offset == 0 else None
+
+        cluster.script = lose_first
+        submit = submitting(log).to(None)
+        cancelled, other = submit(b"cancelled"), submit(b"other")
+        await asyncio.sleep(0.01)
+        assert cancelled.cancel()
+        await outcomes([other, submit(b"later")])
+        assert [each.data async for each in log.scan()] == [b"cancelled", b"other", b"later"]
+
+    run(test)
+
+
+@each_way
 def test_futures_are_resolved_in_order():
     async def test(_cluster, log):
         submit, seen = submitting(log).to(None), []

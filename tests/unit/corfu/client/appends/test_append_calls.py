@@ -154,6 +154,36 @@ def test_append_cancelled_after_its_write_was_sent_goes_on() -> None:
     run(test)
 
 
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("others", [(), (b"other",)])
+def test_append_cancelled_before_its_token_is_dropped_and_fails_no_other(ordered, others) -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        cancelled, *rest = [asyncio.create_task(log.append(each)) for each in (b"x", *others)]
+        await asyncio.sleep(0.0005)
+        cancelled.cancel()
+        await asyncio.gather(log.append(b"later"), *rest)
+        assert [each.data async for each in log.scan()] == [*others, b"later"]
+
+    run(test, ordered=ordered)
+
+
+def test_call_with_an_unknown_outcome_is_left_out_when_its_entry_is_retried() -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        async def lose_first(to: Address, message: Message) -> Message | Drop | None:
+            return DROP if isinstance(message, Write) and message.offset == 0 else None
+
+        cluster.script = lose_first
+        short = asyncio.create_task(log.append(b"short", timeout=0.01))
+        other = asyncio.create_task(log.append(b"other"))
+        with pytest.raises(AppendUnknownError):
+            await short
+        await log.append(b"later")
+        assert (await other).index == 0
+        assert [each.data async for each in log.scan()] == [b"later", b"other"]
+
+    run(test)
+
+
 def test_append_all_withdrawn_after_token_request_fills_the_token() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def slow(to: Address, message: Message) -> Message | Drop | None:
