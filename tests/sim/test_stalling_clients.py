@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from corfu.client.appends.stalls import TAIL_AGE_S
 from corfu.client.settings import ClientSettings
 from corfu.messages import RELAY_OFFSETS_MAX, GetToken
 from corfu.sequencer.handlers.relay import RelayHandler
@@ -77,11 +78,12 @@ def test_without_relays_readers_wait_and_the_writer_proceeds(options):
 
 @stalls_test()
 async def test_writer_whose_stalls_exceed_the_hole_timeout_makes_progress(world):
+    stall_s = 1.1 * TAIL_AGE_S
     await world.start_writer(append)
-    world.stall(0.7)
-    await world.longest_wait_s(5)
+    world.stall(stall_s)
+    await world.longest_wait_s(7.2 * stall_s)
     before = len(world.acknowledged)
-    assert await world.longest_wait_s(3) < 0.03
+    assert await world.longest_wait_s(4.3 * stall_s) < 0.03
     assert len(world.acknowledged) >= before + 3
 
 
@@ -129,6 +131,38 @@ async def test_unanswered_relays_are_appended_once_after_a_failover(world):
     await world.finish()
     keys = Counter([each.key async for each in world.prompt.stream("rows").scan()])
     assert keys == Counter([b"sum", *(b"%d" % each for each in world.acknowledged)])
+
+
+async def fail_over_and_trim(world):
+    await world.prompt.append(b"x")
+    world.leader.kill()
+    await asyncio.sleep(2)
+    await world.prompt.trim((await world.prompt.append(b"x")).offset)
+
+
+@pytest.mark.rule("relay-from-recent-tail")
+@stalls_test(spread_share=1.0)
+async def test_distant_client_appends_after_a_failover_and_trim_while_idle(world):
+    await world.start_writer(append)
+    world.writes = False
+    await asyncio.gather(*world.writers)
+    await fail_over_and_trim(world)
+    await append(world.writer, b"after")
+
+
+@pytest.mark.rule("relay-from-recent-tail")
+@pytest.mark.parametrize("write", [append, put])
+@stalls_test()
+async def test_stalling_client_appends_after_a_failover_and_trim_while_blocked(world, write):
+    await world.start_writer(write)
+    world.stall()
+    await asyncio.sleep(1.02)
+    await world.finish()
+    world.process.pause()
+    await fail_over_and_trim(world)
+    writing = world.process.run(asyncio.ensure_future, write(world.writer, b"after"))
+    world.process.resume()
+    await writing
 
 
 def test_client_warns_once_and_writes_directly_when_it_is_prompt_again(relays, caplog):

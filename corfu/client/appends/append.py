@@ -634,7 +634,10 @@ class Appender:
         if fast_path is not None:
             self._is_ahead = bool(self._queue or self._awaiting_token or self.barrier.is_closed)
             fast_path.client.set_python_load(*self._active_load, self._is_ahead)
-            fast_path.client.observe_tail(self._cluster.tail)
+            cluster = self._cluster
+            fast_path.client.observe_tail(
+                cluster.tail, cluster.tail_seen_at, self._relay.tail_age_s_max
+            )
 
     @property
     def _active_load(self) -> tuple[int, int]:
@@ -724,6 +727,7 @@ class Appender:
             layout = self._cluster.layout
             chains = layout.open_segment.chains
             client.start_relaying(layout.epoch, chains, self._features.max_rtt_s, is_stalling)
+            self._sync_fast_path()
         else:
             client.stop_relaying()
 

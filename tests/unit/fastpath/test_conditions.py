@@ -72,6 +72,7 @@ async def test_only_a_stalling_client_relays_a_conditional_entry(
 ):
     world = World(fast_path)
     world.client.start_relaying(1, [[1, 2]], 0.01, is_stalling)
+    world.client.observe_tail(0, 0.0, 1.0)
     put(world, is_conditional=is_conditional)
     assert [type(asked).__name__ for _, asked in world.pump()] == [name]
 

@@ -233,6 +233,10 @@ pub struct Client<C> {
     write_times: (u64, u64),
     /// A lower bound for the log's tail: no lower offset will be granted again.
     tail: u64,
+    /// A time at which the log's tail was not above `tail`.
+    tail_seen_at: f64,
+    /// The age of the known tail up to which entries are relayed (rule `relay-from-recent-tail`).
+    pub tail_age_s_max: f64,
     /// The sequence number of the last completed relay. Late replies to it are ignored.
     relayed: u64,
     appended: Vec<Appended<C>>,
@@ -268,6 +272,8 @@ impl<C> Client<C> {
             due: f64::INFINITY,
             write_times: (0, 0),
             tail: 0,
+            tail_seen_at: f64::NEG_INFINITY,
+            tail_age_s_max: 0.0,
             relayed: 0,
             appended: Vec::new(),
             handed_over: Vec::new(),
@@ -399,8 +405,9 @@ impl<C> Client<C> {
         !self.leader.is_far()
     }
 
-    /// Records that all offsets below `tail` have been granted.
-    pub fn observe_tail(&mut self, tail: u64) {
+    /// Records that all offsets below `tail` have been granted, and no others before `seen_at`.
+    pub fn observe_tail(&mut self, tail: u64, seen_at: f64) {
+        self.tail_seen_at = self.tail_seen_at.max(seen_at);
         self.tail = self.tail.max(tail);
     }
 
@@ -461,7 +468,17 @@ impl<C> Client<C> {
             return self.hand_over_complete();
         };
         let alone = self.entries + self.python_load.0 == 1;
-        let mut relay_route = self.relay_route.take_if(|route| route.is_usable(epoch));
+        let is_recent = now - self.tail_seen_at <= self.tail_age_s_max;
+        if !is_recent
+            && let ([entry], Some(route)) = (&self.complete[..], &mut self.relay_route)
+            && route.is_usable(epoch)
+            && !route.is_stalling
+            && route.admits(entry, alone, now)
+        {
+            // Python's fan-out write takes one round trip less than a chain write.
+            return self.hand_over_complete();
+        }
+        let mut relay_route = self.relay_route.take_if(|route| is_recent && route.is_usable(epoch));
         let is_stalling = relay_route.as_ref().is_some_and(|route| route.is_stalling);
         let mut complete = std::mem::take(&mut self.complete)
             .into_iter()
@@ -631,6 +648,7 @@ impl<C> Client<C> {
             step => return self.hand_over(request, PendingRequest { step, ..pending }),
         };
         self.leader.answered(pending.number, 0, pending.sent_at, now);
+        self.observe_tail(grant.offset + grant.count, pending.sent_at);
         self.write_times = (grant.write_p99_us, grant.lost_permille);
         let without: Vec<_> = entries.drain(grant.count as usize..).map(|(_, each)| each).collect();
         if !without.is_empty() {
@@ -727,7 +745,6 @@ impl<C> Client<C> {
     }
 
     fn mark_appended(&mut self, offset: u64, entry: Entry<C>) {
-        self.observe_tail(offset + 1);
         let bytes = entry.record_bytes;
         self.appended.push(Appended { offset, bytes, calls: entry.calls });
     }
@@ -766,7 +783,9 @@ impl<C> Client<C> {
                 self.statistics.add(now - sent_at);
                 self.entries -= 1;
                 self.bytes -= entry.size();
-                self.mark_appended(token.expect("a stored entry has a token").offset, entry);
+                let offset = token.expect("a stored entry has a token").offset;
+                self.observe_tail(offset + 1, sent_at);
+                self.mark_appended(offset, entry);
             }
             RelayProgress::Unexpected => match Grant::read(head, message.body) {
                 Some(grant) if no_leader_reply && relay.stored.is_empty() => {
@@ -782,7 +801,7 @@ impl<C> Client<C> {
         let Some(pending) = self.requests_in_flight.remove(&request) else { return };
         let Step::Relay(PendingRelay { entry, .. }) = pending.step else { return };
         self.leader.answered(pending.number, 0, pending.sent_at, now);
-        self.observe_tail(grant.offset + 1);
+        self.observe_tail(grant.offset + 1, pending.sent_at);
         let token = Token { offset: grant.offset, window_end: grant.window_end };
         self.hand_over_unsent(pending.epoch, Some(token), vec![entry]);
     }

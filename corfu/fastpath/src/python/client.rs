@@ -439,9 +439,13 @@ impl Client {
         self.with(|appender| appender.is_near())
     }
 
-    /// Records that all offsets below `tail` have been granted.
-    fn observe_tail(&self, tail: u64) -> PyResult<()> {
-        self.with(|appender| appender.observe_tail(tail))
+    /// Records that all offsets below `tail` have been granted, and no others before `seen_at`.
+    /// Entries are relayed only while the known tail is at most `age_s_max` old.
+    fn observe_tail(&self, tail: u64, seen_at: f64, age_s_max: f64) -> PyResult<()> {
+        self.with(|appender| {
+            appender.observe_tail(tail, seen_at);
+            appender.tail_age_s_max = age_s_max;
+        })
     }
 
     /// Sets the entries and bytes that Python has in flight. `ahead` is true if any of them still
