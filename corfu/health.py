@@ -10,12 +10,22 @@ from statistics import median
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
 from corfu.maintenance import RELEASED_COUNTER, detached_units
-from corfu.messages import VACANCY_COUNTER, RebuildStatus, ReplicaRole, StatusIs, UnitStatus
+from corfu.messages import (
+    REPLICA_LAG_COUNTER,
+    VACANCY_COUNTER,
+    RebuildStatus,
+    ReplicaRole,
+    StatusIs,
+    UnitStatus,
+)
 from corfu.placement import UnitLocation
 from corfu.types import Address, Offset, Range, ReplicaId, SyncMode, UnitId
 
 SILENT_MS = 2000
 """A server that is silent for longer counts as down. Probes are sent several times a second."""
+
+REPLICA_LAG_MS_MAX = 5000
+"""A replica that takes longer to apply a chosen slot is reported."""
 
 FREE_BYTES_MIN = 256 << 20
 """Free space below which to warn. A unit refuses writes at one journal file (32 MiB) of space."""
@@ -182,6 +192,22 @@ def with_vacancies(health: Health, counts: Mapping[Address, Mapping[str, int]]) 
         for id_ in ids
     )
     return replace(health, problems=(*health.problems, *found))
+
+
+def with_lagging_replicas(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
+    """Add a problem for each running replica whose applied slot stays behind the leader's."""
+    counters = _best_counters(health, counts)
+    problems = list(health.problems)
+    for replica in health.replicas:
+        lag_ms = counters.get(f"{REPLICA_LAG_COUNTER}{replica.id}", 0)
+        if replica.answer is not None and lag_ms > REPLICA_LAG_MS_MAX:
+            problems.append(
+                f"replica {replica.id} at {replica.address} has been behind the leader for "
+                f"{duration_text(lag_ms / 1000)}, with {replica.answer.applied:,} of "
+                f"{health.best.applied:,} Paxos slots applied: upgrade it if it runs an older "
+                "version, or else check its log, disk and network"
+            )
+    return replace(health, problems=tuple(problems))
 
 
 def with_refused(health: Health, refused: Mapping[Address, str]) -> Health:

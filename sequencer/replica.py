@@ -24,6 +24,7 @@ from corfu.messages import (
     FEATURE_RELAY_IF,
     FEATURE_TOKEN_STREAMS,
     FEATURE_WRITE_MARKS,
+    REPLICA_LAG_COUNTER,
     SLOW_CLIENTS_COUNTER,
     VACANCY_COUNTER,
     AnyRelayAppend,
@@ -122,6 +123,7 @@ from .handlers.archive import ArchiveHandler
 from .handlers.backup import BackupHandler
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
+from .handlers.features import FeatureHandler
 from .handlers.gateway_reports import GatewayReportHandler
 from .handlers.grants import GrantTimes, MedianWriteLatency, WriteReports
 from .handlers.groups import ConsumerGroupHandler
@@ -135,6 +137,7 @@ from .handlers.tenants import MARKED_REQUESTS, TenantHandler
 from .handlers.tokens import TokenHandler, TokenReply
 from .handlers.waiters import LeaderRequest, LeaderWaiters, TailRequest, WaitingTails
 from .handlers.write_marks import is_within_limits, table_marks
+from .paxos.acceptor import AcceptorDoubt
 from .paxos.node import PaxosNode
 from .paxos.proposer import ProposalCallback
 from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operations
@@ -233,6 +236,7 @@ class ReplicaCore:
         self._tails = WaitingTails(settings.waiting_max)
         self._leader_waiters = LeaderWaiters(settings.waiting_max)
         self._learner = restored.learner
+        is_blank = restored.acceptor.doubt is AcceptorDoubt.BLANK
         self._paxos = PaxosNode(
             identity=identity,
             session=session,
@@ -252,7 +256,12 @@ class ReplicaCore:
             settings, self.tracker, self.locator, self._out, self._paxos.new_request, now
         )
         self._registration_prober = RegistrationProber(self._out, self._paxos.new_request)
-        self.directory_handler = DirectoryHandler(self, self._out, settings.waiting_max)
+        self.feature_handler = FeatureHandler(
+            self, self._out, enables_all=is_blank and settings.enable_all_features
+        )
+        self.directory_handler = DirectoryHandler(
+            self, self._out, self.feature_handler, settings.waiting_max
+        )
         self.ages = OffsetAges(self.directory, now)
         self._add_timers()
         self.group_handler = ConsumerGroupHandler(self, self._out, settings)
@@ -296,6 +305,7 @@ class ReplicaCore:
             Heartbeat: self._on_heartbeat,
             GetImage: self._paxos.catchup.on_get_image,
             ImagePart: self._on_image_part,
+            **self.feature_handler.handlers,
             **self.directory_handler.handlers,
             **self.group_handler.handlers,
             **self.archive_handler.handlers,
@@ -382,6 +392,10 @@ class ReplicaCore:
             "write_p50_us": self._median_latency.usual_us(now),
             **self.backup_handler.counts(now),
             **{f"{VACANCY_COUNTER}{each.id}": 1 for each in self.state.vacancies},
+            **{
+                f"{REPLICA_LAG_COUNTER}{id_}": round(1000 * lag_s)
+                for id_, lag_s in self._paxos.follower_lags().items()
+            },
             **self.disk_check.counts(now),
             **self.slow_disk_counts,
             **self.maintenance_handler.counts(now),
@@ -538,6 +552,7 @@ class ReplicaCore:
     def on_deposed(self) -> None:
         """Stop granting tokens, and redirect all waiting requests."""
         self._out.notify(TermEnded())
+        self.feature_handler.on_deposed()
         self.directory_handler.on_deposed()
         self.group_handler.on_deposed()
         if self._token_handler is not None:
@@ -668,6 +683,7 @@ class ReplicaCore:
             # The tasks of this term work with the layout that `LoseOffsets` has replaced.
             self._must_step_down = False
             self._paxos.step_down(now)
+        self.feature_handler.enable_in_new_cluster(now)
         self.paxos_changed()
 
     def _on_heartbeat(self, message: Heartbeat, sender: Address, now: float) -> None:

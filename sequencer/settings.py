@@ -152,6 +152,12 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     carries: bool = True
     """Whether the leader relays small entries for clients (docs/reference/protocol.md)."""
 
+    enable_all_features: bool = True
+    """Whether a new cluster enables all features at its start, which locks out older releases.
+
+    Otherwise it enables each at its first use, as an existing cluster does.
+    """
+
     clients_max: int = 4096
     answers_max: int = 1024
     """Grants are cached for `clients_max` clients, and for `answers_max` requests of each."""

@@ -11,14 +11,13 @@ from msgspec.structs import replace
 
 from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.cluster import Cluster
-from corfu.client.directory import DirectoryClient, VersionSurvey, replica_names
-from corfu.errors import ArchiveFileError, OldReplicaError, UnavailableError, UsageError
+from corfu.client.directory import DirectoryClient
+from corfu.cluster_features import ClusterFeature
+from corfu.errors import ArchiveFileError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, Completed
 from corfu.messages import (
     ARCHIVE_IS_OFF,
-    ARCHIVE_VERSION,
     STATES_PER_MESSAGE_MAX,
-    TABLE_POLICIES_VERSION,
     AbandonArchiveFile,
     AgesAre,
     ArchiveConfig,
@@ -172,14 +171,9 @@ class ArchiveClient:
             if not await cluster.refresh():
                 await self._endpoint.sleep(cluster.backoff().next_s())
 
-    async def require_support(
-        self, version: int = ARCHIVE_VERSION, feature: str = "the archive"
-    ) -> None:
-        """Raise OldReplicaError if a replica is too old for the archive, or for a later feature."""
-        versions = VersionSurvey(version)
-        await versions.survey(self._endpoint, self._cluster.layout.replicas)
-        if versions.old:
-            raise OldReplicaError(replica_names(versions.old), feature)
+    async def require_support(self) -> None:
+        """Raise OldReplicaError if a replica is too old for the archive."""
+        await self._directory.require_support(ClusterFeature.ARCHIVE)
 
     async def configure(self, config: ArchiveConfig, deadline: float) -> ArchiveIs:
         """Turn the archive on, or change its settings. `config` needs the next revision."""
@@ -253,7 +247,7 @@ class ArchiveClient:
         """Apply an admin's or a gateway's change, and return the stream's new state."""
         guarded = self._directory.guarded.get(self._directory.names.get(change.stream, ""))
         if change.policy.compacts and guarded is not None and guarded.kind is GuardedKind.TABLE:
-            await self.require_support(TABLE_POLICIES_VERSION, "a compaction lag for tables")
+            await self._directory.require_support(ClusterFeature.TABLE_POLICIES)
         kind = SetStreamPolicy if as_admin else SetGatewayPolicy
         message = kind(self._endpoint.new_request(), change)
         try:

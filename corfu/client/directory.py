@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from corfu.client.stream_listing import StreamListing
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import (
     CorfuError,
     LimitError,
@@ -22,7 +23,6 @@ from corfu.messages import (
     GATEWAYS_VERSION,
     HANDLES_REMOVAL,
     NAMES_PER_MESSAGE_MAX,
-    REMOVAL_VERSION,
     SHAPES_PER_COMMAND_MAX,
     STREAMS_MAX,
     Cell,
@@ -279,13 +279,10 @@ class DirectoryClient:
             self._apply_shapes(await self.expect(ShapesAre, message, deadline, doing))
 
     async def open_removal(self, deadline: float) -> None:
-        """Enable `remove_streams`. The first call in a cluster needs every replica."""
+        """Enable `remove_streams`. The first call in a cluster may need every replica."""
         if self._has_removal:
             return
-        versions = VersionSurvey(REMOVAL_VERSION)
-        await versions.survey(self._cluster.endpoint, self._cluster.layout.replicas)
-        if versions.old:
-            raise OldReplicaError(replica_names(versions.old), "removable streams")
+        await self.require_support(ClusterFeature.REMOVAL)
         await self.remove_streams((), deadline)
         self._has_removal = True
 
@@ -321,6 +318,13 @@ class DirectoryClient:
         return (await self.expect(CellsAre, message, deadline, f"store {cell.name}")).cells[0]
 
     # Sending requests.
+
+    async def require_support(self, feature: ClusterFeature) -> None:
+        """Raise OldReplicaError if a running replica is too old for a feature."""
+        versions = VersionSurvey(feature.version)
+        await versions.survey(self._cluster.endpoint, self._cluster.layout.replicas)
+        if versions.old:
+            raise OldReplicaError(replica_names(versions.old), feature.title)
 
     async def leader_supports(self, version: int, deadline: float, doing: str) -> bool:
         """Return whether the replica that has last led has a directory version. Raises like `ask`.
@@ -393,7 +397,7 @@ class DirectoryClient:
         await cluster.endpoint.sleep(_SURVEY_AFTER_S)
         await versions.survey(cluster.endpoint, cluster.layout.replicas)
         if versions.old and versions.version == GATEWAYS_VERSION:
-            raise OldReplicaError(replica_names(versions.old), "Kafka gateways")
+            raise OldReplicaError(replica_names(versions.old), ClusterFeature.GATEWAYS.title)
         if versions.old and not versions.is_open:
             self._refusal = OldReplicaError(replica_names(versions.old))
             raise self._refusal

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from corfu.errors import OldReplicaError, UsageError
+from corfu.cluster_features import ClusterFeature
+from corfu.errors import UsageError
 from corfu.messages import (
-    DROPS_VERSION,
     GUARDED_VERSION,
     NAMES_PER_MESSAGE_MAX,
     CreateGuarded,
@@ -24,7 +24,7 @@ from corfu.messages import (
 from corfu.runtime.event_loop import retrieve_error, wait_until_done
 from corfu.types import Offset, StreamId
 
-from .directory import DirectoryClient, VersionSurvey, replica_names
+from .directory import DirectoryClient
 
 if TYPE_CHECKING:
     from .cluster import Cluster
@@ -51,7 +51,7 @@ class GuardedDirectory:
         """Return a guarded stream, which is created with this kind if it does not exist."""
         while (found := self._directory.guarded.get(name)) is None:
             if not self._directory.guarded:
-                await self._require_support(GUARDED_VERSION, "guarded streams and tables")
+                await self._directory.require_support(ClusterFeature.GUARDED)
             message = CreateGuarded(self._cluster.endpoint.new_request(), name, kind)
             await self._ask(message, deadline, f"create {name!r}")
             if name in self._directory.permanent:
@@ -110,7 +110,7 @@ class GuardedDirectory:
     async def drop(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
         """See `Backend.drop_table`."""
         if marker is None:
-            await self._require_support(DROPS_VERSION, "tables that can be dropped")
+            await self._directory.require_support(ClusterFeature.DROPS)
         message = DropTable(self._cluster.endpoint.new_request(), table.name, table.id, marker)
         if table not in (await self._ask(message, deadline, f"drop {table.name!r}")).streams:
             self._directory.forget_table(table)
@@ -143,9 +143,3 @@ class GuardedDirectory:
         return await self._directory.leader_supports(
             GUARDED_VERSION, deadline, "find guarded streams"
         )
-
-    async def _require_support(self, version: int, what: str) -> None:
-        versions = VersionSurvey(version)
-        await versions.survey(self._cluster.endpoint, self._cluster.layout.replicas)
-        if versions.old:
-            raise OldReplicaError(replica_names(versions.old), what)

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.errors import NotMarkedError, OldReplicaError, UnavailableError, UsageError
+from corfu.cluster_features import ClusterFeature
+from corfu.errors import NotMarkedError, UnavailableError, UsageError
 from corfu.keys import KeyName, Role, ScramHash, role_of
 from corfu.messages import (
     RIGHTS_PER_MESSAGE_MAX,
@@ -31,7 +32,7 @@ from corfu.refusals import RightsChangedError
 from corfu.rights import KeyRights, Quotas, RightsChange, Rule, RuleSet
 from corfu.types import RequestId
 
-from .directory import DirectoryClient, VersionSurvey, replica_names
+from .directory import DirectoryClient
 
 if TYPE_CHECKING:
     from .cluster import Cluster
@@ -192,12 +193,8 @@ class TenantClient:
 
     async def require_support(self) -> None:
         """Raise OldReplicaError if a replica is too old for tenants."""
-        if self._is_open:
-            return
-        versions = VersionSurvey(TENANTS_VERSION)
-        await versions.survey(self._cluster.endpoint, self._cluster.layout.replicas)
-        if versions.old:
-            raise OldReplicaError(replica_names(versions.old), "tenants, quotas and gateway marks")
+        if not self._is_open:
+            await self._directory.require_support(ClusterFeature.TENANTS)
 
     async def _compare_and_set(
         self, build: Callable[[RequestId, int], Message], deadline: float, doing: str

@@ -9,6 +9,7 @@ import enum
 
 from msgspec import Struct
 
+from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
 from corfu.messages.directory import Retention
 from corfu.messages.kinds import Message, numbered
@@ -16,10 +17,10 @@ from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.units import UnitMessage
 from corfu.types import Address, Epoch, Incarnation, Offset, StreamId, UnitId
 
-ARCHIVE_VERSION = 5
+ARCHIVE_VERSION = ClusterFeature.ARCHIVE.version
 """The version in `DirectoryIs` from which a replica supports the archive."""
 
-TABLE_POLICIES_VERSION = 8
+TABLE_POLICIES_VERSION = ClusterFeature.TABLE_POLICIES.version
 """The version from which a replica supports a maximum compaction lag for tables."""
 
 STATES_PER_MESSAGE_MAX = 500

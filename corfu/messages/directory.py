@@ -6,6 +6,7 @@ import re
 
 from msgspec import Struct
 
+from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
@@ -21,7 +22,7 @@ NAMES_PER_MESSAGE_MAX = 200
 MEASURE_OFFSETS = 8192
 """A `Measure` covers at most one aligned block of this many offsets."""
 
-DIRECTORY_VERSION = 1
+DIRECTORY_VERSION = ClusterFeature.DIRECTORY.version
 """The first version of the commands that change the directory."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")

@@ -9,6 +9,7 @@ import enum
 
 from msgspec import Struct
 
+from corfu.cluster_features import ClusterFeature
 from corfu.keys import KeyName, Role, ScramHash
 from corfu.messages.directory import NamedStream, name_problem
 from corfu.messages.groups import GROUP_SLOTS
@@ -16,10 +17,10 @@ from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.transactions import PULSAR_PREFIX
 
-GATEWAYS_VERSION = 3
+GATEWAYS_VERSION = ClusterFeature.GATEWAYS.version
 """The version of the directory commands that added gateway support."""
 
-REMOVAL_VERSION = 4
+REMOVAL_VERSION = ClusterFeature.REMOVAL.version
 """The version of the directory commands that added `RemoveStreams`."""
 
 COMMANDS_STREAM = "kafka:notes"

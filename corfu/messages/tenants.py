@@ -6,6 +6,7 @@ admin's, or a writer's whose name has the gateway mark.
 
 from __future__ import annotations
 
+from corfu.cluster_features import ClusterFeature
 from corfu.keys import KeyName, Role, ScramHash
 from corfu.messages.gateways import Login
 from corfu.messages.keys import ListKeys
@@ -13,7 +14,7 @@ from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.rights import KeyRights, Quotas, RightsChange
 
-TENANTS_VERSION = 7
+TENANTS_VERSION = ClusterFeature.TENANTS.version
 """The version in `DirectoryIs` from which a replica supports tenants."""
 
 TENANTS_LEVEL = 3

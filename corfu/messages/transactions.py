@@ -9,16 +9,17 @@ import enum
 
 from msgspec import Struct
 
+from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
 from corfu.messages.directory import name_problem
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import GetToken, SequencerMessage, TailIs
 from corfu.types import Epoch, Offset, StreamId
 
-GUARDED_VERSION = 6
+GUARDED_VERSION = ClusterFeature.GUARDED.version
 """The version in `DirectoryIs` from which a replica supports guarded streams."""
 
-ROW_LOCKS_VERSION = DROPS_VERSION = 9
+ROW_LOCKS_VERSION = DROPS_VERSION = ClusterFeature.DROPS.version
 """The version from which a replica supports `LockRows` and `DropTable`."""
 
 LOCK_POLL_S = 0.2

@@ -8,13 +8,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
-    ARCHIVE_VERSION,
     ARCHIVERS_MAX,
     STATES_PER_MESSAGE_MAX,
-    TABLE_POLICIES_VERSION,
     AbandonArchiveFile,
     AgesAre,
     ArchiveIs,
@@ -27,7 +26,6 @@ from corfu.messages import (
     GetArchive,
     GetStreamStates,
     Message,
-    Rejection,
     RunArchive,
     SetArchive,
     SetGatewayPolicy,
@@ -41,7 +39,6 @@ from corfu.sequencer.events import ArchiveRequested, PendingEffects
 from corfu.sequencer.state.archive import (
     AbandonFile,
     CommitCut,
-    OpenArchive,
     ReplaceManifest,
     RequestRun,
     config_of,
@@ -60,7 +57,6 @@ from corfu.sequencer.state.policies import (
     ChangeStarts,
     ChangeStream,
     ChangeTopicPolicies,
-    OpenTablePolicies,
     sets_table_lag,
     state_of,
     states_after,
@@ -225,27 +221,23 @@ class ArchiveHandler:
 
     # Changes.
 
-    def _on_set_archive(self, message: SetArchive, sender: Address, _now: float) -> None:
+    def _on_set_archive(self, message: SetArchive, sender: Address, now: float) -> None:
         if not self._directory.admits(message, sender):
             return
-        if self._core.directory.supports_archive:
+        if self._directory.require(ClusterFeature.ARCHIVE, message, sender, now):
             self._out.notify(ArchiveRequested(message, sender))
-        else:
-            self._directory.poll_replicas(OpenArchive(ARCHIVE_VERSION))
-            self._directory.ask_to_retry(message, sender)
 
     def _on_set_policy(self, message: SetStreamPolicy, sender: Address, now: float) -> None:
         change = message.change
         core = self._core
-        may_open = (
-            core.leads and core.directory.has_archive and not core.directory.supports_table_policies
+        sets_lag = (
+            core.leads and core.directory.has_archive and sets_table_lag(core.directory, change)
         )
-        if may_open and sets_table_lag(core.directory, change):
-            self._directory.poll_replicas(OpenTablePolicies(TABLE_POLICIES_VERSION))
-            core.reject(
-                message.request, sender, Rejection.BUSY, "not every replica has answered it"
-            )
-        elif self._is_granted(message, sender, change.start):
+        if sets_lag and not self._directory.require(
+            ClusterFeature.TABLE_POLICIES, message, sender, now
+        ):
+            return
+        if self._is_granted(message, sender, change.start):
             self._change(ChangeStream(change), message, sender, now, [change.stream])
 
     def _on_create_gateway_stream(

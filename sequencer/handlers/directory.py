@@ -8,28 +8,19 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import NamedTuple
 
+from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     COMMANDS_STREAM,
-    DIRECTORY_VERSION,
-    DROPS_VERSION,
-    GATEWAYS_VERSION,
     HANDLES_REMOVAL,
     NAMES_PER_MESSAGE_MAX,
-    REMOVAL_VERSION,
     SHAPES_PER_COMMAND_MAX,
     CellsAre,
-    ChangeRights,
-    CreateGuarded,
     CreateKey,
-    DirectoryIs,
-    DropTable,
     FindLogins,
     FindStreams,
     GetCells,
-    GetDirectory,
     GetKeyStatus,
     GetKeyUses,
     GetLogins,
@@ -39,7 +30,6 @@ from corfu.messages import (
     ListAllKeys,
     ListKeys,
     ListStreams,
-    MarkGateway,
     Message,
     NamedStream,
     RaiseArchiveCell,
@@ -48,7 +38,6 @@ from corfu.messages import (
     RemoveStreams,
     RequireKeys,
     RevokeKey,
-    SetArchive,
     SetKeyRules,
     SetRetention,
     ShapedStream,
@@ -59,51 +48,47 @@ from corfu.messages import (
 )
 from corfu.sequencer.events import KeysRequested, PendingEffects, RetentionRequested
 from corfu.sequencer.paxos.proposer import ProposalCallback
-from corfu.sequencer.state.directory import CreateStreams, DirectoryCommand, Kind, OpenDirectory
+from corfu.sequencer.state.directory import CreateStreams, DirectoryCommand, Kind
 from corfu.sequencer.state.gateways import (
     ChangeCell,
     ChangeShapes,
-    OpenGateways,
     cell_of,
     reshaped,
     shape_of,
 )
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import is_hidden
-from corfu.sequencer.state.removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
+from corfu.sequencer.state.removal import DeleteStreams, KeepStreams, StartRemoval
 from corfu.sequencer.state.retention import retention_problem
-from corfu.types import Address, Incarnation, RequestId
+from corfu.types import Address, RequestId
 
 from .context import Handler, HandlerContext
+from .features import FeatureHandler
 
 PROPOSALS_MAX = 16
 """Maximum directory commands in flight. The leader's other open slots are kept for tokens."""
 
-SUPPORT_VALID_S = 2.0
-"""How long a replica's reported version stays valid, since it may be downgraded at any time."""
-
-
-class _VersionPoll(NamedTuple):
-    """A poll for a directory version, and when each replica last reported supporting it."""
-
-    request: RequestId
-    supported_at: dict[Incarnation, float]
+_POLLING = "not every replica has answered it"
 
 
 class DirectoryHandler:
     """Handles requests about streams and cells, and directory access for other handlers."""
 
-    def __init__(self, core: HandlerContext, outbox: PendingEffects, waiting_max: int) -> None:
+    def __init__(
+        self,
+        core: HandlerContext,
+        outbox: PendingEffects,
+        features: FeatureHandler,
+        waiting_max: int,
+    ) -> None:
         self._core = core
         self._out = outbox
         self._waiting_max = waiting_max
         self._confirming: deque[tuple[int, Callable[[bool], None]]] = deque()
         self._proposed = 0
         self._changing: set[RequestId] = set()
-        self._polls: dict[OpenDirectory, _VersionPoll] = {}
+        self.features = features
         self.handlers: dict[type[Message], Handler] = {
-            GetDirectory: self._on_get_directory,
-            DirectoryIs: self._on_directory_is,
             FindStreams: self._on_find_streams,
             ListStreams: self._on_list_streams,
             ShapeStreams: self._on_shape_streams,
@@ -124,17 +109,31 @@ class DirectoryHandler:
 
     def admits(self, message: Message, sender: Address, *, changes: bool = True) -> bool:
         """Return True if a request can be handled now; otherwise tell its sender to retry."""
+        if not self._core.leads:
+            self.ask_to_retry(message, sender)
+            return False
+        if changes and not self._core.directory.is_open:
+            self.features.poll(ClusterFeature.DIRECTORY)
+            self._core.reject(message.request, sender, Rejection.BUSY, _POLLING)
+            return False
+        return True
+
+    def require(
+        self, feature: ClusterFeature, message: Message, sender: Address, now: float
+    ) -> bool:
+        """Return True if a feature is enabled; otherwise start enabling it, and ask to retry."""
         core = self._core
-        if core.leads and (core.directory.is_open or not changes):
+        if core.directory.is_enabled(feature):
             return True
-        if core.leads:
-            self.poll_replicas(OpenDirectory(DIRECTORY_VERSION))
-        self.ask_to_retry(message, sender)
+        self.features.enable(feature, now)
+        is_polling = feature.version > self.features.admission_version
+        why = _POLLING if is_polling else f"it is enabling {feature.title}"
+        core.reject(message.request, sender, Rejection.BUSY, why)
         return False
 
     def propose(self, command: DirectoryCommand, done: ProposalCallback, now: float) -> None:
         """Propose a command. `done` gets its result, or None if the result is unknown."""
-        may = self._core.directory.is_open or isinstance(command, OpenDirectory)
+        may = self._core.directory.is_open
         if not may or self._proposed >= PROPOSALS_MAX or self._core.paxos.is_nearly_full:
             done(None)
             return
@@ -184,21 +183,7 @@ class DirectoryHandler:
         if not core.leads:
             core.not_leader(message.request, sender)
             return
-        is_open = core.directory.is_open
-        if isinstance(message, ShapeStreams | RaiseCell):
-            is_open = core.directory.has_gateways
-        elif isinstance(message, RemoveStreams):
-            is_open = core.directory.has_removal
-        elif isinstance(message, SetArchive):
-            is_open = core.directory.supports_archive
-        elif isinstance(message, CreateGuarded):
-            is_open = core.directory.supports_guarded
-        elif isinstance(message, DropTable):
-            is_open = core.directory.supports_drops
-        elif isinstance(message, ChangeRights | MarkGateway):
-            is_open = core.directory.supports_tenants
-        why = "too many wait" if is_open else "not every replica has answered it"
-        core.reject(message.request, sender, Rejection.BUSY, why)
+        core.reject(message.request, sender, Rejection.BUSY, "too many wait")
 
     # Events from the replica core.
 
@@ -212,44 +197,8 @@ class DirectoryHandler:
 
     def on_deposed(self) -> None:
         """Fail all pending confirmations."""
-        self._polls.clear()
         while self._confirming:
             self._confirming.popleft()[1](False)
-
-    # Opening the directory. Every replica must support a version first, because an old replica
-    # drops an unknown command and applies nothing after it.
-
-    def open_removal(self) -> None:
-        """Start raising the directory to `REMOVAL_VERSION`. Gateways must already be enabled."""
-        self.poll_replicas(OpenRemoval(REMOVAL_VERSION))
-
-    def poll_replicas(self, opening: OpenDirectory) -> None:
-        """Ask all replicas for their version, and propose `opening` once all support it."""
-        paxos = self._core.paxos
-        if opening not in self._polls:
-            self._polls[opening] = _VersionPoll(paxos.new_request(), {})
-        for replica in paxos.state.replicas:
-            self.send(paxos.address_of(replica), GetDirectory(self._polls[opening].request))
-
-    def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
-        own, is_open = self._core.identity.incarnation, self._core.directory.is_open
-        self.send(sender, DirectoryIs(message.request, own, DROPS_VERSION, is_open))
-
-    def _on_directory_is(self, message: DirectoryIs, _sender: Address, now: float) -> None:
-        replicas = {replica.incarnation for replica in self._core.state.replicas}
-        for opening, (request, supported_at) in list(self._polls.items()):
-            knows = message.request == request and message.version >= opening.version
-            if not knows or message.incarnation not in replicas:
-                continue
-            supported_at[message.incarnation] = now
-            if all(
-                who in supported_at and now - supported_at[who] < SUPPORT_VALID_S
-                for who in replicas
-            ):
-                del self._polls[opening]
-                if self._core.directory.version < opening.version:
-                    # Waiting clients retry, whatever the result is.
-                    self.propose(opening, lambda _: None, now)
 
     # Retention requests, which are forwarded to `leader/retention.py`.
 
@@ -373,9 +322,8 @@ class DirectoryHandler:
             self.refuse(message, sender, problem)
         elif not self._core.directory.has_gateways:
             self.refuse(message, sender, "no gateway has run in this cluster")
-        elif not self._core.directory.has_removal:
-            self.open_removal()
-            self.ask_to_retry(message, sender)
+        elif not self.require(ClusterFeature.REMOVAL, message, sender, now):
+            return
         elif message.request not in self._changing:
             self._changing.add(message.request)
             is_removing = self._core.directory.is_removing
@@ -464,9 +412,11 @@ class DirectoryHandler:
             self.refuse(message, sender, problem)
         elif isinstance(message, RaiseArchiveCell) and not self._core.directory.has_archive:
             self.refuse(message, sender, ARCHIVE_IS_OFF)
-        elif not (self._core.directory.has_gateways or isinstance(message, RaiseArchiveCell)):
-            self.poll_replicas(OpenGateways(GATEWAYS_VERSION))
-            self.ask_to_retry(message, sender)
+        elif not (
+            isinstance(message, RaiseArchiveCell)
+            or self.require(ClusterFeature.GATEWAYS, message, sender, now)
+        ):
+            return
         elif message.request not in self._changing:
             self._changing.add(message.request)
             self.propose(command, done, now)

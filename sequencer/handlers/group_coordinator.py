@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import LimitError
 from corfu.messages import (
     EXTENDED_NUMBER_MIN,
@@ -525,7 +526,7 @@ class GroupCoordinator:
             self._first_polled_at = min(self._first_polled_at, self.now)
             if self.now >= self._polled_at + _POLL_EVERY_S:
                 self._polled_at = self.now
-                self._directory_handler.open_removal()
+                self._directory_handler.features.enable(ClusterFeature.REMOVAL, self.now)
             # While a replica is old or down, the group continues with the stored slots.
             pauses = not group.has_owners and self.now < self._first_polled_at + _POLL_WAIT_S
             if pauses:

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
+from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
-    DROPS_VERSION,
-    GUARDED_VERSION,
     NAMES_PER_MESSAGE_MAX,
     CreateGuarded,
     DropTable,
@@ -18,8 +17,8 @@ from corfu.messages import (
     Rejection,
     guarded_name_problem,
 )
-from corfu.sequencer.state.dropped_tables import OpenDrops, RemoveTable
-from corfu.sequencer.state.guarded import AddGuarded, OpenGuarded, group_of_done_table
+from corfu.sequencer.state.dropped_tables import RemoveTable
+from corfu.sequencer.state.guarded import AddGuarded, group_of_done_table
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded
 from corfu.sequencer.state.model import ApplyResult
 from corfu.types import Address, Offset, RequestId
@@ -60,9 +59,8 @@ class GuardedHandler:
             return
         elif find_guarded(self._core.directory, message.name) is not None:
             self._directory.send(sender, self._named(message, (message.name,)))
-        elif not self._core.directory.supports_guarded:
-            self._directory.poll_replicas(OpenGuarded(GUARDED_VERSION))
-            self._directory.ask_to_retry(message, sender)
+        elif not self._directory.require(ClusterFeature.GUARDED, message, sender, now):
+            return
         elif (group := group_of_done_table(message.name)) and self._is_remapping(group, now):
             # The table fixes the group's mapping, so a pending change comes first.
             self._core.reject(message.request, sender, Rejection.BUSY, "the slots are changing")
@@ -75,9 +73,8 @@ class GuardedHandler:
         command = RemoveTable(message.name, message.id, message.marker or Offset(0))
         if problem := guarded_name_problem(message.name) or command.problem(self._core.directory):
             self._directory.refuse(message, sender, problem)
-        elif not self._core.directory.supports_drops:
-            self._directory.poll_replicas(OpenDrops(DROPS_VERSION))
-            self._directory.ask_to_retry(message, sender)
+        elif not self._directory.require(ClusterFeature.DROPS, message, sender, now):
+            return
         elif message.marker is None or message.marker < self._core.log_start:
             # A reader may have missed a trimmed marker. The client then appends another one.
             self._directory.send(sender, self._named(message, (message.name,)))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corfu.cluster_features import ClusterFeature
 from corfu.keys import KeyName, Role, role_of
 from corfu.link.access import action_of
 from corfu.messages import (
     NOT_MARKED,
-    TENANTS_VERSION,
     ChangeRights,
     CreateGatewayStream,
     GetRightsStatus,
@@ -31,7 +31,6 @@ from corfu.sequencer.state.policies import state_of
 from corfu.sequencer.state.tenants import (
     ChangeKeyRights,
     ChangeMark,
-    OpenTenants,
     is_marked,
     rights_page,
     rights_revision,
@@ -126,7 +125,7 @@ class TenantHandler:
             rights_revision(directory),
             has_tenants(directory),
             self._counts_as_marked(request),
-            directory.supports_tenants,
+            directory.is_enabled(ClusterFeature.TENANTS),
         )
 
     def _on_get_status(self, message: GetRightsStatus, sender: Address, now: float) -> None:
@@ -154,7 +153,7 @@ class TenantHandler:
         ):
             text = "a gateway changes rights and quotas only for an admin who has logged in"
             self._directory.refuse(message, sender, text)
-        elif directory.supports_tenants and not message.changes:
+        elif directory.is_enabled(ClusterFeature.TENANTS) and not message.changes:
             self._directory.send(sender, self._status(message.request))
         else:
             self._change(ChangeKeyRights(message.based_on, message.changes), message, sender, now)
@@ -184,9 +183,8 @@ class TenantHandler:
         # Checked before the opening too, which locks out older replicas.
         if problem := _NO_KEYS if rules_of(directory) is None else command.problem(directory):
             self._directory.refuse(message, sender, problem)
-        elif not directory.supports_tenants:
-            self._directory.poll_replicas(OpenTenants(TENANTS_VERSION))
-            self._directory.ask_to_retry(message, sender)
+        elif not self._directory.require(ClusterFeature.TENANTS, message, sender, now):
+            return
         else:
             self._changing.add(message.request)
             self._directory.propose(command, done, now)

@@ -14,6 +14,7 @@ from functools import lru_cache, partial
 
 from msgspec import Struct
 
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import UsageError
 from corfu.keys import (
     AccessKey,
@@ -92,7 +93,8 @@ from corfu.sequencer.state.credentials import (
     rules_of,
     valid_roles,
 )
-from corfu.sequencer.state.directory import KEYS_VERSION, Directory, OpenKeys
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.model import enabling_command
 from corfu.sequencer.state.tenants import (
     has_marks,
     is_marked,
@@ -610,8 +612,8 @@ class KeyDistributor:
     async def _decide(self, plan: KeyPlan, order: int = 0) -> str:
         """Have Paxos choose a plan; return why it was rejected, or "" if it was accepted."""
         context, before, current = self._context, self._rules.current, plan.rules.current
-        if context.core.directory.version < KEYS_VERSION:
-            await context.decide(OpenKeys(KEYS_VERSION))
+        if not context.core.directory.is_enabled(ClusterFeature.KEYS):
+            await context.decide(enabling_command(ClusterFeature.KEYS))
         outcome = await context.decide(plan.command(order))
         if outcome.accepted and current is not None and current != before:
             context.log(f"the servers use the cluster key {current.hex()}")

@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from corfu.cluster_features import first_missing
 from corfu.generations import generation_of
 from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.layout import Leader, Replica
 from corfu.messages import (
-    GATEWAYS_VERSION,
     DirectoryIs,
     GetDirectory,
     GetLogBounds,
@@ -295,15 +295,14 @@ class ReplicaReplacer:
             bounds = GetLogBounds(context.driver.new_request())
             if await context.ask(new.address, bounds, context.settings.seal_s) is None:
                 return f"replica {new.id} runs a version without recovery: upgrade it first"
-        if context.core.directory.is_open:
+        # Rule `replicas-know-all-commands`. While the goal is active, polls include its replica.
+        if required := context.core.feature_handler.admission_version:
             ask = GetDirectory(context.driver.new_request())
             answer = await context.ask(new.address, ask, context.settings.seal_s)
-            if not isinstance(answer, DirectoryIs):
-                return f"replica {new.id} runs a version without streams: upgrade it first"
-            if context.core.directory.has_gateways and answer.version < GATEWAYS_VERSION:
-                return f"replica {new.id} runs a version without Kafka gateways: upgrade it first"
-            if answer.version < context.core.directory.version:
-                return f"replica {new.id} runs an older version than the cluster: upgrade it first"
+            version = answer.version if isinstance(answer, DirectoryIs) else 0
+            if version < required:
+                missing = first_missing(version).title
+                return f"replica {new.id} runs a version without {missing}: upgrade it first"
         return await self._keys.refusal(new)
 
     def _log_once(self, text: str) -> None:

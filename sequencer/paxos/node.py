@@ -307,6 +307,10 @@ class PaxosNode:
         """Return True if this replica leads, and `replica` recently acknowledged it as a voter."""
         return self.leads and self._term.is_followed_by(replica, now, within_s)
 
+    def follower_lags(self) -> dict[ReplicaId, float]:
+        """Return the seconds by which followers lag behind this leader; empty unless it leads."""
+        return self._term.follower_lags() if self.leads else {}
+
     def hand_over(self, to: ReplicaId | None, now: float) -> bool:
         """Transfer leadership to `to`, or to the most up-to-date follower if `to` is None.
 

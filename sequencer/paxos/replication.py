@@ -78,6 +78,8 @@ class PaxosTerm:
         self._acked_round: dict[ReplicaId, int] = {}
         self._acked_at: dict[ReplicaId, float] = {}
         self._acked_applied: dict[ReplicaId, Slot] = {}
+        self._catchup_targets: dict[ReplicaId, tuple[Slot, float]] = {}
+        """For each follower, the leader's applied slot and its time. Renewed once it is reached."""
 
     @property
     def ballot(self) -> Ballot:
@@ -121,6 +123,7 @@ class PaxosTerm:
         self._opening_slot = None
         self._acked_round = {}
         self._acked_applied = {}
+        self._catchup_targets = {}
         self._unanswered = {}
         self._round_trip_s = 0.0
         self._acked_at = dict.fromkeys(attempt.promises, now)
@@ -194,6 +197,14 @@ class PaxosTerm:
     def is_followed_by(self, replica: ReplicaId, now: float, within_s: float) -> bool:
         """Return True if a replica recently acknowledged a heartbeat, which only voters do."""
         return now - self._acked_at.get(replica, _NEVER) < within_s
+
+    def follower_lags(self) -> dict[ReplicaId, float]:
+        """Return for how many seconds each lagging follower has reported that it lacks a slot."""
+        return {
+            replica: self._acked_at[replica] - since
+            for replica, (_, since) in self._catchup_targets.items()
+            if self._acked_at[replica] > since
+        }
 
     def best_successor(self, now: float) -> ReplicaId | None:
         """Return the recently active follower that has applied most; None if there is none."""
@@ -319,6 +330,9 @@ class PaxosTerm:
             return
         self._acked_at[message.replica] = now
         self._acked_applied[message.replica] = message.applied
+        target = self._catchup_targets.get(message.replica)
+        if target is None or message.applied >= target[0]:
+            self._catchup_targets[message.replica] = context.applied, now
         sent_at = self._unanswered.get(message.round)
         if sent_at is not None:
             self._round_trip_s = max(now - sent_at, _ROUND_TRIP_DECAY * self._round_trip_s)

@@ -17,6 +17,7 @@ import xxhash
 from msgspec import Meta, MsgspecError, Struct, field, json
 
 from corfu import schema
+from corfu.cluster_features import NEWEST_VERSION
 from corfu.errors import CorfuError, CorruptionError, WireError
 from corfu.journal.execute import execute_all
 from corfu.journal.format import (
@@ -33,7 +34,7 @@ from corfu.journal.recovery import Recovered, create, recover
 from corfu.ports import Disk, DiskOperation, SyncFolder
 from corfu.runtime.key_manager import REQUIRED, rules_operations
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.directory import KEYS_VERSION, Directory
+from corfu.sequencer.state.directory import Directory, required_version
 from corfu.sequencer.state.model import ReplicaState, decode_image, encode_image
 from corfu.types import (
     NO_BALLOT,
@@ -53,24 +54,8 @@ from .learner import Learner
 
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 1
-WITH_DIRECTORY_VERSION = 2
-"""Format version of a folder with a directory. Programs that would ignore it refuse to start."""
-WITH_KEYS_VERSION = 3
-"""Format version of a folder whose directory has keys."""
-WITH_GATEWAYS_VERSION = 4
-"""Format version of a folder whose directory is open to gateways."""
-WITH_REMOVAL_VERSION = 5
-"""Format version of a folder whose directory can remove streams."""
-WITH_ARCHIVE_VERSION = 6
-"""Format version of a folder whose directory is open to the archive."""
-WITH_GUARDED_VERSION = 7
-"""Format version of a folder whose directory is open to guarded streams."""
-WITH_TENANTS_VERSION = 8
-"""Format version of a folder whose directory is open to tenants."""
-WITH_TABLE_POLICIES_VERSION = 9
-"""Format version of a folder whose tables may have a maximum compaction lag."""
-WITH_DROPS_VERSION = 10
-"""Format version of a folder whose tables may be dropped."""
+"""Format version of a folder in which no feature is enabled; see `identity_version`."""
+FORMAT_VERSION_MAX = FORMAT_VERSION + NEWEST_VERSION
 
 _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
@@ -89,6 +74,11 @@ class ReplicaIdentity(Struct, frozen=True):
     cluster: ClusterId
     replica: ReplicaId
     incarnation: Incarnation
+
+
+def identity_version(directory: Directory) -> int:
+    """Return a folder's format version. Releases that lack one of its features refuse to start."""
+    return FORMAT_VERSION + required_version(directory)
 
 
 def encode_identity(identity: ReplicaIdentity, version: int = FORMAT_VERSION) -> bytes:
@@ -110,10 +100,10 @@ def read_identity(disk: Disk) -> ReplicaIdentity:
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a sequencer replica")
     _, version, digest = _HEADER.unpack_from(data)
-    if not FORMAT_VERSION <= version <= WITH_DROPS_VERSION:
+    if not FORMAT_VERSION <= version <= FORMAT_VERSION_MAX:
         raise CorruptionError(
             IDENTITY_NAME,
-            f"format version {version}; this program knows up to {WITH_DROPS_VERSION}",
+            f"format version {version}; this program knows up to {FORMAT_VERSION_MAX}",
         )
     body = data[_HEADER.size :]
     if digest != xxhash.xxh3_64_intdigest(body):
@@ -206,7 +196,7 @@ def read_applied(disk: Disk, identity: ReplicaIdentity) -> tuple[Slot, ReplicaSt
     if state.cluster != identity.cluster:
         raise CorruptionError(SNAPSHOT_NAME, f"of another cluster, {state.cluster.hex()}")
     if DIRECTORY_NAME not in disk.names():
-        if _HEADER.unpack(disk.read(IDENTITY_NAME, 0, _HEADER.size))[1] >= WITH_DIRECTORY_VERSION:
+        if _HEADER.unpack(disk.read(IDENTITY_NAME, 0, _HEADER.size))[1] > FORMAT_VERSION:
             raise CorruptionError(DIRECTORY_NAME, "missing; this replica must be replaced")
         return snapshot, state, Directory()
     data = disk.read(DIRECTORY_NAME, 0, disk.size(DIRECTORY_NAME))
@@ -369,7 +359,7 @@ def format_folder(
     version = FORMAT_VERSION
     if directory is not None and directory.is_open:
         execute_all(disk, replace_file(DIRECTORY_NAME, encode_image(slot, state, directory)))
-        version = _version_with(directory)
+        version = identity_version(directory)
     replayed = _Replayed(made=made)
     try:
         create(disk, journal_identity(identity), settings, replayed.opening)
@@ -475,25 +465,7 @@ def forced_snapshot_operations(
 def _keep_old_versions_out(
     identity: ReplicaIdentity, directory: Directory
 ) -> tuple[DiskOperation, ...]:
-    return replace_file(IDENTITY_NAME, encode_identity(identity, _version_with(directory)))
-
-
-def _version_with(directory: Directory) -> int:
-    if directory.supports_drops:
-        return WITH_DROPS_VERSION
-    if directory.supports_table_policies:
-        return WITH_TABLE_POLICIES_VERSION
-    if directory.supports_tenants:
-        return WITH_TENANTS_VERSION
-    if directory.supports_guarded:
-        return WITH_GUARDED_VERSION
-    if directory.supports_archive:
-        return WITH_ARCHIVE_VERSION
-    if directory.has_removal:
-        return WITH_REMOVAL_VERSION
-    if directory.has_gateways:
-        return WITH_GATEWAYS_VERSION
-    return WITH_KEYS_VERSION if directory.version >= KEYS_VERSION else WITH_DIRECTORY_VERSION
+    return replace_file(IDENTITY_NAME, encode_identity(identity, identity_version(directory)))
 
 
 # The epoch history, kept only for operators. Nothing depends on it, so an unreadable file is

@@ -10,6 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu import schema
+from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
@@ -24,11 +25,10 @@ from corfu.types import Offset
 
 from .directory import (
     ARCHIVE_CONFIG,
-    ARCHIVE_OPEN,
     Directory,
     DirectoryCommand,
     Kind,
-    OpenDirectory,
+    OpenFeature,
 )
 from .gateways import OLD_GATEWAYS, cell_of, is_old_pointer
 from .guarded_rows import all_guarded
@@ -79,16 +79,10 @@ def eviction_target(directory: Directory, ages: OffsetAges) -> Offset:
     return max(mark_of(directory, EVICT_UNTIL), expired)
 
 
-class OpenArchive(OpenDirectory, frozen=True):
-    """Command that enables the archive's commands, once every replica supports them.
+class OpenArchive(OpenFeature, frozen=True):
+    """Command that enables the archive's commands, once every replica supports them."""
 
-    It leaves the directory's version as it is, because that also says which features were opened.
-    """
-
-    def apply(self, directory: Directory) -> str | None:
-        """Record that the commands may be proposed."""
-        directory.put(Kind.ARCHIVE, ARCHIVE_OPEN, b"")
-        return None
+    feature = ClusterFeature.ARCHIVE
 
 
 class ConfigureArchive(DirectoryCommand, frozen=True):

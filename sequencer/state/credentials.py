@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from corfu import schema
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import UsageError
 from corfu.keys import (
     FIRST_ADMIN_NUMBER,
@@ -353,7 +354,9 @@ class KeyPlan:
             )
         if order.role is Role.TENANT and admits_old_gateways(self._directory):
             raise UsageError(GATEWAYS_WITHOUT_TENANTS)
-        if order.role is Role.TENANT and not (order.dry_run or self._directory.supports_tenants):
+        if order.role is Role.TENANT and not (
+            order.dry_run or self._directory.is_enabled(ClusterFeature.TENANTS)
+        ):
             raise UsageError("the directory is not open to tenants yet: try again")
         self._need_everywhere(current)
         if current is None or current not in self._usable:

@@ -11,18 +11,18 @@ from __future__ import annotations
 import enum
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import ClassVar
 
 from msgspec import Struct
 from xxhash import xxh3_64_intdigest
 
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import LimitError, WireError
 from corfu.messages import (
     CELLS_MAX,
-    GATEWAYS_VERSION,
     GROUPS_MAX,
     GUARDED_MAX,
     HIDDEN_STREAMS_MAX,
-    REMOVAL_VERSION,
     SLOT_RANGES_MAX,
     STREAMS_MAX,
     guarded_refusal,
@@ -57,9 +57,6 @@ class Kind(enum.IntEnum):
     DROPPED = 19
 
 
-KEYS_VERSION = 2
-"""The directory version that adds the commands for keys."""
-
 _LIMITS = {
     Kind.STREAM: ("streams", STREAMS_MAX),
     Kind.GROUP: ("groups", GROUPS_MAX),
@@ -78,10 +75,7 @@ _OPENED_AT, _LAST_ID = b"opened", b"id"
 EXEMPT_STREAMS = b"exempt"
 """The row with the number of streams that do not count towards the limit; see `StartRemoval`."""
 
-GUARDED_OPEN, TENANTS_OPEN = b"guarded", b"tenants"
-TABLE_POLICIES_OPEN, DROPS_OPEN = b"table-policies", b"drops"
-
-ARCHIVE_OPEN, ARCHIVE_CONFIG = b"open", b"config"
+ARCHIVE_CONFIG = b"config"
 STREAMS_REVISION, HIDDEN_STREAMS = b"revision", b"hidden"
 """Rows of `Kind.ARCHIVE`: the revision of the streams' states, and the count of hidden streams."""
 
@@ -169,7 +163,7 @@ class Directory:
 
     @property
     def version(self) -> int:
-        """The version of the command set that every replica must support."""
+        """The version of the newest enabled feature that has no row. See `required_version`."""
         return self.number(Kind.OWN, b"version")
 
     @property
@@ -179,38 +173,26 @@ class Directory:
 
     @property
     def has_gateways(self) -> bool:
-        """Whether the commands for gateways may be proposed."""
-        return self.version >= GATEWAYS_VERSION
+        """Whether a Kafka gateway has run, so that the commands for gateways may be proposed."""
+        return self.is_enabled(ClusterFeature.GATEWAYS)
 
     @property
     def has_removal(self) -> bool:
         """Whether streams may be removed."""
-        return self.version >= REMOVAL_VERSION
+        return self.is_enabled(ClusterFeature.REMOVAL)
 
-    @property
-    def supports_archive(self) -> bool:
-        """Whether the archive's commands may be proposed."""
-        return self.get(Kind.ARCHIVE, ARCHIVE_OPEN) is not None
+    def is_enabled(self, feature: ClusterFeature) -> bool:
+        """Return True if the commands of a feature may be proposed."""
+        if feature.row is not None:
+            return feature.row in self._rows
+        return (
+            self.is_open if feature is ClusterFeature.DIRECTORY else self.version >= feature.version
+        )
 
-    @property
-    def supports_guarded(self) -> bool:
-        """Whether guarded streams may be created."""
-        return self.get(Kind.OWN, GUARDED_OPEN) is not None
-
-    @property
-    def supports_tenants(self) -> bool:
-        """Whether tenant keys, rules, quotas and gateway marks may be stored."""
-        return self.get(Kind.OWN, TENANTS_OPEN) is not None
-
-    @property
-    def supports_table_policies(self) -> bool:
-        """Whether tables may have a maximum compaction lag."""
-        return self.get(Kind.OWN, TABLE_POLICIES_OPEN) is not None
-
-    @property
-    def supports_drops(self) -> bool:
-        """Whether tables may be dropped."""
-        return self.get(Kind.OWN, DROPS_OPEN) is not None
+    def enable(self, feature: ClusterFeature) -> None:
+        """Write the row of a feature that has one."""
+        assert feature.row is not None
+        self.put(*feature.row, b"")
 
     @property
     def has_archive(self) -> bool:
@@ -275,6 +257,11 @@ class Directory:
         return directory
 
 
+def required_version(directory: Directory) -> int:
+    """Return the version that every replica must support; 0 if no feature is enabled."""
+    return max((each.version for each in ClusterFeature if directory.is_enabled(each)), default=0)
+
+
 class DirectoryCommand(Struct, frozen=True):
     """A command that changes the directory, not the state. `model.KINDS` gives its number."""
 
@@ -297,6 +284,20 @@ class OpenDirectory(DirectoryCommand, frozen=True):
 
 class OpenKeys(OpenDirectory, frozen=True):
     """Command that enables keys, and locks out versions that do not support them."""
+
+
+class OpenFeature(OpenDirectory, frozen=True):
+    """Base of the commands that enable a feature with a row.
+
+    They leave `Directory.version` as it is, because that also indicates whether a gateway has run.
+    """
+
+    feature: ClassVar[ClusterFeature]
+
+    def apply(self, directory: Directory) -> str | None:
+        """Record that the feature's commands may be proposed."""
+        directory.enable(self.feature)
+        return None
 
 
 class CreateStreams(DirectoryCommand, frozen=True):

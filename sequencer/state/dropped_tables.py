@@ -9,6 +9,7 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     GUARDED_MAX,
     QUEUE_GROUP_SUFFIX,
@@ -19,7 +20,7 @@ from corfu.messages import (
 )
 from corfu.types import Offset, StreamId
 
-from .directory import DROPS_OPEN, Directory, DirectoryCommand, Kind, OpenDirectory
+from .directory import Directory, DirectoryCommand, Kind, OpenFeature
 from .guarded_rows import find_guarded
 from .policies import expire_stream, streams_of_groups
 
@@ -55,13 +56,10 @@ def remove_table(directory: Directory, table: GuardedInfo, marker: Offset) -> No
         directory.remove(Kind.DROPPED, next(iter(rows)))
 
 
-class OpenDrops(OpenDirectory, frozen=True):
+class OpenDrops(OpenFeature, frozen=True):
     """Command that lets tables be dropped, once every replica supports that."""
 
-    def apply(self, directory: Directory) -> str | None:
-        """Record that `RemoveTable` may be proposed."""
-        directory.put(Kind.OWN, DROPS_OPEN, b"")
-        return None
+    feature = ClusterFeature.DROPS
 
 
 class RemoveTable(DirectoryCommand, frozen=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     DONE_PREFIX,
     PULSAR_CATALOG,
@@ -16,7 +17,7 @@ from corfu.messages import (
 from corfu.refusals import RetentionSetError, with_code
 from corfu.types import Offset, Position, StreamId
 
-from .directory import GUARDED_OPEN, Directory, DirectoryCommand, Kind, OpenDirectory
+from .directory import Directory, DirectoryCommand, Kind, OpenFeature
 from .groups import NO_GROUP, RangeTable, add_group
 from .guarded_rows import find_guarded, store_guarded
 from .policies import set_guarded_policies
@@ -28,13 +29,10 @@ _RETENTION_IS_SET = (
 )
 
 
-class OpenGuarded(OpenDirectory, frozen=True):
+class OpenGuarded(OpenFeature, frozen=True):
     """Command that enables guarded streams, once every replica supports them."""
 
-    def apply(self, directory: Directory) -> str | None:
-        """Record that `AddGuarded` may be proposed. The directory's version stays as it is."""
-        directory.put(Kind.OWN, GUARDED_OPEN, b"")
-        return None
+    feature = ClusterFeature.GUARDED
 
 
 def group_of_done_table(name: str) -> GroupId | None:

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu import schema
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import UsageError, WireError
 from corfu.goals import Goal, GoalRecord
 from corfu.layout import Layout, Leader, Replica, Segment, Unit, problems
@@ -488,7 +489,14 @@ KINDS: dict[int, type[Command]] = {
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 
 _OF_MEMBERS = frozenset({KIND_OF[ReplaceReplica], KIND_OF[MoveReplica]})
-_OPENINGS = frozenset(kind for kind, command in KINDS.items() if issubclass(command, OpenDirectory))
+_OPENINGS = frozenset(feature.command for feature in ClusterFeature)
+
+
+def enabling_command(feature: ClusterFeature) -> OpenDirectory:
+    """Return the command that enables a feature."""
+    kind = KINDS[feature.command]
+    assert issubclass(kind, OpenDirectory)
+    return kind(feature.version)
 
 
 def encode(command: Command) -> bytes:

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from corfu import schema
+from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     KEEP_FOREVER,
@@ -31,12 +32,11 @@ from corfu.types import StreamId
 from .directory import (
     HIDDEN_STREAMS,
     STREAMS_REVISION,
-    TABLE_POLICIES_OPEN,
     CreateStreams,
     Directory,
     DirectoryCommand,
     Kind,
-    OpenDirectory,
+    OpenFeature,
 )
 from .guarded_rows import all_tables
 from .marks import ARCHIVED, EVICT_UNTIL, mark_of, raise_mark
@@ -183,13 +183,10 @@ def sets_table_lag(directory: Directory, change: StreamChange) -> bool:
     return change == only_lag and _is_table(directory, change.stream)
 
 
-class OpenTablePolicies(OpenDirectory, frozen=True):
+class OpenTablePolicies(OpenFeature, frozen=True):
     """Command that lets tables have a maximum compaction lag, once every replica supports that."""
 
-    def apply(self, directory: Directory) -> str | None:
-        """Record that `ChangeStream` accepts such a change."""
-        directory.put(Kind.OWN, TABLE_POLICIES_OPEN, b"")
-        return None
+    feature = ClusterFeature.TABLE_POLICIES
 
 
 class ChangeStream(DirectoryCommand, frozen=True):
@@ -205,7 +202,9 @@ class ChangeStream(DirectoryCommand, frozen=True):
         if not directory.has_streams([change.stream]):
             return "the stream does not exist"
         # Rule `whole-or-error`.
-        sets_lag = directory.supports_table_policies and sets_table_lag(directory, change)
+        sets_lag = directory.is_enabled(ClusterFeature.TABLE_POLICIES) and sets_table_lag(
+            directory, change
+        )
         if _is_table(directory, change.stream) and not sets_lag:
             return "the stream is a table, which keeps each row until that row is deleted"
         if old.version != change.based_on:

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu import schema
+from corfu.cluster_features import ClusterFeature
 from corfu.keys import KeyName, Role, role_of
 from corfu.messages import RIGHTS_CHANGED, RIGHTS_PER_MESSAGE_MAX, name_problem
 from corfu.rights import (
@@ -31,7 +32,7 @@ from corfu.rights import (
 )
 
 from .credentials import label_of, revision_of, valid_roles
-from .directory import TENANTS_OPEN, Directory, DirectoryCommand, Kind, OpenDirectory
+from .directory import Directory, DirectoryCommand, Kind, OpenFeature
 
 _REVISION = b"rights"
 
@@ -54,7 +55,7 @@ def rights_revision(directory: Directory) -> int:
 
 def keep_rights_revision(directory: Directory) -> None:
     """Prepare the removal of the key rules, so that no `rules_revision` is used twice."""
-    if directory.supports_tenants:
+    if directory.is_enabled(ClusterFeature.TENANTS):
         directory.put_number(Kind.OWN, _REVISION, rights_revision(directory))
 
 
@@ -137,13 +138,10 @@ def _unknown_key(label: str) -> str:
     return f"there is no valid key {label[:40]!r}: see `corfu key ls`"
 
 
-class OpenTenants(OpenDirectory, frozen=True):
+class OpenTenants(OpenFeature, frozen=True):
     """Command that enables tenants, quotas and marks, once every replica supports them."""
 
-    def apply(self, directory: Directory) -> str | None:
-        """Record that their commands may be proposed. The directory's version stays as it is."""
-        directory.put(Kind.OWN, TENANTS_OPEN, b"")
-        return None
+    feature = ClusterFeature.TENANTS
 
 
 class ChangeKeyRights(DirectoryCommand, frozen=True):

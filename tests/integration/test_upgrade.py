@@ -19,6 +19,7 @@ import pytest
 from corfu import connect
 from corfu.errors import OldReplicaError
 from corfu.messages import KeyHash, Shape
+from corfu.sequencer.paxos.storage import FORMAT_VERSION_MAX
 from tests.filtering import Seen, entry_of, only, put
 from tests.integration.releases import CHAINS, mixed_cluster
 from tests.integration.running import (
@@ -112,7 +113,8 @@ async def test_streams_wait_for_the_last_old_replica_and_then_shut_old_versions_
         )
 
         assert await cluster.running["sequencer-3"].terminate() == 0
-        with pytest.raises(AssertionError, match="identity: format version 2"):
+        # The first release reports no version, so this new cluster waited to enable all features.
+        with pytest.raises(AssertionError, match=f"identity: format version {FORMAT_VERSION_MAX}"):
             cluster.run_old("sequencer", "start", folder, "--listen", cluster.replicas[3])
         with pytest.raises(AssertionError, match="the cluster runs another version"):
             cluster.run_old(

@@ -15,14 +15,31 @@ from corfu.errors import (
 )
 from corfu.keys import ClusterKey, Role, parse_key
 from corfu.messages import (
+    DirectoryIs,
+    GetDirectory,
     GetServer,
 )
 from corfu.ports import UnansweredError
+from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options
 from corfu.tools.lab.sim.world import World
 from tests.sim.harness import as_test, play
 
 OPTIONS = Options(replicas=3, chains=1, units_per_chain=1, spares=0, snapshot_slots=4)
+
+FIRST_USE = SequencerSettings(enable_all_features=False)
+"""Settings with which a cluster enables each feature at its first use, like an upgraded one."""
+
+
+def report_version(host, version):
+    """Make a replica report another directory version, until it restarts."""
+    core = host.process.core
+
+    def reply(message, sender, _now):
+        fields = core.identity.incarnation, version, core.directory.is_open
+        core.directory_handler.send(sender, DirectoryIs(message.request, *fields))
+
+    core._handlers[GetDirectory] = reply
 
 
 class ClusterScenario(World):

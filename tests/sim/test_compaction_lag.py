@@ -5,11 +5,13 @@ from datetime import timedelta
 
 import pytest
 
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import OldReplicaError, UsageError
 from corfu.messages import TENANTS_VERSION
-from corfu.sequencer.handlers import directory
-from corfu.sequencer.paxos.storage import IDENTITY_NAME, WITH_TABLE_POLICIES_VERSION
+from corfu.sequencer.handlers import features
+from corfu.sequencer.paxos.storage import IDENTITY_NAME
 from tests.sim.archive import archive_test, read
+from tests.sim.cluster import FIRST_USE
 
 pytestmark = pytest.mark.more
 
@@ -48,15 +50,15 @@ async def test_deleted_values_leave_the_files_after_the_lag_despite_a_long_hot_t
 
 
 @pytest.mark.rule("whole-or-error")
-@archive_test()
+@archive_test(sequencer=FIRST_USE)
 async def test_table_accepts_only_a_lag_and_only_with_upgraded_replicas(scenario, monkeypatch):
     log = await scenario.archive_on()
     table = log.table("users")
     with monkeypatch.context() as patch:
-        patch.setattr(directory, "DROPS_VERSION", TENANTS_VERSION)
+        patch.setattr(features, "NEWEST_VERSION", TENANTS_VERSION)
         with pytest.raises(OldReplicaError, match="compaction lag"):
             await table.retain(max_compaction_lag=60)
-    assert max(folder_versions(scenario)) < WITH_TABLE_POLICIES_VERSION
+    assert max(folder_versions(scenario)) < 1 + ClusterFeature.TABLE_POLICIES.version
     (id_,) = await log.directory.stream_ids(["users"], scenario.deadline(), create=False)
     for lag_s in (60, None):
         await table.retain(max_compaction_lag=lag_s)
@@ -69,7 +71,7 @@ async def test_table_accepts_only_a_lag_and_only_with_upgraded_replicas(scenario
     with pytest.raises(UsageError, match="is a table"):
         await log.stream("users").trim(1)
     await asyncio.sleep(1)
-    assert folder_versions(scenario) == {WITH_TABLE_POLICIES_VERSION}
+    assert folder_versions(scenario) == {1 + ClusterFeature.TABLE_POLICIES.version}
 
 
 @archive_test()

@@ -9,7 +9,7 @@ import pytest
 from corfu.client.appends.stalls import StallMonitor
 from corfu.errors import ChangedError
 from corfu.messages import TABLE_POLICIES_VERSION
-from corfu.sequencer.handlers import directory
+from corfu.sequencer.handlers import features
 from corfu.sequencer.handlers.relay import RelayHandler
 from tests.sim.archive import archive_test
 
@@ -237,7 +237,7 @@ async def test_cancelled_and_timed_out_transactions_leave_no_lock(scenario):
 
 @cluster_test
 async def test_tasks_take_turns_with_a_leader_that_has_no_locks(scenario, monkeypatch):
-    monkeypatch.setattr(directory, "DROPS_VERSION", TABLE_POLICIES_VERSION)
+    monkeypatch.setattr(features, "NEWEST_VERSION", TABLE_POLICIES_VERSION)
     logs = [await scenario.log() for _ in range(2)]
     alone_per_s, _ = await count_commits(scenario, logs[:1], 0.3, "alone")
     per_s, _ = await count_commits(scenario, logs * 30, 0.5, "shared")

@@ -22,7 +22,7 @@ from corfu.sequencer.state.directory import Kind
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import GoalId
-from tests.sim.cluster import OPTIONS, ClusterScenario, cluster_test
+from tests.sim.cluster import FIRST_USE, OPTIONS, ClusterScenario, cluster_test
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
@@ -41,7 +41,7 @@ def test_stream_that_many_create_at_once_has_one_id(replicas):
     ClusterScenario(replicas=replicas).play(test_body)
 
 
-@cluster_test()
+@cluster_test(sequencer=FIRST_USE)
 async def test_unknown_stream_error_suggests_the_nearest_name_and_opens_nothing(world):
     writer, reader = await world.directory(), await world.directory()
     with pytest.raises(UnknownStreamError, match="corfu stream create clicks"):
@@ -56,7 +56,7 @@ async def test_unknown_stream_error_suggests_the_nearest_name_and_opens_nothing(
 
 
 @pytest.mark.rule("all-know-the-directory")
-@cluster_test()
+@cluster_test(sequencer=FIRST_USE)
 async def test_first_stream_needs_every_replica_and_later_ones_a_majority(world):
     client, away = await world.directory(), world.follower
     away.kill()

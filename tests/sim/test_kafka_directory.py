@@ -6,7 +6,6 @@ import asyncio
 import random
 
 import pytest
-from msgspec import structs
 
 from corfu.client.directory import SHAPES_EVERY_S
 from corfu.errors import LimitError, OldReplicaError, UnavailableError, UsageError
@@ -20,7 +19,6 @@ from corfu.messages import (
     GROUP_SLOTS,
     STREAMS_MAX,
     Cell,
-    DirectoryIs,
     GetShapes,
     GroupHeartbeat,
     GroupRefused,
@@ -33,7 +31,7 @@ from corfu.messages import (
 from corfu.refusals import RetentionSetError
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.clients.goal_client import set_goal
-from tests.sim.cluster import ClusterScenario, cluster_test
+from tests.sim.cluster import FIRST_USE, ClusterScenario, cluster_test, report_version
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
@@ -49,19 +47,11 @@ async def opened(world):
     return client
 
 
-def make_old(host):
-    handler = host.process.core.directory_handler
-    send = handler.send
-    handler.send = lambda to, m: send(
-        to, structs.replace(m, version=1) if type(m) is DirectoryIs else m
-    )
-
-
 @pytest.mark.rule("all-know-the-directory")
-@cluster_test()
+@cluster_test(sequencer=FIRST_USE)
 async def test_first_gateway_needs_every_replica_and_later_ones_a_majority(world):
     client, away = await world.directory(), world.follower
-    make_old(away)
+    report_version(away, 1)
     refused, ids = await asyncio.gather(
         client.open_gateways(world.within()),
         client.stream_ids(["a"], world.within(), create=True),
@@ -88,7 +78,7 @@ async def test_old_replica_cannot_join_a_cluster_with_gateways(world):
     client, before = await opened(world), list(world.hosts)
     new = world.join_replica(world.leader.process.core)
     await asyncio.sleep(1)
-    make_old(next(host for host in world.hosts if host not in before))
+    report_version(next(host for host in world.hosts if host not in before), 2)
     goal = Goal(world.entropy(16), GoalKind.REPLACE_REPLICA, (), new, 1)
     assert "without Kafka gateways" in (await set_goal(client._cluster, goal, 8.0)).reason
 

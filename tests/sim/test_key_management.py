@@ -6,6 +6,7 @@ import pytest
 from msgspec import structs
 
 from corfu.client.keys import KeyAdmin, key_status
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import UsageError
 from corfu.goals import Goal, GoalKind
 from corfu.journal.execute import execute_all
@@ -21,6 +22,7 @@ from corfu.messages import (
     SetKeyRules,
 )
 from corfu.runtime.key_manager import OPEN, RULES_NAME, rules_operations
+from corfu.sequencer.paxos.storage import FORMAT_VERSION_MAX
 from corfu.sequencer.state import credentials
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.disk_worker import DiskLatency
@@ -47,7 +49,7 @@ def test_running_cluster_gets_keys_and_requires_them_without_a_pause():
             plan = await world.order("require", dry_run=True)
             assert [each for each in plan.warnings if "at 10.0.3.2," in each]
             assert all("at 10.0.3." in each for each in plan.warnings)
-            assert not world.agreed().is_open
+            assert not world.agreed().is_enabled(ClusterFeature.KEYS)
         world.clients_key = world.first
         async with world.appending(0.3):
             shop = await world.create("shop")
@@ -224,7 +226,7 @@ async def test_isolated_server_keeps_its_rules_after_a_power_cut_and_requires_it
     for host in world.hosts:
         host.cut_power()
     foreign = ClusterKey.new(b"another!", world.entropy)
-    for host, version in ((world.replicas[0], 3), (world.units[0], 2)):
+    for host, version in ((world.replicas[0], FORMAT_VERSION_MAX), (world.units[0], 2)):
         for host.keys, why in (((), "--key"), ((foreign,), "belongs to cluster")):
             with pytest.raises(UsageError, match=why):
                 host.start()

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from corfu.errors import TrimmedError, UsageError
 from corfu.formats.entry import encode_entry
 from corfu.messages import Retention, SetRetention
-from tests.sim.cluster import OPTIONS, ClusterScenario, cluster_test
+from tests.sim.cluster import FIRST_USE, OPTIONS, ClusterScenario, cluster_test
 from tests.size import sized
 
 pytestmark = [pytest.mark.sized, pytest.mark.rule("retention-errs-late")]
@@ -81,7 +81,7 @@ def test_entries_are_deleted_when_due_and_never_before(seed, time_s, size_bytes)
     ClusterScenario(seed, chains=2, units_per_chain=2, sequencer=SEQUENCER).play(test_body)
 
 
-@cluster_test()
+@cluster_test(sequencer=FIRST_USE)
 async def test_entries_keep_ageing_across_frequent_failovers(world):
     log = await world.log()
     place = await log.append(b"a")
@@ -97,7 +97,7 @@ async def test_entries_keep_ageing_across_frequent_failovers(world):
     assert took_s - 1 < world.leader.process.core.ages.recorded_age_s(place.offset) < took_s + 0.1
 
 
-@cluster_test(chains=2, window_offsets_min=6000)
+@cluster_test(chains=2, window_offsets_min=6000, sequencer=FIRST_USE)
 async def test_dry_run_predicts_deletions_and_a_silent_chain_counts_as_empty(world):
     log = await world.log()
     places = []

@@ -8,7 +8,7 @@ import corfu
 from corfu.errors import OldReplicaError, TableDroppedError, UnavailableError, UsageError
 from corfu.gateway.kafka import messages as m
 from corfu.messages import TABLE_POLICIES_VERSION
-from corfu.sequencer.handlers import directory as directory_handler
+from corfu.sequencer.handlers import features
 from corfu.sequencer.state import directory, dropped_tables
 from corfu.table_reader import DROP_MARKER_KEY
 from corfu.tools.mirror.state import MirrorSpec
@@ -164,7 +164,7 @@ async def test_drop_frees_the_name_and_the_place_in_the_limit(scenario, monkeypa
 async def test_drop_is_refused_for_old_replicas_streams_and_tables_of_groups(scenario, monkeypatch):
     (log,) = await clients_that_know(scenario, 1)
     with monkeypatch.context() as patch:
-        patch.setattr(directory_handler, "DROPS_VERSION", TABLE_POLICIES_VERSION)
+        patch.setattr(features, "NEWEST_VERSION", TABLE_POLICIES_VERSION)
         with pytest.raises(OldReplicaError):
             await log.table("t").drop()
     await log.stream("events", guarded=True).create()

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from corfu import schema
 from corfu.client.empty_ranges import EMPTY_RANGES_CELL
+from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     QUEUE_GROUP_SUFFIX,
     QUEUE_PREFIX,
@@ -26,10 +27,7 @@ from corfu.sequencer.state.archive import (
 )
 from corfu.sequencer.state.directory import (
     ARCHIVE_CONFIG,
-    ARCHIVE_OPEN,
-    DROPS_OPEN,
     EXEMPT_STREAMS,
-    GUARDED_OPEN,
     Directory,
     Kind,
 )
@@ -96,7 +94,7 @@ def drop_keys(directory: Directory) -> None:
 def turn_archive_on(directory: Directory, later: Directory, trim_mark: Offset) -> None:
     """Turn the archive on with the settings of a later directory, unless it is on."""
     if not directory.has_archive and (config := config_of(later)) is not None:
-        directory.put(Kind.ARCHIVE, ARCHIVE_OPEN, b"")
+        directory.enable(ClusterFeature.ARCHIVE)
         problem = ConfigureArchive(replace(config, revision=1), trim_mark).apply(directory)
         assert problem is None, problem
 
@@ -107,9 +105,7 @@ def merge_later(directory: Directory, later: Directory, end: Offset) -> None:
     That is the names of new or reused streams, the gateways' offset floor, and the groups' fences.
     """
     dropped = _merge_drops(directory, later, end)
-    for name in (b"opened", b"version", b"id", EXEMPT_STREAMS, GUARDED_OPEN, DROPS_OPEN):
-        if (row := later.get(Kind.OWN, name)) is not None:
-            directory.put(Kind.OWN, name, row)
+    _merge_features(directory, later)
     for name, row in later.entries(Kind.STREAM).items():
         if name in directory.entries(Kind.GUARDED):
             # A table had this name at the end.
@@ -192,6 +188,16 @@ def _remove_groups_of(directory: Directory, table: GuardedInfo) -> None:
         is_queue = QUEUE_PREFIX + name == table.name + QUEUE_GROUP_SUFFIX
         if group is not None and (is_queue or table.id in group[1]):
             DeleteGroup(name, group[0]).apply(directory)
+
+
+def _merge_features(directory: Directory, later: Directory) -> None:
+    """Take over the enabled features and the last id."""
+    for name in (b"opened", b"version", b"id", EXEMPT_STREAMS):
+        if (row := later.get(Kind.OWN, name)) is not None:
+            directory.put(Kind.OWN, name, row)
+    for feature in ClusterFeature:
+        if feature.row is not None and later.is_enabled(feature):
+            directory.enable(feature)
 
 
 def _copy_policy(directory: Directory, later: Directory, stream: StreamId) -> None:

@@ -13,6 +13,7 @@ from xxhash import xxh3_64_intdigest
 
 from corfu.archiver.manifest import MANIFEST, DataFile, Manifest, stored_file
 from corfu.archiver.store import ArchiveStore
+from corfu.cluster_features import ClusterFeature
 from corfu.display import size_text
 from corfu.errors import UsageError
 from corfu.messages import StoredFile
@@ -75,7 +76,9 @@ class Restorer:
     async def lacks_rights(self) -> bool:
         """Return True if the cluster had rules or quotas, and the backup has left them out."""
         directory = await read_image(self._source, self.plan.point.image)
-        return self.plan.point.requires_keys is None and directory.supports_tenants
+        return self.plan.point.requires_keys is None and directory.is_enabled(
+            ClusterFeature.TENANTS
+        )
 
     async def format_units(
         self,

@@ -14,16 +14,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from corfu import schema
+from corfu.cluster_features import ClusterFeature
 from corfu.display import retention_text
 from corfu.formats.labels import NO_STREAM
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import (
-    ARCHIVE_VERSION,
-    DIRECTORY_VERSION,
     GATEWAYS_GROUP,
-    GATEWAYS_VERSION,
-    GUARDED_VERSION,
     INTERNAL_STREAMS,
     KEEP_FOREVER,
     PULSAR_CATALOG,
@@ -41,7 +38,6 @@ from corfu.messages import (
 from corfu.sequencer.state.archive import (
     ArchiveProgress,
     ConfigureArchive,
-    OpenArchive,
     RaiseLogStart,
     config_of,
     progress_of,
@@ -53,13 +49,12 @@ from corfu.sequencer.state.directory import (
     Directory,
     DirectoryCommand,
     Kind,
-    OpenDirectory,
 )
-from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateways, cell_of
+from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, cell_of
 from corfu.sequencer.state.groups import add_group, highest_fence, restart_groups
-from corfu.sequencer.state.guarded import OpenGuarded
 from corfu.sequencer.state.guarded_rows import all_guarded, readable_id, store_guarded
 from corfu.sequencer.state.marks import ARCHIVED, LOG_START, log_start_of, mark_of, raise_mark
+from corfu.sequencer.state.model import enabling_command
 from corfu.sequencer.state.policies import (
     manage_topics,
     set_guarded_policies,
@@ -122,7 +117,7 @@ class DirectoryUpdate:
     def run(self, contents: LogContents, archive: FoundArchive | None, generations: int) -> None:
         """Add what was found. The directory may have missed this many `generations` of changes."""
         directory, topics = self._directory, contents.newest_topics()
-        self._execute(OpenDirectory(DIRECTORY_VERSION))
+        self._execute(enabling_command(ClusterFeature.DIRECTORY))
         ids = [self._known_until, *contents.entries, *self._hints.names]
         ids += [] if topics is None else [*topics.streams, *topics.generations]
         # Any writer can label an entry with any id, which must not use up the ids.
@@ -167,7 +162,7 @@ class DirectoryUpdate:
     def _add_archive(self, archive: FoundArchive, skipped: int) -> None:
         directory, manifest, trim_mark = self._directory, archive.manifest, self._log.start
         if not directory.has_archive:
-            self._execute(OpenArchive(ARCHIVE_VERSION))
+            self._execute(enabling_command(ClusterFeature.ARCHIVE))
             new = ArchiveConfig(1, self._hints.store, _HOT_S, _HOT_BYTES, len(archive.stores))
             self._execute(ConfigureArchive(new))
         progress = progress_of(directory)
@@ -208,7 +203,7 @@ class DirectoryUpdate:
             directory.put_number(Kind.STREAM, name.encode(), id_)
         if directory.get(Kind.GROUP, GATEWAYS_GROUP.encode()) is None:
             add_group(directory, GATEWAYS_GROUP, (state.streams.notes,), Position(Offset(0), 0))
-        self._execute(OpenGateways(GATEWAYS_VERSION))
+        self._execute(enabling_command(ClusterFeature.GATEWAYS))
         cell = cell_of(directory, POINTER_CELL)
         old = CheckpointPointer(level=level) if cell is None else CheckpointPointer.of_cell(cell)
         new = CheckpointPointer(state.era, 0, state.at, last_part, state.work)
@@ -273,7 +268,7 @@ class DirectoryUpdate:
             if directory.has_removal:
                 directory.put(Kind.PERMANENT, name.encode(), b"")
             return
-        self._execute(OpenGuarded(GUARDED_VERSION))
+        self._execute(enabling_command(ClusterFeature.GUARDED))
         stream = GuardedInfo(name, id_, kind, log_start_of(directory, self._log.start))
         store_guarded(directory, stream)
         if stream.start:

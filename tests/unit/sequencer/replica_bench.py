@@ -53,6 +53,7 @@ from tests.unit.sequencer.fast_path_front import FastPathFront, messages_in
 CLUSTER = ClusterId(b"testtest")
 CLIENT = Address("10.9.9.9", 1)
 SETTINGS = SequencerSettings(
+    enable_all_features=False,
     journal=JournalSettings(file_bytes=16 << 10),
     snapshot_slots=20,
     window_offsets_min=8,

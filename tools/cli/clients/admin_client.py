@@ -15,7 +15,7 @@ from corfu.client.keys import key_status
 from corfu.client.stream_listing import StreamListing
 from corfu.disk_health import is_check_pending, with_replica_disks
 from corfu.errors import OldReplicaError, UsageError
-from corfu.health import Health, assess, released_problems, with_vacancies
+from corfu.health import Health, assess, released_problems, with_lagging_replicas, with_vacancies
 from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
 from corfu.layout import Layout
 from corfu.messages import (
@@ -333,6 +333,7 @@ class AdminClient:
             pause_s = min(2 * pause_s, SERVER_TIMEOUT_S)
         leader = counts.get(health.leader_address, {}) if health.leader_address else {}
         health = replace(health, problems=(*health.problems, *released_problems(leader)))
+        health = with_lagging_replicas(health, counts)
         return with_replica_disks(with_vacancies(health, counts), counts)
 
     async def keys(self, health: Health) -> KeysAre | None:

@@ -102,6 +102,9 @@ STALLED_SHARE = 0.6
 LARGE_SHARE = 0.3
 """Fraction of the seeds with streams in which clients make large appends."""
 
+FIRST_USE_SHARE = 0.3
+"""Fraction of the seeds in which features are enabled at their first use, as after an upgrade."""
+
 KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
 """Fraction of the seeds for each value of `KEYS`."""
 
@@ -110,6 +113,9 @@ def draw(seed: int) -> Options:
     """Return the random options of a seed, including its cluster shape and settings."""
     keys = generator("keys", seed).choices(KEYS, KEYS_SHARES)[0]
     options = _with_mixed_forwarding(seed, _with_machines(seed, draw_without_keys(seed)))
+    if generator("first use", seed).random() < FIRST_USE_SHARE:
+        sequencer = structs.replace(options.sequencer, enable_all_features=False)
+        options = replace(options, sequencer=sequencer)
     if generator("planned", seed).random() < MAINTENANCE_SHARE:
         options = with_maintenance(options, seed)
     return _with_large(seed, options if keys == "off" else with_keys(options, seed, keys))

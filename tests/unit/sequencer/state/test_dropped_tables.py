@@ -22,7 +22,7 @@ def test_stored_formats_are_unchanged():
     directory = Directory.unpack(DIRECTORY)
     assert list(dropped_tables(directory)) == [(GuardedInfo("t", 1, GuardedKind.TABLE, 5), 9)]
     identity = storage.ReplicaIdentity("0123456789abcdef", 1, bytes(16))
-    assert storage.encode_identity(identity, storage._version_with(directory)) == IDENTITY
+    assert storage.encode_identity(identity, storage.identity_version(directory)) == IDENTITY
 
 
 def test_late_duplicate_does_not_drop_a_new_table_of_the_name():

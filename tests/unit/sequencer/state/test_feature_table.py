@@ -1,0 +1,44 @@
+"""The table of cluster features matches the commands, and grows by one version per release."""
+
+import pytest
+
+from corfu.cluster_features import NEWEST_VERSION, ClusterFeature
+from corfu.sequencer.paxos.storage import identity_version
+from corfu.sequencer.state.directory import Directory, OpenDirectory, required_version
+from corfu.sequencer.state.model import KINDS, enabling_command
+
+RELEASED_VERSION = 9
+RELEASED_COMMANDS = {
+    *(*range(17), *range(20, 29), *range(32, 37), *range(40, 51)),
+    *(*range(56, 59), *range(60, 66), 90),
+}
+"""The version and the command kinds of the last release, 8c6af613. Only a release changes them."""
+
+
+def test_at_most_one_version_is_added_after_the_last_release():
+    assert [each.version for each in ClusterFeature] == list(range(1, NEWEST_VERSION + 1))
+    assert NEWEST_VERSION <= RELEASED_VERSION + 1, "add the commands to the unreleased feature"
+
+
+def test_commands_added_after_the_last_release_have_a_feature():
+    assert KINDS.keys() >= RELEASED_COMMANDS
+    if added := KINDS.keys() - RELEASED_COMMANDS:
+        newest = list(ClusterFeature)[-1]
+        assert newest.command in added, "see 'Adding a Paxos command' in CONTRIBUTING.md"
+        assert newest.row is not None
+
+
+def test_every_enabling_command_is_in_the_table_once():
+    kinds = [kind for kind, command in KINDS.items() if issubclass(command, OpenDirectory)]
+    assert sorted(each.command for each in ClusterFeature) == sorted(kinds)
+
+
+@pytest.mark.parametrize("feature", ClusterFeature)
+def test_command_enables_its_feature_and_sets_the_required_version(feature):
+    directory = Directory()
+    assert not directory.is_enabled(feature)
+    assert directory.execute(1, enabling_command(feature)) is None
+    stored = Directory.unpack(directory.pack())
+    assert stored.is_enabled(feature)
+    assert required_version(stored) == feature.version
+    assert identity_version(stored) == feature.version + 1
