@@ -19,7 +19,24 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from corfu.effects import Effect, Send
-from corfu.messages import Message, Read, ReadDelayed, ReadFiltered, ReadKeyed
+from corfu.messages import (
+    GetGroup,
+    GetHistory,
+    GetHoles,
+    GetSlowClients,
+    GetState,
+    GetStatus,
+    ListAllKeys,
+    ListGroups,
+    ListKeys,
+    ListRights,
+    ListStreams,
+    Message,
+    Read,
+    ReadDelayed,
+    ReadFiltered,
+    ReadKeyed,
+)
 from corfu.types import Address, Incarnation, RequestId
 
 Job = Callable[[float], list[Effect]]
@@ -28,8 +45,16 @@ Job = Callable[[float], list[Effect]]
 _JOB_US = 50
 """Charged for every step, in addition to what its handler charges."""
 
-_CLIENT_REQUESTS_MAX = 64
-"""Most queued requests of one kind from one client."""
+CLIENT_REQUESTS_MAX = 64
+"""Most queued requests of one kind from one client. Clients size their read windows by it."""
+
+REPLICA_INSPECTIONS = frozenset(
+    {
+        *(GetStatus, GetHistory, GetState, GetHoles, ListStreams, ListGroups, GetGroup),
+        *(ListKeys, ListAllKeys, ListRights, GetSlowClients),
+    }
+)
+"""Requests with long replies. They yield to tokens and Paxos: rule `bulk-work-yields`."""
 
 _NOTICE_S_MIN = 0.02
 """A reader is notified of a longer expected wait, before it would retransmit."""
@@ -316,7 +341,7 @@ class Scheduler:
         """
         if not own:
             return len(queue.clients) < self._limits.queued_max
-        return own < _CLIENT_REQUESTS_MAX and queue.requests < self._limits.queued_max
+        return own < CLIENT_REQUESTS_MAX and queue.requests < self._limits.queued_max
 
 
 def _reissued(requests: dict[RequestId, _Request], new: Message, now: float) -> _Request | None:

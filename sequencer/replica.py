@@ -31,7 +31,6 @@ from corfu.messages import (
     DeclareLoss,
     FeaturesAre,
     GetFeatures,
-    GetGroup,
     GetHistory,
     GetHoles,
     GetImage,
@@ -52,11 +51,6 @@ from corfu.messages import (
     Heartbeat,
     HolesAre,
     ImagePart,
-    ListAllKeys,
-    ListGroups,
-    ListKeys,
-    ListRights,
-    ListStreams,
     LockRows,
     LogBounds,
     Message,
@@ -90,7 +84,7 @@ from corfu.messages import (
 )
 from corfu.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
 from corfu.ports import DiskOperation
-from corfu.scheduler import Scheduler, WorkKind, WorkLimits
+from corfu.scheduler import REPLICA_INSPECTIONS, Scheduler, WorkKind, WorkLimits
 from corfu.timers import Timers
 from corfu.types import (
     Address,
@@ -173,14 +167,6 @@ stops being idle.
 """
 
 _Query = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
-
-_INSPECTIONS = frozenset(
-    {
-        *(GetStatus, GetHistory, GetState, GetHoles, ListStreams, ListGroups, GetGroup),
-        *(ListKeys, ListAllKeys, ListRights, GetSlowClients),
-    }
-)
-"""Requests with long replies. They yield to tokens and Paxos: rule `bulk-work-yields`."""
 
 _INSPECTION_US = 500
 """Estimated cost of one of them."""
@@ -335,7 +321,7 @@ class ReplicaCore:
         # Other messages are late replies, or are meant for a unit, and are ignored.
         if handle is None:
             return self._out.drain()
-        if type(message) in _INSPECTIONS:
+        if type(message) in REPLICA_INSPECTIONS:
             job = partial(self._inspect, handle, message, sender)
             return self._scheduler.submit(WorkKind.INSPECTION, message, sender, job, now)
         handle(message, sender, now)

@@ -194,11 +194,11 @@ class Link:
     def ask(self, to: Address, message: Message, now: float, budget_s: float) -> bool:
         """Send a request, and retransmit it until `complete`, `cancel` or its timeout.
 
-        The request is queued while the peer's congestion window is full. The timeout of `budget_s`
-        seconds starts when the request is transmitted. For a large request it restarts whenever
-        more fragments are acknowledged, and for a read whenever a fragment of any large reply
-        arrives from that peer. A queued request expires only if the peer answers no request for
-        `budget_s` seconds.
+        The request is queued while the peer's congestion window or read window is full. The timeout
+        of `budget_s` seconds starts when the request is transmitted. For a large request it
+        restarts whenever more fragments are acknowledged, and for a read whenever a fragment of any
+        large reply arrives from that peer. A queued request expires only if the peer answers no
+        request for `budget_s` seconds.
 
         Returns False, and sends nothing, if `asks_max` requests are already pending.
 

@@ -13,6 +13,7 @@ from collections import deque
 
 from corfu.config import LinkSettings
 from corfu.link.long_bursts import LongBursts
+from corfu.link.read_window import ReadWindow
 from corfu.link.transfer import BodyTransfer, PendingRequest
 
 WINDOW_STEP_BYTES = 64 << 10
@@ -82,6 +83,7 @@ class Peer:
         "large_reply_at",
         "long_bursts",
         "mean",
+        "reads",
         "send_count",
         "send_queue",
         "window",
@@ -118,12 +120,18 @@ class Peer:
         self.window = settings.window_bytes_initial
         self.in_flight = 0
         self.long_bursts = LongBursts()
+        self.reads = ReadWindow()
         self.send_queue: deque[PendingRequest | BodyTransfer] = deque()
 
     @property
     def idle(self) -> bool:
         """True if nothing is in flight or queued, so that the peer may be evicted."""
         return not self.in_flight and not self.send_queue
+
+    def admit_reads(self, now: float) -> None:
+        """Move the reads for which the read window has room to the send queue."""
+        round_trip_s = 0.0 if self.mean is None else self._shortest_ever
+        self.send_queue += self.reads.admit(round_trip_s, now)
 
     def fits(self, size: int) -> bool:
         """Return True if the window has room for `size` bytes. An empty window admits any size."""

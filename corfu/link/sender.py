@@ -14,9 +14,21 @@ from corfu.link.counters import LinkCounters
 from corfu.link.deadlines import DeadlineHeap
 from corfu.link.outbox import FrameOutbox, MessageKey
 from corfu.link.peers import Peer
+from corfu.link.read_window import PARKED_HOLD_S, uncounted_max
 from corfu.link.transfer import BodyTransfer, PendingRequest
 from corfu.link.transfer_quota import TransferQuota
-from corfu.messages import KIND_OF, Copy, Message, Read, ReadDelayed, Write
+from corfu.messages import (
+    KIND_OF,
+    Copy,
+    Inspect,
+    Message,
+    Read,
+    ReadArchive,
+    ReadDelayed,
+    SeekArchive,
+    Write,
+)
+from corfu.scheduler import REPLICA_INSPECTIONS
 from corfu.types import Address, RequestId
 
 PEERS_MAX = 4096
@@ -27,6 +39,11 @@ DELAY_S_MAX = 30.0
 
 _READ_KINDS = {kind for message, kind in KIND_OF.items() if issubclass(message, Read | Copy)}
 """Requests whose reply contains entries, up to 1 MiB in total."""
+
+_WINDOWED_KINDS = _READ_KINDS | {
+    KIND_OF[message] for message in (Inspect, ReadArchive, SeekArchive, *REPLICA_INSPECTIONS)
+}
+"""Requests that wait in a server's bounded queue, and therefore pass through a `ReadWindow`."""
 
 
 class Sender:
@@ -109,7 +126,14 @@ class Sender:
         if large:
             self._begin_request_transfer(pending, now)
         else:
-            peer.send_queue.append(pending)
+            # A few followers bypass the window, which saves a timer for each of their Reads.
+            is_uncounted = park_s > PARKED_HOLD_S and len(self._pending) <= uncounted_max()
+            if wire.kind in _WINDOWED_KINDS and not is_uncounted:
+                pending.in_read_window = True
+                peer.reads.add(pending)
+                peer.admit_reads(now)
+            else:
+                peer.send_queue.append(pending)
             self._send_queued(peer, now)
             if pending.queued:
                 self.timers.set(pending, pending.expires)
@@ -152,11 +176,13 @@ class Sender:
             peer = self.peer(item.to, now)
             if isinstance(item, BodyTransfer):
                 self._on_transfer_timer(item, peer, now)
+            elif now < item.expires and _is_held(item):
+                self._end_hold(item, peer, now)
             elif now < item.expires:
                 self._retransmit(item, peer, now)
-            elif item.queued and peer.replied_within(item.budget_s, now):
+            elif item.queued and now < (until := _active_at(peer, item) + item.budget_s):
                 # The peer is answering earlier requests, so this one's timeout has not started.
-                item.expires = peer.heard_at + item.budget_s
+                item.expires = until
                 self.timers.set(item, item.expires)
             elif item.wire.kind in _READ_KINDS and now < peer.large_reply_at + item.budget_s:
                 # The reply is in flight, or queued behind other large replies. After a timeout the
@@ -190,9 +216,11 @@ class Sender:
             or pending.wire.kind not in _READ_KINDS
         ):
             return
-        self.peer(sender, now).heard_at = now
+        peer = self.peer(sender, now)
+        peer.heard_at = now
         wait_s = min(notice.wait_ms / 1000, self._settings.retransmit_s_max)
         until = min(now + wait_s, pending.sent_at + DELAY_S_MAX)
+        peer.reads.busy_until = max(peer.reads.busy_until, until)
         pending.expires = max(pending.expires, until + pending.budget_s)
         # The unit has it, so earlier retransmissions indicate no loss. And as for a parked Read,
         # the time until the reply is no sample of the round trip.
@@ -243,6 +271,13 @@ class Sender:
             self.timers.set(pending, min(pending.expires, now + wait))
 
     # Requests.
+
+    def _end_hold(self, pending: PendingRequest, peer: Peer, now: float) -> None:
+        """Assume that the unit has parked a Read, and give its place in the window to another."""
+        due = now if pending.delayed else pending.sent_at + pending.park_s + peer.interval(0)
+        self.timers.set(pending, min(pending.expires, due))
+        _leave_read_window(pending, peer, now, answered=False)
+        self._send_queued(peer, now)
 
     def _retransmit(self, pending: PendingRequest, peer: Peer, now: float) -> None:
         """Retransmit a request whose reply is overdue, if the retry budget allows."""
@@ -298,6 +333,8 @@ class Sender:
             self._end_transfer(pending.transfer, peer, answered=answered)
         if not pending.queued:
             peer.release(pending.size, answered=answered)
+        if pending.in_read_window:
+            _leave_read_window(pending, peer, now, answered=answered)
         self._send_queued(peer, now)
 
     # Transfers.
@@ -414,13 +451,13 @@ class Sender:
                     return
                 item.queued = False
                 item.sent_at = now
-                if peer.replied_within(item.budget_s, now):
+                if now < _active_at(peer, item) + item.budget_s:
                     item.expires = now + item.budget_s
                 peer.send_count += 1
                 item.send_number = peer.send_count
                 peer.on_send(item.size)
                 self._outbox.put_burst(item.to, item.wire, item.frames)
-                wait = item.park_s + peer.interval(0)
+                wait = PARKED_HOLD_S if _is_held(item) else item.park_s + peer.interval(0)
                 self.timers.set(item, min(item.expires, now + wait))
             queue.popleft()
 
@@ -449,3 +486,21 @@ class Sender:
             if peer.idle:
                 return
             self._peers[to] = peer
+
+
+def _is_held(pending: PendingRequest) -> bool:
+    """Return True if a request leaves the read window after `PARKED_HOLD_S`, without a reply."""
+    return pending.in_read_window and pending.park_s > PARKED_HOLD_S
+
+
+def _leave_read_window(pending: PendingRequest, peer: Peer, now: float, *, answered: bool) -> None:
+    pending.in_read_window = False
+    peer.reads.remove(pending, now if answered else None)
+    peer.admit_reads(now)
+
+
+def _active_at(peer: Peer, queued: PendingRequest) -> float:
+    """Return the latest time at which a peer is known to serve the requests before a queued one."""
+    if queued.in_read_window:
+        return max(peer.heard_at, peer.large_reply_at, peer.reads.busy_until)
+    return peer.heard_at

@@ -24,6 +24,7 @@ class PendingRequest(Scheduled):
         "delayed",
         "expires",
         "frames",
+        "in_read_window",
         "park_s",
         "queued",
         "retries",
@@ -48,6 +49,8 @@ class PendingRequest(Scheduled):
         """Seconds for which the peer may hold the request before it replies (a parked Read)."""
         self.delayed = False
         """True once the peer has reported that it queued the request."""
+        self.in_read_window = False
+        """True while the peer's `ReadWindow` has the request."""
         self.frames = frames
         """The encoded frames of the request; empty if its body is sent as a transfer."""
         self.size = sum(map(len, frames))
