@@ -76,7 +76,7 @@ _CROSSED_S = 0.02
 """A scan that arrives again this soon after its reply was sent crossed the reply in flight."""
 
 _CROSSED_BUSY_S = 0.15
-"""The same while scans are queued, since datagrams then wait in the socket for several turns."""
+"""The same for any read under overload, when datagrams wait in the socket for several turns."""
 
 
 class WorkKind(enum.Enum):
@@ -116,6 +116,7 @@ class _Request(Struct):
     queued_at: float
     received_at: float
     """When it was last received."""
+    was_queued: bool = False
     suspended: int = 0
     """Number of its disk reads in progress."""
 
@@ -173,8 +174,8 @@ class Scheduler:
         self._running: Suspended | None = None
         self._loading: set[tuple[Message, Address]] = set()
         self._replied: OrderedDict[tuple[Message, Address], float] = OrderedDict()
-        """Scans that were just answered, and until when a retransmission of each is ignored."""
-        self._just_replied: list[tuple[Message, Address]] = []
+        """Reads that were just answered, and until when a retransmission of each is ignored."""
+        self._just_replied: list[_Request] = []
 
     @property
     def queued(self) -> int:
@@ -221,7 +222,7 @@ class Scheduler:
         queue, request = self._queues[kind], _Request(message, sender, job, now, now)
         if self._loading and (message, sender) in self._loading:
             return _notice(request, _WAIT_S_MIN)
-        if kind in _SCANS and now < self._replied.get((message, sender), -1.0):
+        if self._replied and isinstance(message, Read) and now < self._replied.get((message, sender), -1.0):
             return []
         if not (queue.requests or queue.steps) and self.may_start(kind):
             return self._execute(queue, request, job, now)
@@ -282,6 +283,7 @@ class Scheduler:
 
     def _serve_next(self, queue: _Queue, now: float) -> list[Effect]:
         request = queue.pop(now)
+        request.was_queued = True
         if now - request.received_at > _ABANDONED_S:
             self.reads_dropped += 1
             self.charge(2)
@@ -295,16 +297,28 @@ class Scheduler:
         outer, self._running = self._running, Suspended(queue, request)
         effects = job(now)
         self._running = outer
-        if effects and queue.kind in _SCANS and request is not None and not request.suspended:
-            self._just_replied.append((request.message, request.sender))
-            self._replied[self._just_replied[-1]] = math.inf
+        if effects and request is not None and self._may_be_crossed(queue.kind, request):
+            self._just_replied.append(request)
+            self._replied[request.message, request.sender] = math.inf
         return effects
+
+    def _may_be_crossed(self, kind: WorkKind, request: _Request) -> bool:
+        """Return True if a read was answered so late that its retransmission may be in flight."""
+        message = request.message
+        if request.suspended or not isinstance(message, Read):
+            return False
+        if kind in _SCANS:
+            return True
+        # A Read with a longer wait is not retransmitted yet, and a follower renews it unchanged.
+        is_retransmitted = message.wait_ms <= 1000 * _CROSSED_S
+        return is_retransmitted and (request.was_queued or self.has_scans)
 
     def _age_replies(self, now: float) -> None:
         """Start the crossing time of the last turn's replies, and forget those that are past it."""
         replied = self._replied
-        for key in self._just_replied:
-            replied[key] = now + (_CROSSED_BUSY_S if self.has_scans else _CROSSED_S)
+        for request in self._just_replied:
+            crossed_s = _CROSSED_BUSY_S if request.was_queued or self.has_scans else _CROSSED_S
+            replied[request.message, request.sender] = now + crossed_s
         self._just_replied.clear()
         while replied and next(iter(replied.values())) <= now:
             replied.popitem(last=False)

@@ -32,13 +32,14 @@ def test_units_keep_reading_their_sockets_during_reader_storms(native_share, see
         pytest.skip("this seed ends before its first fault")
 
 
-def in_world(steps, **options):
-    world = World(1, sim_options(**options))
+def in_world(steps, seed=1, **options):
+    world = World(seed, sim_options(**options))
     play(world, steps(world))
 
 
 @pytest.mark.more
-def test_readers_that_queue_for_longer_than_their_timeout_are_served_once(monkeypatch):
+@pytest.mark.parametrize("seed", range(1, sized(2, 4, 30)))
+def test_readers_that_queue_for_longer_than_their_timeout_are_served_once(monkeypatch, seed):
     selections, select = [], Selector.select
 
     def counted(self, offsets, *arguments, **options):
@@ -61,11 +62,10 @@ def test_readers_that_queue_for_longer_than_their_timeout_are_served_once(monkey
         alone, began = len(selections), world.loop.now
         assert await asyncio.gather(*map(scan, readers)) == [100] * 60
         assert world.loop.now - began > 1.0
-        # Depending on the seed, a few requests are repeated.
-        assert 0 < 60 * alone <= len(selections) - alone < 66 * alone
+        assert len(selections) - alone == 60 * alone > 0
         assert epoch(world) == before
 
-    in_world(steps, read_byte_s=12 * READ_BYTE_S)
+    in_world(steps, seed, read_byte_s=12 * READ_BYTE_S)
 
 
 def test_replica_serves_a_flood_of_status_requests_over_several_turns():

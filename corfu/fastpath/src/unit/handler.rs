@@ -19,6 +19,7 @@ use crate::planted::planted;
 use crate::shared::Shared;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::confirmations::{Confirmation, Confirmations};
+use crate::unit::deferred_reads::DeferredReads;
 use crate::unit::early_notices::EarlyNotices;
 use crate::unit::fills::{FILL, FILL_LIST, FillList, read_fill};
 use crate::unit::index::{DATA, STATE_MASK, TENTATIVE};
@@ -41,6 +42,9 @@ const OWN_REQUESTS: u64 = 1 << 63;
 
 /// Maximum number of messages that wait for a commit. Beyond it, requests go to Python.
 const WAITING_MAX: usize = 65_536;
+
+/// A Read with a longer wait may be that of a follower, which uses one id for all its Reads.
+const SHORT_WAIT_MS: u32 = 20;
 
 /// The unit settings that the fast path uses.
 #[derive(Clone, Copy, Debug)]
@@ -190,6 +194,7 @@ pub struct Unit {
     pub python_batch: Option<(u64, u64, GatherBuffer)>,
     /// Scans wait in Python's queue, so new ones must queue too.
     pub scans_queued: bool,
+    deferred_reads: DeferredReads,
     /// Woken Reads remain only because the budget ran out; the next turn continues with them.
     pub waking: bool,
     /// Work done for readers in this turn: rule `bulk-work-yields`.
@@ -295,6 +300,7 @@ impl Unit {
             file: None,
             python_batch: None,
             scans_queued: false,
+            deferred_reads: DeferredReads::default(),
             waking: false,
             spent_us: 0,
             confirmations,
@@ -607,10 +613,17 @@ impl Unit {
     }
 
     /// Returns None if a Read is invalid here, or must wait for its turn in Python's scheduler.
-    fn admit_read(&self, chain_position: &ChainPosition, read: &Read) -> Option<()> {
+    fn admit_read(&mut self, chain_position: &ChainPosition, read: &Read) -> Option<()> {
         let valid = chain_position.next.is_none() && read.offset < read.end;
-        let overtakes = || self.scans_queued && is_scan(&self.store, chain_position, read);
-        (valid && self.spent_us < self.settings.turn_us && !overtakes()).then_some(())
+        if !valid || self.deferred_reads.contains(&read.request) {
+            return None;
+        }
+        let overtakes = self.scans_queued && is_scan(&self.store, chain_position, read);
+        let must_wait = overtakes || self.spent_us >= self.settings.turn_us;
+        if must_wait && read.wait_ms <= SHORT_WAIT_MS {
+            self.deferred_reads.insert(&read.request);
+        }
+        (!must_wait).then_some(())
     }
 
     /// Handles a `ReadFiltered`.

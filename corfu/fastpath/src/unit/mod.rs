@@ -2,6 +2,7 @@
 
 pub mod chain_position;
 pub mod confirmations;
+pub mod deferred_reads;
 pub mod disk_thread;
 pub mod early_notices;
 pub mod fills;
