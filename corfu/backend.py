@@ -117,6 +117,10 @@ class ScanRules(NamedTuple):
 
     If that returns True, the follow yields the entry's offset later, and without records.
     """
+    may_share: bool = False
+    """Whether a follow may share a scan with others, and then rarely reports its progress."""
+    joins_keys: bool = False
+    """Whether a read by key may omit the parts of a large append that have only other keys."""
 
     def continued(self) -> ScanRules:
         """Return the rules for a new scan that continues after this one has delivered entries."""

@@ -48,7 +48,7 @@ _JOB_US = 50
 CLIENT_REQUESTS_MAX = 64
 """Most queued requests of one kind from one client. Clients size their read windows by it."""
 
-REPLICA_INSPECTIONS = frozenset(
+REPLICA_INSPECTIONS: frozenset[type[Message]] = frozenset(
     {
         *(GetStatus, GetHistory, GetState, GetHoles, ListStreams, ListGroups, GetGroup),
         *(ListKeys, ListAllKeys, ListRights, GetSlowClients),
@@ -222,7 +222,11 @@ class Scheduler:
         queue, request = self._queues[kind], _Request(message, sender, job, now, now)
         if self._loading and (message, sender) in self._loading:
             return _notice(request, _WAIT_S_MIN)
-        if self._replied and isinstance(message, Read) and now < self._replied.get((message, sender), -1.0):
+        if (
+            self._replied
+            and isinstance(message, Read)
+            and now < self._replied.get((message, sender), -1.0)
+        ):
             return []
         if not (queue.requests or queue.steps) and self.may_start(kind):
             return self._execute(queue, request, job, now)

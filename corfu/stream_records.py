@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from itertools import chain, repeat
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -21,6 +21,7 @@ from corfu.formats.labels import (
     batch_indexes,
     batch_labels,
     decode_columns,
+    decode_runs_and_keys,
     slot_of,
     summary_of,
 )
@@ -267,6 +268,24 @@ class RecordSelector:
                 last += records
             else:
                 self._found.append(records)
+
+
+def keys_in(value: Value, codec: EntryCodec) -> list[bytes] | None:
+    """Return the distinct keys of an entry's records, or None if it cannot be decoded alone."""
+    try:
+        summary = summary_of(value.headers)
+        columns = value.missing or codec.columns(value.headers)
+        if isinstance(columns, MissingCodec):
+            return None
+        keys: Iterable[bytes | None] | None = decode_runs_and_keys(summary, columns)[1]
+        if keys is None:
+            batches = batches_in(value, batch_labels(value.headers))
+            fields = (expand_fields(value, batch, label.count)[0] for batch, label, _ in batches)
+            keys = chain.from_iterable(each[0] for each in fields)
+        return [key for key in dict.fromkeys(keys) if key is not None]
+    except (WireError, ConflictError, MissingCodecError):
+        # `RecordSelector` reports the error to the readers that need the entry.
+        return None
 
 
 def _narrowed_slots(slots: bytes, keys: Collection[bytes]) -> bytes:

@@ -59,6 +59,7 @@ class TableReader:
         on_lost: OnLost = "raise",
         *,
         waits_for_files: bool = True,
+        may_share: bool = False,
         keys: Collection[bytes] | None = None,
         timeout_s: float | None = None,
     ) -> None:
@@ -72,6 +73,7 @@ class TableReader:
                 rows are never deleted.
             on_lost: With "skip", trimmed and lost offsets are no errors.
             waits_for_files: See `ScanRules`.
+            may_share: See `ScanRules`.
             keys: The keys of the wanted records, or None for all.
             timeout_s: How long a read may make no progress; by default, the log's timeout.
         """
@@ -81,7 +83,10 @@ class TableReader:
         self._log = scanner.log
         self._names = {table.id: table.name for table in tables}
         self._rules = ScanRules(
-            accepts_starts=True, tombstones=tombstones, waits_for_files=waits_for_files
+            accepts_starts=True,
+            tombstones=tombstones,
+            waits_for_files=waits_for_files,
+            may_share=may_share,
         )
         self._on_lost: OnLost = on_lost
         self._keys = keys

@@ -265,7 +265,9 @@ class Table:
             seen = rows
             if changes:
                 yield changes
-            reader = TableReader(log.scanner, (table.stream,), start, TombstoneCheck.ALL)
+            reader = TableReader(
+                log.scanner, (table.stream,), start, TombstoneCheck.ALL, may_share=True
+            )
             batches = _until_dropped(log, table.stream, reader, is_marked=is_marked)
             # Rule `dropped-tombstone-is-loud`: after a gap, the difference is yielded.
             with suppress(*GAP_ERRORS):

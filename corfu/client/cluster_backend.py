@@ -43,6 +43,7 @@ from corfu.client.reads.internal_streams import InternalEntryFilter
 from corfu.client.reads.interrupts import FollowerInterrupter
 from corfu.client.reads.last_match import read_last
 from corfu.client.reads.read import Reader
+from corfu.client.reads.shared_follows import SharedFollows
 from corfu.client.reads.tail_estimate import estimate_tail
 from corfu.client.row_locks import RowLockClient
 from corfu.client.tenants import TenantClient
@@ -137,6 +138,7 @@ class ClusterBackend(Backend):
         heads = Reader(cluster, self._spawn, ValueCache(0), decode=head_value)
         self._heads = FilteredReader(cluster, heads, wall_us)
         self._stored = Reader(cluster, self._spawn, ValueCache(0), decode=stored_value)
+        self._shared_follows = SharedFollows(cluster, self._scan_units, self._spawn)
         self.archive = ArchiveClient(cluster, directory)
         self._tiers = ArchiveReader(cluster, directory, self.archive)
         self._internal = InternalEntryFilter(cluster, directory)
@@ -459,7 +461,13 @@ class ClusterBackend(Backend):
         rules: ScanRules = STRICT,
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
-        units = partial(self._scan_units, timeout_s=timeout_s, only=only, rules=rules)
+
+        def units(first: Offset, stop: Offset | None) -> AsyncGenerator[list[Value], None]:
+            own_scan = partial(self._scan_units, first, stop, only, timeout_s, rules)
+            if stop is None and rules.may_share:
+                return self._shared_follows.follow(first, only, own_scan)
+            return own_scan()
+
         until_closed = self._followers.follow if end is None else self._until_closed
         if only is not None and only.whole is not None:
             return until_closed(self._tiers.scan_units(start, end, units))
@@ -469,9 +477,9 @@ class ClusterBackend(Backend):
         self,
         start: Offset,
         end: Offset | None,
-        timeout_s: float,
         only: Filter | None,
-        rules: ScanRules,
+        timeout_s: float | None = None,
+        rules: ScanRules = STRICT,
     ) -> AsyncGenerator[list[Value], None]:
         if only is not None:
             reader = self._filtered if only.whole is None else self._heads

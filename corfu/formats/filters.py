@@ -82,7 +82,7 @@ class Filter(NamedTuple):
             and (self.slots == ALL_SLOTS or self.slots & slot_groups_of(headers))
         ):
             return True
-        return self.overlaps(_filter_from_headers(headers))
+        return self.overlaps(streams_of(headers))
 
     def strip_if_unneeded(self, entry: bytes) -> bytes:
         """Return the entry without the records that are not needed. Accepts malformed entries."""
@@ -156,10 +156,11 @@ def streams_in(entry: bytes) -> Filter:
     """Return the streams and slots that an entry may contain. Accepts malformed entries."""
     if len(entry) <= ENTRY_HEAD_BYTES or entry[0] != FORMAT_VERSION:
         return _ANYTHING
-    return _filter_from_headers(headers_of(entry))
+    return streams_of(headers_of(entry))
 
 
-def _filter_from_headers(headers: bytes) -> Filter:
+def streams_of(headers: bytes) -> Filter:
+    """Like `streams_in`, for the headers of an entry."""
     if not headers:
         return _NOTHING
     try:

@@ -41,7 +41,7 @@ _READ_KINDS = {kind for message, kind in KIND_OF.items() if issubclass(message, 
 """Requests whose reply contains entries, up to 1 MiB in total."""
 
 _WINDOWED_KINDS = _READ_KINDS | {
-    KIND_OF[message] for message in (Inspect, ReadArchive, SeekArchive, *REPLICA_INSPECTIONS)
+    KIND_OF[message] for message in REPLICA_INSPECTIONS | {Inspect, ReadArchive, SeekArchive}
 }
 """Requests that wait in a server's bounded queue, and therefore pass through a `ReadWindow`."""
 

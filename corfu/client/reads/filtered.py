@@ -98,7 +98,7 @@ class FilteredReader:
         self,
         start: Offset,
         end: Offset | None,
-        timeout_s: float,
+        timeout_s: float | None,
         only: Filter,
         deliver: Callable[[Value], bool] | None = None,
     ) -> AsyncGenerator[list[Value], None]:
@@ -110,7 +110,7 @@ class FilteredReader:
         cluster = self.cluster
 
         def new_deadline() -> float | None:
-            return None if end is None else cluster.endpoint.now() + timeout_s
+            return None if end is None or timeout_s is None else cluster.endpoint.now() + timeout_s
 
         deadline, backoff = new_deadline(), cluster.backoff()
         last_error: Retry | None = None

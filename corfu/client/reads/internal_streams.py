@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import aclosing
 
@@ -37,6 +38,8 @@ class InternalEntryFilter:
         self._classified = {NO_STREAM}
         """Streams that existed before a lookup, which would have returned them if internal."""
         self._retry_at = 0.0
+        self._lookup_lock = asyncio.Lock()
+        """All followers meet a new stream at the same time, and one lookup serves them."""
 
     async def filtered(
         self,
@@ -54,7 +57,9 @@ class InternalEntryFilter:
                     continue
                 streams = [only_stream_of(value.headers) for value in values]
                 if not self._classified.issuperset(streams):
-                    await run(self._classify(streams))
+                    async with self._lookup_lock:
+                        if not self._classified.issuperset(streams):
+                            await run(self._classify(streams))
                 pairs = zip(values, streams, strict=True)
                 yield [value for value, stream in pairs if not self._is_internal(value, stream)]
 
