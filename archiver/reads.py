@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import aclosing
 from functools import cache, partial
 
 from msgspec.structs import replace
 
-from corfu.formats.archive_filter import ArchiveFilter
+from corfu.formats import sparse
+from corfu.formats.archive_filter import KEY_HASH_MASK, ArchiveFilter
 from corfu.formats.archive_results import EntryPage, FoundOffset, StartPassed
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import EntryCodec
@@ -68,7 +69,7 @@ async def read(
     if query.start >= end:
         raise StoreError(f"offset {query.start} is not archived")
     plan = await lookups.plan_page(_files_for(catalog, view, query))
-    return await read_page(catalog, codec, view, query, plan, bytes_max)
+    return await read_page(catalog, codec, view, query, plan, bytes_max, only.keys)
 
 
 def _files_for(catalog: Catalog, view: ArchiveView, query: ReadArchive) -> Sequence[DataFile]:
@@ -82,8 +83,9 @@ async def read_page(
     query: ReadArchive,
     plan: PagePlan,
     bytes_max: int,
+    keys: Collection[int],
 ) -> EntryPage:
-    """Return the next page of a scan."""
+    """Return the next page of a scan. With key hashes, large entries lack the other keys."""
     streams = None if query.streams is None else {*query.streams, UNKNOWN_STREAM}
     files, selections, end = plan
 
@@ -118,12 +120,19 @@ async def read_page(
                 last, size = run.block.offsets[run.end - 1], size + len(data := run.data)
                 contents = run.block.contents
                 is_for_all = contents.lost_streams in ((), (UNKNOWN_STREAM,))
-                if is_for_all and not view.has_deleted(contents):
+                is_reduced = bool(keys) and len(data) > sparse.WHOLE_BYTES_MAX * (
+                    run.end - run.first
+                )
+                if is_for_all and not (is_reduced or view.has_deleted(contents)):
                     parts.append(data)
                     continue
                 rows = (row for row in run.rows() if _concerns(view, query, row))
                 kept = (view.without_deleted(row, codec) for row in rows)
-                parts += [row.encode() for row in kept if row is not None]
+                parts += [
+                    sparse.with_only_keys(row, keys, codec, KEY_HASH_MASK).encode()
+                    for row in kept
+                    if row is not None
+                ]
                 size += _OPENED_ROW_BYTES * (run.end - run.first)
         except StoreError:
             if last < 0:

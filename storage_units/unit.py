@@ -24,6 +24,7 @@ from corfu.messages import (
     FEATURE_OPEN,
     FEATURE_PUSH,
     FEATURE_SLOTS,
+    FEATURE_SPARSE,
     ArchiveUsed,
     Copy,
     Deliver,
@@ -524,6 +525,7 @@ class StorageUnit:
             | FEATURE_PUSH
             | FEATURE_KEYS
             | FEATURE_SLOTS
+            | FEATURE_SPARSE
         )
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]
 

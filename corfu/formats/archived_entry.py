@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
-from corfu.formats.value import Value, data_value
+from corfu.formats.value import ReducedValue, Value, data_value
 from corfu.types import Offset, State, StreamId
 
 ROW_HEAD = struct.Struct(">QII")
@@ -78,9 +78,18 @@ class EntryDetails(Struct, frozen=True, array_like=True, gc=False):
     lost_streams: tuple[StreamId, ...] | None = None
 
 
+class ReducedDetails(EntryDetails, frozen=True, array_like=True, gc=False):
+    """The details of a row that a server has reduced to some keys. They are never stored."""
+
+    whole_bytes: int = 0
+
+
 NO_DETAILS = EntryDetails()
 
 _DETAILS = msgpack.Decoder(EntryDetails)
+_REDUCED_DETAILS = msgpack.Decoder(ReducedDetails)
+_REDUCED_PREFIX = msgpack.encode(ReducedDetails())[:1]
+"""The first byte of the encoded details, which has their number of fields."""
 
 
 class Row(NamedTuple):
@@ -108,7 +117,12 @@ class Row(NamedTuple):
             value = _decode_joined(offset, entry)
         else:
             value = data_value(offset, entry, codec)
-        return value if details.indexes is None else replace(value, indexes=details.indexes)
+        if details.indexes is None:
+            return value
+        value = replace(value, indexes=details.indexes)
+        if isinstance(details, ReducedDetails):
+            return ReducedValue.of(value, details.whole_bytes)
+        return value
 
 
 def decode_rows(data: bytes | memoryview) -> Iterator[Row]:
@@ -120,7 +134,9 @@ def decode_rows(data: bytes | memoryview) -> Iterator[Row]:
             entry_at = at + ROW_HEAD.size + details_bytes
             details = NO_DETAILS
             if details_bytes:
-                details = _DETAILS.decode(data[at + ROW_HEAD.size : entry_at])
+                encoded = data[at + ROW_HEAD.size : entry_at]
+                decoder = _REDUCED_DETAILS if encoded[:1] == _REDUCED_PREFIX else _DETAILS
+                details = decoder.decode(encoded)
             at = entry_at + entry_bytes
             if at > size:
                 raise WireError(f"the row of offset {offset} is cut short")

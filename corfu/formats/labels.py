@@ -25,6 +25,7 @@ from __future__ import annotations
 import enum
 import struct
 import zlib
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain, groupby, pairwise, repeat
@@ -586,9 +587,7 @@ def decode_columns(summary: Summary, columns: bytes, count: int) -> Columns:
         WireError: The columns are malformed, or inconsistent with the summary or the count.
     """
     found = _by_number(columns)
-    runs = _runs(found.get(_Column.RUNS, b"")) if summary.runs is None else summary.runs
-    if sum(records for _, records in runs) != count:
-        raise WireError(f"streams of an entry that have other records than its {count}")
+    runs = _checked_runs(summary, found, count)
     slots = _numbers("H", found.get(_Column.SLOTS, bytes(2)), count)
     if max(slots) >= SLOTS or _slot_groups(slots) != summary.slots:
         raise WireError("slots of an entry that are not those of its headers' beginning")
@@ -616,6 +615,47 @@ def decode_runs_and_keys(
         return runs, None
     count = sum(records for _, records in runs)
     return runs, _values(found[_Column.KEYS], count) if _Column.KEYS in found else ()
+
+
+def key_column(columns: bytes) -> bytes | None:
+    """Return the keys' column, if `labels_at` covers all that the columns say about a record."""
+    found = _by_number(columns)
+    return None if max(found, default=0) > _Column.NULLS else found.get(_Column.KEYS)
+
+
+def key_indexes(column: bytes, count: int, hashes: Sequence[int], mask: int) -> list[int] | None:
+    """Return the indexes of the keys that have these hashes, or None for a malformed column."""
+    try:
+        keys = _values(column, count)
+    except WireError:
+        return None
+    digest = xxhash.xxh3_64_intdigest
+    return [n for n, key in enumerate(keys) if key is not None and digest(key) & mask in hashes]
+
+
+def labels_at(summary: Summary, columns: bytes, count: int, indexes: Sequence[int]) -> list[Label]:
+    """Like `decode_labels`, but decode only the labels of some records."""
+    found = _by_number(columns)
+    runs = _checked_runs(summary, found, count)
+    run_ends = list(accumulate([records for _, records in runs]))
+    slots = _numbers("H", found.get(_Column.SLOTS, bytes(2)), count)
+    if any(slots[index] >= SLOTS for index in indexes):
+        raise WireError(f"a slot of an entry that is not below {SLOTS}")
+    times = _numbers("q", found[_Column.TIMES], count) if _Column.TIMES in found else None
+    nulls = _nulls(found.get(_Column.NULLS, b""), count)
+    keys = found.get(_Column.KEYS)
+    headers = found.get(_Column.HEADERS)
+    return [
+        Label(
+            runs[bisect_right(run_ends, index)][0],
+            slots[index],
+            None if keys is None else _value_at(keys, count, index),
+            () if headers is None else _headers(_value_at(headers, count, index)),
+            None if times is None else times[index],
+            index in nulls,
+        )
+        for index in indexes
+    ]
 
 
 def has_batch_column(headers: bytes) -> bool:
@@ -690,6 +730,15 @@ def _runs(data: bytes) -> tuple[tuple[StreamId, int], ...]:
     return runs
 
 
+def _checked_runs(
+    summary: Summary, found: Mapping[int, bytes], count: int
+) -> tuple[tuple[StreamId, int], ...]:
+    runs = _runs(found.get(_Column.RUNS, b"")) if summary.runs is None else summary.runs
+    if sum(records for _, records in runs) != count:
+        raise WireError(f"streams of an entry that have other records than its {count}")
+    return runs
+
+
 def _numbers(form: str, data: bytes, count: int) -> Sequence[int]:
     """Decode one number per record. A single stored number applies to all records."""
     size = struct.calcsize(f">{form}")
@@ -711,6 +760,18 @@ def _values(data: bytes, count: int) -> list[bytes | None]:
         None if length == _NULL else data[start:end]
         for length, (start, end) in zip(lengths, spans, strict=True)
     ]
+
+
+def _value_at(data: bytes, count: int, index: int) -> bytes | None:
+    if len(data) < 4 * count:
+        raise WireError(f"values of {len(data)} bytes, in an entry of {count} records")
+    *before, length = struct.unpack_from(f">{index + 1}I", data)
+    if length == _NULL:
+        return None
+    start = 4 * count + sum(before) - _NULL * before.count(_NULL)
+    if start + length > len(data):
+        raise WireError("values of an entry that do not add up")
+    return data[start : start + length]
 
 
 def _nulls(data: bytes, count: int) -> frozenset[int]:

@@ -168,22 +168,35 @@ def join_pieces(main: Value, parts: PartList, pieces: Sequence[bytes]) -> Value:
     payload = b"".join(pieces)
     if (len(payload), xxhash.xxh3_64_intdigest(payload)) != (parts.length, parts.digest):
         raise WireError("parts that do not have the length and digest in the main entry")
-    (label_bytes,), count = _LABELS_LENGTH.unpack_from(payload), main.record_count
-    lengths_at = _LABELS_LENGTH.size + label_bytes
-    records_at = lengths_at + RECORD_LENGTH_BYTES * count
-    if label_bytes > LARGE_LABEL_BYTES_MAX or records_at > len(payload):
+    headers, bounds = decode_index(main, parts, payload)
+    records = tuple([payload[start:end] for start, end in pairwise(bounds)])
+    size = _entry_bytes(len(payload))
+    return Value(main.offset, State.DATA, records, size, main.timestamp_us, None, headers)
+
+
+def index_bytes(main: Value, first_piece: bytes) -> int:
+    """Return the size of the labels and record lengths with which a payload begins."""
+    label_bytes = int.from_bytes(first_piece[: _LABELS_LENGTH.size])
+    if label_bytes > LARGE_LABEL_BYTES_MAX:
         raise WireError(f"labels of {label_bytes} bytes")
+    return _LABELS_LENGTH.size + label_bytes + RECORD_LENGTH_BYTES * main.record_count
+
+
+def decode_index(main: Value, parts: PartList, payload: bytes) -> tuple[bytes, list[int]]:
+    """Return the labels and the records' bounds from a payload's start. May raise WireError."""
+    count = main.record_count
+    records_at = index_bytes(main, payload)
+    if records_at > len(payload):
+        raise WireError(f"labels of {records_at} bytes")
+    lengths_at = records_at - RECORD_LENGTH_BYTES * count
     headers = payload[_LABELS_LENGTH.size : lengths_at]
     if counted_headers(headers) != split_main_headers(main.headers)[0]:
         raise WireError("labels that differ between the parts and the main entry")
-    ends = list(
-        accumulate(struct.unpack_from(f">{count}I", payload, lengths_at), initial=records_at)
-    )
-    if ends[-1] != len(payload):
+    lengths = struct.unpack_from(f">{count}I", payload, lengths_at)
+    bounds = list(accumulate(lengths, initial=records_at))
+    if bounds[-1] != parts.length:
         raise WireError("record lengths that do not add up")
-    records = tuple([payload[start:end] for start, end in pairwise(ends)])
-    size = _entry_bytes(len(payload))
-    return Value(main.offset, State.DATA, records, size, main.timestamp_us, None, headers)
+    return headers, bounds
 
 
 def _entry_bytes(payload_bytes: int) -> int:

@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Protocol
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec, MissingCodec
@@ -61,6 +62,22 @@ class Value(Struct, frozen=True, gc=False):
     def entry_bytes(self) -> int:
         """Uncompressed length of the entry, even if its records are omitted from this value."""
         return self.size if self.omitted is None else self.omitted[1]
+
+
+class ReducedValue(Value, frozen=True, gc=False):
+    """A sparse value for a read by key, with the uncompressed length of the whole entry."""
+
+    whole_bytes: int = 0
+
+    @staticmethod
+    def of(sparse: Value, whole_bytes: int) -> ReducedValue:
+        """Add the length to a sparse value."""
+        return ReducedValue(**asdict(sparse), whole_bytes=whole_bytes)
+
+    @property
+    def entry_bytes(self) -> int:
+        """See `Value`."""
+        return self.whole_bytes
 
 
 class Decode(Protocol):

@@ -336,6 +336,12 @@ class ReadKeyed(ReadFiltered, frozen=True):
 UNSETTLED_MAX = 32
 """The most EMPTY, DAMAGED and LOST offsets in the reply to a `ReadLast`."""
 
+READ_SPARSE = 32
+"""A `ReadLast` flag: the unit may omit the records of other keys from the entry.
+
+It sends a `corfu.formats.archived_entry.Row` in place of the entry, with the digest of that.
+"""
+
 
 @numbered(24, Role.READER)
 class ReadLast(ReadKeyed, frozen=True):
@@ -344,7 +350,8 @@ class ReadLast(ReadKeyed, frozen=True):
     The reply is one `Entries` for a non-empty suffix of the range. Offsets that it does not list
     will never match. It lists the others as EMPTY, DAMAGED or LOST, except that its first offset
     may be the entry, or TRIMMED (which includes evicted). Without one of these two, the client
-    continues below the reply. `bytes_max` and `wait_ms` are ignored, and `flags` must be 0.
+    continues below the reply. `bytes_max` and `wait_ms` are ignored. The only flag is
+    `READ_SPARSE`.
     """
 
 

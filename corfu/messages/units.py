@@ -383,6 +383,9 @@ FEATURE_KEYS = 2048
 FEATURE_SLOTS = 1 << 15
 """A `FeaturesAre` bit: the unit supports the flag `READ_SLOTS`."""
 
+FEATURE_SPARSE = 1 << 16
+"""A `FeaturesAre` bit: the unit supports the flag `READ_SPARSE`."""
+
 FEATURE_TOKEN_STREAMS = 512
 """A `FeaturesAre` bit: the replica accepts token requests that name their streams."""
 

@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import aclosing
 
 from msgspec.structs import replace
 
 from corfu.errors import ConflictError, UnwrittenError, WireError
-from corfu.formats.large import PartList, is_main, is_part, join_pieces, parts_of
-from corfu.formats.value import Value
+from corfu.formats.compression import EntryCodec
+from corfu.formats.labels import has_batch_column
+from corfu.formats.large import (
+    PartList,
+    decode_index,
+    index_bytes,
+    is_main,
+    is_part,
+    join_pieces,
+    parts_of,
+)
+from corfu.formats.sparse import select_labels
+from corfu.formats.value import ReducedValue, Value
 from corfu.types import Offset, State
 
 ReadOffset = Callable[[Offset], Awaitable[Value]]
@@ -45,7 +56,7 @@ async def _join(main: Value, read: ReadOffset) -> Value:
     parts = parts_of(main)
     pieces: list[bytes] = []
     size = 0
-    for offsets in _groups(parts):
+    for offsets in _groups(parts, parts.offsets):
         for part in await _read_all(offsets, read):
             if part.state in (State.LOST, State.TRIMMED):
                 return Value(main.offset, part.state)
@@ -59,6 +70,60 @@ async def _join(main: Value, read: ReadOffset) -> Value:
         if size > parts.length:
             raise WireError(f"parts of more than the declared {parts.length} bytes")
     return join_pieces(main, parts, pieces)
+
+
+async def join_keys(
+    main: Value, hashes: Collection[int], read: ReadOffset, codec: EntryCodec
+) -> Value | None:
+    """Like `join`, but read only the parts with the labels, and with the records of some keys.
+
+    The result is a sparse value. It is None if anything is unusual, which `join` then examines.
+    """
+    if has_batch_column(main.headers):
+        return None
+    try:
+        parts = parts_of(main)
+        payload = _Payload(parts, _piece_of(await read(parts.offsets[0])), read)
+        index = await payload.read(0, index_bytes(main, payload.first_piece))
+        labels, bounds = decode_index(main, parts, index)
+        if (selected := select_labels(labels, main.record_count, hashes, codec)) is None:
+            return None
+        indexes, headers = selected
+        records = tuple([await payload.read(bounds[each], bounds[each + 1]) for each in indexes])
+    except (WireError, UnwrittenError):
+        return None
+    size = len(headers) + sum(map(len, records))
+    sparse = replace(main, records=records, size=size, headers=headers, indexes=indexes)
+    return ReducedValue.of(sparse, parts.length)
+
+
+class _Payload:
+    """Random access to a payload, whose pieces have one size except for the last."""
+
+    def __init__(self, parts: PartList, first_piece: bytes, read: ReadOffset) -> None:
+        if not first_piece or -(-parts.length // len(first_piece)) != len(parts.offsets):
+            raise WireError("parts of unequal sizes")
+        self.first_piece = first_piece
+        self._parts = parts
+        self._read = read
+
+    async def read(self, start: int, end: int) -> bytes:
+        """Return the bytes `[start, end)`. May raise WireError."""
+        step = len(self.first_piece)
+        first, stop = start // step, -(-end // step)
+        pieces = [] if first else [self.first_piece]
+        for offsets in _groups(self._parts, self._parts.offsets[max(1, first) : stop]):
+            pieces += map(_piece_of, await _read_all(offsets, self._read))
+        data = b"".join(pieces)
+        if len(data) != min(stop * step, self._parts.length) - first * step:
+            raise WireError("parts of unequal sizes")
+        return data[start - first * step : end - first * step]
+
+
+def _piece_of(part: Value) -> bytes:
+    if not is_part(part.headers) or len(part.records) != 1:
+        raise WireError(f"offset {part.offset} is not a readable part")
+    return part.records[0]
 
 
 async def with_joined(
@@ -95,10 +160,9 @@ async def with_joined(
                 return
 
 
-def _groups(parts: PartList) -> list[tuple[Offset, ...]]:
-    """Split the offsets of the parts into the groups that are read concurrently."""
-    offsets = parts.offsets
-    step = max(1, min(_READS_MAX, _READ_BYTES * len(offsets) // parts.length))
+def _groups(parts: PartList, offsets: tuple[Offset, ...]) -> list[tuple[Offset, ...]]:
+    """Split the offsets of some parts into the groups that are read concurrently."""
+    step = max(1, min(_READS_MAX, _READ_BYTES * len(parts.offsets) // parts.length))
     return [offsets[at : at + step] for at in range(0, len(offsets), step)]
 
 

@@ -7,7 +7,7 @@ the range. The least size of a range doubles each time, which bounds the cost of
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import NamedTuple, Protocol
 
@@ -58,6 +58,7 @@ class LastRecordQuery(NamedTuple):
     name: str
     key: bytes | None
     on_lost: OnLost
+    on_entry: Callable[[Value], None] | None
 
 
 async def find_suffix(
@@ -80,6 +81,8 @@ class LastRecordSearch:
         self._deadline = deadline
         self._keys = None if query.key is None else (query.key,)
         self._only = key_filter((query.stream,), self._keys)
+        # Rule `part-lost-all-lost`: a reader that skips losses must notice every lost part.
+        self._rules = _RULES._replace(joins_keys=query.on_lost != "skip")
 
     async def run(self, begin: Offset, stop: Offset) -> StreamRecord | None:
         """Return the last record in `[begin, stop)`. See `Scanner.last_record`."""
@@ -112,7 +115,7 @@ class LastRecordSearch:
         if start >= stop:
             return None
         result = None
-        lists = self._source.joined_scan(start, stop, self._time_left(), self._only, _RULES)
+        lists = self._source.joined_scan(start, stop, self._time_left(), self._only, self._rules)
         async with aclosing(lists):
             async for values in lists:
                 result = self._last_of(values) or result
@@ -136,6 +139,8 @@ class LastRecordSearch:
         try:
             for value in reversed(values):
                 if value.state is State.DATA:
+                    if self._query.on_entry is not None:
+                        self._query.on_entry(value)
                     if value.headers and (record := self._last_in(value)) is not None:
                         return record
                 elif value.state not in skipped:

@@ -47,10 +47,11 @@ from corfu.scans import arrow
 from corfu.scans.columns import ColumnSelector
 from corfu.scans.direct import DirectDelivery
 from corfu.scans.iterators import ResumableIterator, resumable
-from corfu.scans.large_reader import join, with_joined
+from corfu.scans.large_reader import join, join_keys, with_joined
 from corfu.scans.last_record import LastRecordQuery, LastRecordSearch
 from corfu.scans.seek import ReadRange, seek_time
 from corfu.scans.whole_log import BatchBuilder, check_not_raw
+from corfu.shared_calls import SharedCalls
 from corfu.stream_records import RecordSelector, StreamBatch, StreamRecord
 from corfu.types import OFFSET_MAX, Offset, Position, Record, State, StreamId
 
@@ -87,7 +88,11 @@ class ScanOptions(NamedTuple):
     def rules(self) -> ScanRules:
         """The scan's treatment of records that policies have deleted."""
         accepts_starts = self.accepts_starts or self.start is EARLIEST
-        return ScanRules(accepts_starts=accepts_starts, extends_end=self.end in (None, LATEST))
+        return ScanRules(
+            accepts_starts=accepts_starts,
+            extends_end=self.end in (None, LATEST),
+            may_share=self.follow,
+        )
 
 
 class Scanner:
@@ -100,6 +105,7 @@ class Scanner:
         self.log = log
         self._backend = log.backend
         self._mapping_for = mapping_for
+        self._calls = SharedCalls(log.now)
 
     # The iterators of the public API. Each call validates its arguments at once.
 
@@ -312,18 +318,19 @@ class Scanner:
         stop: Offset,
         deadline: float,
         on_lost: OnLost = "raise",
+        on_entry: Callable[[Value], None] | None = None,
     ) -> StreamRecord | None:
         """Return a key's (None: the stream's) last record at the granted offsets `[begin, stop)`.
 
         It skips what the stream's policy has deleted. If `Backend.archived_until` exceeds `stop`
         afterwards, compaction may have removed the true result in favour of a later record (rule
-        `history-is-no-snapshot`).
+        `history-is-no-snapshot`). `on_entry` gets each entry that is examined.
 
         Raises:
             TrimmedError: The range begins below the log's trim mark, and has no record above it.
             LostError: An offset after the last readable record is lost.
         """
-        query = LastRecordQuery(stream, name, key, on_lost)
+        query = LastRecordQuery(stream, name, key, on_lost, on_entry)
         return await LastRecordSearch(self, query, deadline).run(begin, stop)
 
     # Ranges.
@@ -467,11 +474,15 @@ class Scanner:
             backend.cache.put(value, backend.archived_until)
         return value
 
+    async def _read_part(self, offset: Offset, deadline: float) -> Value:
+        """Read a part of a large append, once for all the readers that are waiting for it."""
+        return await self._calls.call(offset, partial(self._backend.read_stored, offset), deadline)
+
     async def joined_stored(self, value: Value, deadline: float) -> Value:
         """Join a main entry with the parts on the units. Return any other value unchanged."""
         if not is_main(value.headers):
             return value
-        return await join(value, lambda offset: self._backend.read_stored(offset, deadline))
+        return await join(value, lambda offset: self._read_part(offset, deadline))
 
     async def joined(self, value: Value, deadline: float) -> Value:
         """Like `joined_stored`, but turn to the archive if the units lack a part."""
@@ -506,7 +517,12 @@ class Scanner:
             return await self.log.ask_until_available(call, timeout_s, waits=stop is None)
 
         async def joined(main: Value) -> Value | None:
-            value = await join(main, partial(retried, backend.read_stored))
+            if rules.joins_keys and only is not None and only.keys:
+                # The lookups of other keys need the same labels, so these parts are cached.
+                cached = partial(retried, partial(self.read_value, read=self._read_part))
+                if sparse := await join_keys(main, only.keys, cached, backend.codec):
+                    return sparse
+            value = await join(main, partial(retried, self._read_part))
             # The archive keeps a main entry as it is if nobody can join it.
             if value.state is State.DATA or main.offset < archived_until:
                 return value

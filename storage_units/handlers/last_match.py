@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
+from xxhash import xxh3_64_intdigest
+
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.effects import Effect, Send
-from corfu.messages import UNSETTLED_MAX, Entries, Entry, ReadLast, Reason
+from corfu.formats.archived_entry import NO_DETAILS, Row
+from corfu.formats.sparse import with_only_keys
+from corfu.messages import READ_SPARSE, UNSETTLED_MAX, Entries, Entry, ReadLast, Reason
 from corfu.scheduler import WorkKind
 from corfu.storage_units.storage.index import JUNK_NAME, StoredEntry
 from corfu.storage_units.storage.index_search import Candidates, IndexSearch
 from corfu.storage_units.storage.state import ChainPosition
-from corfu.types import Address, Offset, State
+from corfu.types import Address, Digest, Offset, State
 
 from .context import UnitContext
 from .reads import admit_read, filter_of
@@ -34,7 +38,7 @@ def _start(context: UnitContext, message: ReadLast, sender: Address, now: float)
     position = admit_read(context, message, sender)
     if isinstance(position, list):
         return position
-    if message.flags:
+    if message.flags & ~READ_SPARSE:
         return context.refuse(message, Reason.MALFORMED, sender)
     return _BackwardSearch(context, position, message, sender).step(now)
 
@@ -119,7 +123,7 @@ class _BackwardSearch:
         state = store.state(offset) if self._position.previous else store.state_at_head(offset)
         if state is State.DATA and stored is not None:
             matches = self._context.stream_index.passes(self._only, stored.entry)
-            return Entry(offset, state, *stored.name[:2], stored.entry) if matches else None
+            return self._match(offset, stored) if matches else None
         if state is State.DATA:
             # It was written or repaired while the other entries were read.
             state = State.EMPTY
@@ -129,10 +133,20 @@ class _BackwardSearch:
             return None
         return Entry(offset, state, *(store.damaged_name(offset) or JUNK_NAME)[:2], b"")
 
+    def _match(self, offset: Offset, stored: StoredEntry) -> Entry:
+        """Return the reply's item for an entry that passes the filter."""
+        context = self._context
+        # Reducing an entry costs about as much as sending it.
+        context.scheduler.charge(len(stored.entry) / 512)
+        if not self._message.flags & READ_SPARSE:
+            return Entry(offset, State.DATA, *stored.name[:2], stored.entry)
+        whole = Row(offset, NO_DETAILS, stored.entry)
+        row = with_only_keys(whole, self._only.keys, context.stream_index.codec).encode()
+        return Entry(offset, State.DATA, stored.name.entry_id, Digest(xxh3_64_intdigest(row)), row)
+
     def _reply(self, start: Offset) -> list[Effect]:
         context, message = self._context, self._message
         mark, entries = context.unit_state.mark_for_readers, tuple(reversed(self._listed))
-        context.scheduler.charge(len(entries[0].entry) / 512 if entries else 0)
         reply = Entries(message.request, message.epoch, start, message.end, mark, entries)
         # An omitted entry need not be synced yet: a crash can only turn it into junk.
         return [Send(self._sender, reply, ordered=not context.store.durable(start))]

@@ -16,6 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from types import ModuleType
 
+from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.filters import Filter, streams_in
 from corfu.ports import Disk
 from corfu.storage_units.settings import UnitSettings
@@ -84,6 +85,7 @@ class PostingIndex:
 
     Attributes:
         implementation: The Rust extension, or its Python fallback.
+        codec: Decodes the entries that need no dictionary.
         chains: The files of each (step, residue), ascending and without overlaps.
         obsolete: Names of files that must be removed before another file is written.
         unverified: Files that a scrub wants to have reread.
@@ -102,6 +104,7 @@ class PostingIndex:
         self.log = log
         self.is_native = native is not None
         self.implementation = native or memory
+        self.codec = EntryCodec(Compression(), native)
         self.buffer: PostingBuffer = self.implementation.PostingBuffer(
             store.index.end, settings.index_buffer_bytes_max // POSTING_BYTES
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -10,14 +11,17 @@ from corfu.backend import Suffix
 from corfu.chain_span import ChainSpan, spans_of
 from corfu.client.reads.filtered import CHAINS_AHEAD_MAX, FilteredReader
 from corfu.errors import WireError
+from corfu.formats.archived_entry import decode_rows
 from corfu.formats.compression import EntryCodec
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value, data_value
 from corfu.layout import Layout, overlap
 from corfu.messages import (
     FEATURE_KEYS,
+    FEATURE_SPARSE,
     FILTER_KEYS_MAX,
     FILTER_STREAMS_MAX,
+    READ_SPARSE,
     Entries,
     Entry,
     ReadLast,
@@ -26,6 +30,14 @@ from corfu.ports import UnansweredError
 from corfu.types import Offset, Range, State
 
 _ChainRange = tuple[ChainSpan, Range]
+
+
+class _Reply(NamedTuple):
+    """The start of the suffix that a unit has searched, and its items. See `READ_SPARSE`."""
+
+    offset: Offset
+    entries: tuple[Entry, ...]
+    is_sparse: bool
 
 
 async def read_last(
@@ -77,41 +89,49 @@ def _chains_to_ask(layout: Layout, wanted: Range) -> list[_ChainRange]:
 
 async def _ask(
     reader: FilteredReader, only: Filter, span: ChainSpan, part: Range, deadline: float
-) -> Entries | None:
+) -> _Reply | None:
     """Return a tail unit's reply, or None if it is too old, refuses or does not answer."""
     cluster, endpoint = reader.cluster, reader.cluster.endpoint
-    if not await reader.features(span) & FEATURE_KEYS:
+    features = await reader.features(span)
+    if not features & FEATURE_KEYS:
         return None
+    flags = READ_SPARSE if only.keys and features & FEATURE_SPARSE else 0
     epoch, start = span.layout.epoch, span.first_from(part.start)
     selection = only.slots, tuple(sorted(only.streams)), tuple(sorted(only.keys))
-    request = ReadLast(endpoint.new_request(), epoch, start, part.end, 1, 0, 0, *selection)
-    budget_s = min(cluster.settings.unit_budget_s, max(deadline - endpoint.now(), 0.001))
+    request = ReadLast(endpoint.new_request(), epoch, start, part.end, 1, 0, flags, *selection)
+    budget_s = cluster.settings.unit_budget_s
     try:
-        reply = await endpoint.ask(span.tail_unit.address, request, budget_s)
-    except UnansweredError:
+        # The budget does not count the time in the queues of the link and the unit.
+        async with asyncio.timeout(max(deadline - endpoint.now(), 0.001)):
+            reply = await endpoint.ask(span.tail_unit.address, request, budget_s)
+    except (UnansweredError, TimeoutError):
         return None
-    if isinstance(reply, Entries) and reply.epoch == epoch:
-        return reply if start <= reply.offset < reply.end == part.end else None
-    return None
+    if not isinstance(reply, Entries) or reply.epoch != epoch:
+        return None
+    is_suffix = start <= reply.offset < reply.end == part.end
+    return _Reply(reply.offset, reply.entries, bool(flags)) if is_suffix else None
 
 
-def _merged(codec: EntryCodec, replies: list[Entries], start: Offset, end: Offset) -> Suffix:
+def _merged(codec: EntryCodec, replies: list[_Reply], start: Offset, end: Offset) -> Suffix:
     """Combine replies that together cover `[start, end)`."""
     value, unread_from = None, end
     for reply in replies:
         for entry in reply.entries:
-            if entry.offset == start and (value := _intact_value(entry, codec)):
+            if entry.offset == start and (value := _intact_value(entry, reply, codec)):
                 continue
             if start <= entry.offset < unread_from:
                 unread_from = entry.offset
     return Suffix(start, unread_from, value)
 
 
-def _intact_value(entry: Entry, codec: EntryCodec) -> Value | None:
+def _intact_value(entry: Entry, reply: _Reply, codec: EntryCodec) -> Value | None:
     if entry.state is not State.DATA or xxh3_64_intdigest(entry.entry) != entry.digest:
         return None
     try:
-        return data_value(entry.offset, entry.entry, codec)
+        if not reply.is_sparse:
+            return data_value(entry.offset, entry.entry, codec)
+        row = next(decode_rows(entry.entry), None)
+        return row.value(codec) if row and row.offset == entry.offset and row.entry else None
     except WireError:
         # The scan of this offset raises the error.
         return None

@@ -121,6 +121,21 @@ pub fn slot_of(key: &[u8]) -> u16 {
     (XxHash3_64::oneshot(key) % u64::from(SLOTS)) as u16
 }
 
+/// Returns the indexes of the keys that have these hashes, or None for a malformed column.
+pub fn key_indexes(column: &[u8], count: usize, hashes: &[u64], mask: u64) -> Option<Vec<usize>> {
+    let (lengths, mut keys) = column.split_at_checked(count.checked_mul(4)?)?;
+    let lengths = lengths.as_chunks().0.iter().map(|length| u32::from_be_bytes(*length));
+    let mut found = Vec::new();
+    for (index, length) in lengths.enumerate().filter(|(_, length)| *length != NULL) {
+        let (key, rest) = keys.split_at_checked(length as usize)?;
+        if hashes.contains(&(XxHash3_64::oneshot(key) & mask)) {
+            found.push(index);
+        }
+        keys = rest;
+    }
+    keys.is_empty().then_some(found)
+}
+
 /// Returns an upper bound for the size of an entry's headers, excluding each `Label::bytes`.
 pub fn frame_bytes(columns: u8, count: usize, runs: usize) -> usize {
     let width = |bit, bytes| if columns & bit == 0 { 0 } else { bytes };

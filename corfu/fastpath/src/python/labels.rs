@@ -73,3 +73,9 @@ fn packed_headers(given: &Bound<'_, PyAny>) -> Option<Vec<u8>> {
 pub fn pairs<'py>(py: Python<'py>, label: &Label<'_>) -> PyResult<Bound<'py, PyTuple>> {
     PyTuple::new(py, header_pairs(label.headers).expect("headers that were checked"))
 }
+
+/// Native version of `key_indexes` in `corfu/formats/labels.py`.
+#[pyfunction]
+pub fn key_indexes(column: &[u8], count: usize, hashes: Vec<u64>, mask: u64) -> Option<Vec<usize>> {
+    crate::labels::key_indexes(column, count, &hashes, mask)
+}

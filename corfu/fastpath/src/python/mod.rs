@@ -127,6 +127,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<postings::PostingBuffer>()?;
     module.add_function(wrap_pyfunction!(postings::merge_postings, module)?)?;
     module.add_function(wrap_pyfunction!(postings::has_term, module)?)?;
+    module.add_function(wrap_pyfunction!(labels::key_indexes, module)?)?;
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;
