@@ -21,7 +21,6 @@ from corfu.log_context import LogContext
 from corfu.messages import SlotMapping
 from corfu.places import Edge, checked_offset, trim_end
 from corfu.queues.view_cache import ViewCache
-from corfu.row_cache import RowCache
 from corfu.scans.scanner import Scanner
 from corfu.table_cache import TableCache
 from corfu.table_follower import TableFollower
@@ -83,8 +82,8 @@ class LogInternals(LogContext):
         )
         self.scanner = Scanner(self, self._mapping_for)
         self.tables = TableFollower(self.scanner)
-        self.row_cache = RowCache(self.scanner)
-        self.table_cache = TableCache(self.scanner, self.tables, self.row_cache)
+        self.table_cache = TableCache(self.scanner, self.tables)
+        self.row_cache = self.table_cache.row_cache
         self.locks = ClientLocks(self)
         backend.on_dropped += self.row_cache.on_dropped, self.table_cache.on_dropped
         self.counter = RecordCounter(self.scanner)

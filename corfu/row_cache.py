@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Coroutine, Hashable, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import aclosing, suppress
 from copy import copy
 from functools import partial
-from typing import Any, TypeVar
 
 from corfu.backend import RowMarks, TombstoneCheck
 from corfu.errors import CorfuError, LostError, TableDroppedError, TrimmedError, UnavailableError
+from corfu.formats.value import Value
 from corfu.messages import MARK_KEYS_MAX, GuardedInfo, GuardedKind
 from corfu.places import OnLost
 from corfu.row_versions import ROW_OVERHEAD_BYTES, EvictedKeys, RowVersion, RowVersions
@@ -23,7 +23,9 @@ from corfu.runtime.event_loop import background_task, wait_until_done
 from corfu.runtime.loggers import LOG
 from corfu.runtime.memory import spare_memory_bytes
 from corfu.scans.scanner import Scanner
+from corfu.shared_calls import SharedCalls
 from corfu.stream_records import StreamRecord
+from corfu.table_follower import TableFollower
 from corfu.table_reader import (
     GAP_ERRORS,
     SKIP_LOST_REMEDY,
@@ -35,8 +37,6 @@ from corfu.table_reader import (
 )
 from corfu.types import Offset
 
-_T = TypeVar("_T")
-
 _DEFAULT_BYTES, _GROWTH_BYTES, _GROWTH_RETRY_S = 128 << 20, 16 << 20, 1.0
 """The default size, the step in which it grows, and the pause after finding too little memory."""
 
@@ -45,6 +45,9 @@ _SMALL_TABLE_BYTES = 64 << 10
 
 _SCAN_BUDGET_S_MIN, _CATCH_UP_S_MAX = 0.002, 0.1
 """The least time for which a scan is started, and the most that one keeps for the next."""
+
+_SCAN_STALL_S = 1.0
+"""Reads turn to lookups if a scan makes no progress for this long, as without an archiver."""
 
 _EVICTED_LOOKUPS_WARNING = 10_000
 """A log warns once, when readers of many rows have looked up this many evicted ones."""
@@ -65,6 +68,8 @@ class CachedTable:
         scan_budget_s: How long the next scan may take. Lookups that it would have saved add to it.
         scan_needs_s: The budget at which it starts, which doubles after each unfinished scan.
         has_index: Whether the log had an index by key at the last lookup.
+        scan_active_at: When the scan began, or last made progress.
+        has_large_entry: Whether a lookup has met an entry that exceeds a small table.
     """
 
     def __init__(self, source: TableSource, rows: RowVersions) -> None:
@@ -77,6 +82,12 @@ class CachedTable:
         self.scan: asyncio.Task[None] | None = None
         self.scan_budget_s, self.scan_needs_s = 0.0, _SCAN_BUDGET_S_MIN
         self.has_index = True
+        self.scan_active_at = -math.inf
+        self.has_large_entry = False
+
+    def on_entry(self, value: Value) -> None:
+        """Record an entry that a lookup has examined."""
+        self.has_large_entry |= value.entry_bytes > _SMALL_TABLE_BYTES
 
 
 class RowCache:
@@ -86,7 +97,8 @@ class RowCache:
         highest_id: Ids ascend, so the tables up to this one are known to have been created.
     """
 
-    def __init__(self, scanner: Scanner) -> None:
+    def __init__(self, scanner: Scanner, followers: Mapping[str, TableFollower]) -> None:
+        """`followers` are those of the program's tables, by name. Lookups use their rows."""
         self.highest_id = 0
         self._scanner = scanner
         self._log = scanner.log
@@ -100,7 +112,8 @@ class RowCache:
         self._evicted = EvictedKeys(self._bytes_max // 16)
         self._counted: dict[CachedTable, int] = {}
         self._size_bytes = self._evicted_lookups = 0
-        self._reads: dict[Hashable, asyncio.Future[Any]] = {}
+        self._reads = SharedCalls(self._log.now)
+        self._followers = followers
 
     def cached(self, name: str, on_lost: OnLost) -> CachedTable | None:
         """Return a table of which rows were read."""
@@ -214,11 +227,11 @@ class RowCache:
             self._count_evicted_lookup(table)
         began = self._log.now()
         look_up = partial(self._look_up, table, key, snapshot, marks)
-        row = await self._shared((table, key, snapshot), look_up, deadline)
+        row = await self._reads.call((table, key, snapshot), look_up, deadline)
         table.scan_budget_s += scan_factor * (self._log.now() - began)
-        if table.scan is None:
+        if table.scan is None and not table.has_large_entry:
             until = Offset(max(snapshot, self._written_until.get(table.stream.name, 0)))
-            table.scan = _start(self._scan(table, until, math.inf, _SMALL_TABLE_BYTES))
+            self._start_scan(table, until, math.inf, _SMALL_TABLE_BYTES)
         return row
 
     def _count_evicted_lookup(self, table: CachedTable) -> None:
@@ -252,28 +265,7 @@ class RowCache:
         if not unknown:
             return False
         check = partial(self._find_change, table, dict.fromkeys(unknown), start, until)
-        return await self._shared((table, *unknown, start, until), check, deadline)
-
-    async def _shared(
-        self, name: Hashable, read: Callable[[float], Coroutine[Any, Any, _T]], deadline: float
-    ) -> _T:
-        """Call `read` with a deadline, or join an equal call: many tasks may want one row."""
-        result: _T | None = None
-        while (other := self._reads.get(name)) is not None:
-            await self._wait(other, deadline)
-            # After an error, such as the other call's timeout, this call reads for itself.
-            shared: _T | None = other.result()
-            if shared is not None:
-                return shared
-        self._reads[name] = asyncio.get_running_loop().create_future()
-        try:
-            return (result := await read(deadline))
-        finally:
-            self._reads.pop(name).set_result(result)
-
-    async def _wait(self, future: asyncio.Future[Any], deadline: float) -> None:
-        if not await wait_until_done(future, max(0.0, deadline - self._log.now())):
-            raise UnavailableError("the table was still being read: try again")
+        return await self._reads.call((table, *unknown, start, until), check, deadline)
 
     # Lookups by key.
 
@@ -294,6 +286,13 @@ class RowCache:
             mark = marks.of_rows[0]
             end, until = (mark, marks.tail) if mark <= snapshot else (snapshot, snapshot)
             older = copy(row) if row is not None and row.until < snapshot else None
+            if (loaded := self._loaded_version(table, key, marks)) is not None:
+                if loaded.until < snapshot:
+                    older = older if older and older.until > loaded.until else loaded
+                elif loaded.since <= snapshot or table.stream.start < self._backend.archived_until:
+                    table.rows.put(key, loaded.value, loaded.since, loaded.until)
+                    self._limit_size(table)
+                    return loaded
             try:
                 row = await self._search(table, key, older, end, deadline)
             except (TrimmedError, LostError) as error:
@@ -310,12 +309,27 @@ class RowCache:
             marks = await self.validate(table, (key,), deadline)
             snapshot = marks.tail
 
+    def _loaded_version(self, table: CachedTable, key: bytes, marks: RowMarks) -> RowVersion | None:
+        """Return a row's version in a table that is loaded (rule `loaded-rows-are-versions`)."""
+        name = table.stream.name
+        follower = self._followers.get(name)
+        if follower is None or follower.may_be_dropped(name):
+            return None
+        if not follower.has((TableSource(table.stream, table.on_lost),)):
+            return None
+        value = follower.rows[name].get(key)
+        if marks.of_rows[0] <= follower.offset <= marks.tail:
+            return RowVersion(value, marks.of_rows[0], marks.tail)
+        return RowVersion(value, follower.offset, follower.offset)
+
     async def _search(
         self, table: CachedTable, key: bytes, older: RowVersion | None, end: Offset, deadline: float
     ) -> RowVersion:
         """Return a row's last version below `end`. `older` limits the range to search."""
         stream, backend = table.stream, self._backend
-        search = partial(self._scanner.last_record, stream.id, stream.name, key)
+        search = partial(
+            self._scanner.last_record, stream.id, stream.name, key, on_entry=table.on_entry
+        )
         if older is not None and older.until >= backend.archived_until:
             with suppress(TrimmedError, LostError):
                 if (record := await search(Offset(older.until), end, deadline)) is not None:
@@ -377,16 +391,37 @@ class RowCache:
     async def _scan_to(self, table: CachedTable, snapshot: Offset, deadline: float) -> None:
         """Scan a table within its budget. The scan continues if the caller leaves."""
         while table.scan is not None and not table.scan.done():
-            await self._wait(table.scan, deadline)
-            if table.rows.scanned_until >= snapshot:
+            is_done = await self._wait_for_scan(table, table.scan, deadline)
+            if not is_done or table.rows.scanned_until >= snapshot:
                 return
         budget_s = table.scan_budget_s if table.has_index else math.inf
         if table.rows.scanned_until >= snapshot or budget_s < table.scan_needs_s:
             return
-        scan = table.scan = _start(self._scan(table, snapshot, budget_s, math.inf))
-        await self._wait(scan, deadline)
-        if not scan.cancelled():
+        scan = self._start_scan(table, snapshot, budget_s, math.inf)
+        if await self._wait_for_scan(table, scan, deadline) and not scan.cancelled():
             scan.result()
+
+    async def _wait_for_scan(
+        self, table: CachedTable, scan: asyncio.Task[None], deadline: float
+    ) -> bool:
+        """Wait until a scan is done. Return False if it stalls, and a lookup can replace it."""
+        while not scan.done():
+            now = self._log.now()
+            stalls_at = table.scan_active_at + _SCAN_STALL_S if table.has_index else math.inf
+            if now >= deadline:
+                raise UnavailableError("the table was still being read: try again")
+            if now >= stalls_at:
+                return False
+            await wait_until_done(scan, max(0.001, min(stalls_at, deadline) - now))
+        return True
+
+    def _start_scan(
+        self, table: CachedTable, until: Offset, budget_s: float, bytes_max: float
+    ) -> asyncio.Task[None]:
+        table.scan_active_at = self._log.now()
+        scan = self._scan(table, until, budget_s, bytes_max)
+        table.scan = background_task(asyncio.get_running_loop(), scan)
+        return table.scan
 
     async def _scan(
         self, table: CachedTable, until: Offset, budget_s: float, bytes_max: float
@@ -427,6 +462,7 @@ class RowCache:
                 async for records in batches:
                     if is_small and (bytes_left := bytes_left - sum(map(_size_of, records))) < 0:
                         return
+                    table.scan_active_at = log.now()
                     rows.apply_scanned(records, reader.offset)
                     if reader.is_snapshot and not has_read_archive:
                         rows.finish_scan(reader.offset)
@@ -464,10 +500,6 @@ class RowCache:
             return False
         self._bytes_max += excess_bytes + _GROWTH_BYTES
         return True
-
-
-def _start(work: Coroutine[object, object, None]) -> asyncio.Task[None]:
-    return background_task(asyncio.get_running_loop(), work)
 
 
 def _version_of(record: StreamRecord) -> RowVersion:

@@ -63,12 +63,12 @@ class _TableState:
 class TableCache:
     """Reads the tables of programs, and remembers what stale reads need during an outage."""
 
-    def __init__(self, scanner: Scanner, internal: TableFollower, row_cache: RowCache) -> None:
+    def __init__(self, scanner: Scanner, internal: TableFollower) -> None:
         self._log = scanner.log
         self._scanner = scanner
         self._internal = internal
-        self._row_cache = row_cache
         self._followers: dict[str, TableFollower] = {}
+        self.row_cache = RowCache(scanner, self._followers)
         self._tables: dict[str, _TableState] = {}
 
     def follower(self, name: str) -> TableFollower:
@@ -97,7 +97,7 @@ class TableCache:
         """Return a row's present value, or None."""
         if not self.is_followed(name):
             try:
-                value = await self._row_cache.get(name, on_lost, key, deadline)
+                value = await self.row_cache.get(name, on_lost, key, deadline)
             except TrimmedError:
                 if not self.is_followed(name):
                     raise
@@ -137,7 +137,7 @@ class TableCache:
         if (rows := self._known_rows(name, on_lost, key)) is None:
             return await self.read(name, on_lost, deadline), {}
         self._forget_applied(name, state := self._state(name))
-        if name not in self.follower(name).rows and self._row_cache.cached(name, on_lost):
+        if name not in self.follower(name).rows and self.row_cache.cached(name, on_lost):
             # The row cache already has this client's writes.
             return rows, {}
         return rows, state.own_writes
@@ -151,14 +151,14 @@ class TableCache:
         if is_cached and has_leader and not state.has_lookup_failed:
             until = min(deadline, self._log.now() + _REFRESH_S)
             try:
-                await self._row_cache.get(name, on_lost, key, until)
+                await self.row_cache.get(name, on_lost, key, until)
             except UnavailableError:
                 state.has_lookup_failed = True
 
     def _begin_stale_reads(self, name: str, on_lost: OnLost, state: _TableState) -> None:
         """Take over the cached rows that the follower lacks, as if this client had written them."""
         state.has_stale_reads = True
-        follower, cached = self.follower(name), self._row_cache.cached(name, on_lost)
+        follower, cached = self.follower(name), self.row_cache.cached(name, on_lost)
         if cached is not None and name in follower.rows:
             newer = cached.rows.changed_after(follower.offset).items()
             writes = [(key, (Offset(row.since - 1), row.value)) for key, row in newer]
@@ -169,7 +169,7 @@ class TableCache:
         """Record this client's commit of values by table and key."""
         states: dict[str, _TableState] = {}
         self._internal.written_until = max(self._internal.written_until, Offset(offset + 1))
-        self._row_cache.on_written(offset, writes)
+        self.row_cache.on_written(offset, writes)
         for name in dict.fromkeys([name for name, _ in writes if ":" not in name]):
             state, is_loaded = self._state(name), name in self.follower(name).rows
             is_full = len(state.own_writes) > _OWN_WRITES_MAX
@@ -210,7 +210,7 @@ class TableCache:
         if stream is not None and follower.has((TableSource(stream, on_lost),)):
             state.is_missing = False
             return follower.rows[name] if follower.offset >= state.written_until else None
-        if (cached := self._row_cache.cached(name, on_lost)) is not None:
+        if (cached := self.row_cache.cached(name, on_lost)) is not None:
             # A follower that has discarded its rows may have returned newer ones than these.
             return None if name in follower.was_loaded else cached.rows.last_known(key)
         return {} if state.is_missing and name not in follower.rows else None

@@ -45,9 +45,9 @@ def passing_run(seed, options):
 def before_next_call(owner, method, action):
     """Await `action()` once, before the next call of an object's asynchronous method."""
 
-    async def delayed(*arguments):
+    async def delayed(*arguments, **options):
         delattr(owner, method)
         await action()
-        return await getattr(owner, method)(*arguments)
+        return await getattr(owner, method)(*arguments, **options)
 
     setattr(owner, method, delayed)

@@ -396,3 +396,32 @@ async def test_unconfirmed_snapshot_does_not_cause_a_size_error(scenario, monkey
 
     await log.transact(function)
     assert await table.get("a") == b"x"
+
+
+@pytest.mark.rule("loaded-rows-are-versions")
+@pytest.mark.parametrize("is_loaded_first", [False, True])
+@archive_test()
+async def test_loaded_table_needs_no_archiver(scenario, is_loaded_first):
+    writer, log = await scenario.archive_on(hot_s=3600), await scenario.log()
+    table = log.table("t")
+    await fill(writer)
+    await restart_leader(scenario)
+    if is_loaded_first:
+        await table.items()
+        await writer.append(b"the archive passes the loaded rows")
+    await scenario.run_archive(writer)
+    if not is_loaded_first:
+        await table.items()
+    scenario.archivers[0].kill()
+    assert await table.get("5", timeout=1) == b"0"
+    assert await table.get("missing", timeout=1) is None
+    await writer.table("t").put("6", "7")
+    await writer.table("t").delete("7")
+    assert [await table.get(key, timeout=1) for key in "67"] == [b"7", None]
+
+    async def increment_many(tx):
+        for key in range(450, 550):
+            await increment(tx, table, str(key))
+
+    await log.transact(increment_many, timeout=5)
+    assert [await table.get(key, timeout=1) for key in ("450", "549")] == [b"1", b"1"]

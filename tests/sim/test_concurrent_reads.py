@@ -1,0 +1,178 @@
+"""Many concurrent reads and followers on one connection."""
+
+import asyncio
+import random
+from dataclasses import replace
+
+import pytest
+
+from corfu.client.reads import shared_follows
+from corfu.client.settings import ClientSettings
+from corfu.errors import TrimmedError, UsageError
+from corfu.formats.compression import Compression
+from corfu.storage_units import unit
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from tests.sim.archive import archive_test
+
+pytestmark = pytest.mark.more
+
+reliable_test = archive_test(network=RELIABLE_NETWORK)
+shares_scans = pytest.mark.rule("followers-share-scans")
+
+
+async def fill(log, count, size=100):
+    rng = random.Random(1)
+    rows = {str(n): rng.randbytes(size) for n in range(count)}
+    await log.transact(lambda tx: [tx.put(log.table("t"), *row) for row in rows.items()])
+    return rows
+
+
+async def open_log(scenario, **settings):
+    scenario.options = replace(scenario.options, client=ClientSettings(**settings))
+    return await scenario.log()
+
+
+def bytes_in(log):
+    return log.endpoint.counters().bytes_in
+
+
+def collect(iterator):
+    """Return a list that gets an iterator's items, and the task that adds them."""
+    found = []
+
+    async def run():
+        async for item in iterator:
+            found.append(item)  # noqa: PERF401 - the test reads the list meanwhile
+
+    return found, asyncio.ensure_future(run())
+
+
+@pytest.mark.rule("reads-fit-the-queue")
+@pytest.mark.parametrize("is_old_unit", [False, True])
+@reliable_test
+async def test_concurrent_gets_are_not_retransmitted(scenario, monkeypatch, is_old_unit):
+    if is_old_unit:
+        monkeypatch.setattr(unit, "FEATURE_SPARSE", 0)
+    rows = await fill(await scenario.log(), 500, size=10)
+    log = await scenario.log()
+    began = scenario.loop.now
+    assert await asyncio.gather(*map(log.table("t").get, rows)) == list(rows.values())
+    assert scenario.loop.now - began < 1
+    assert log.endpoint.counters().retransmits == 0
+
+
+@pytest.mark.parametrize("codec", [None, "zstd"])
+@pytest.mark.parametrize("is_archived", [False, True])
+@reliable_test
+async def test_read_of_one_row_transfers_only_that_row(scenario, is_archived, codec):
+    admin = await scenario.archive_on(hot_s=3600)
+    rows = await fill(await open_log(scenario, compression=Compression(codec)), 1000)
+    if is_archived:
+        await scenario.run_archive(admin)
+    log = await scenario.log()
+    for key in ("0", "500", "999"):
+        before = bytes_in(log)
+        assert await log.table("t").get(key) == rows[key]
+        await asyncio.sleep(1)
+        assert bytes_in(log) - before < 4000
+    assert (await log.stream("t").last(key="77")).position.index == 77
+
+
+@reliable_test
+async def test_read_of_one_row_omits_most_parts_of_a_large_append(scenario):
+    rows = await fill(await open_log(scenario, large=True, part_bytes=10_000), 1000, size=1500)
+    log = await scenario.log()
+    assert await log.table("t").get("500") == rows["500"]
+    await asyncio.sleep(1)
+    assert bytes_in(log) < 60_000
+    keys = list(rows)[::-9]
+    assert await asyncio.gather(*map(log.table("t").get, keys)) == [rows[each] for each in keys]
+    assert await log.stream("t").last(key="missing") is None
+
+
+@shares_scans
+@pytest.mark.parametrize("kind", ["key", "stream", "log", "table"])
+@reliable_test
+async def test_traffic_of_followers_does_not_grow_with_their_number(scenario, kind):
+    writer, log, count = await scenario.log(), await scenario.log(), 200
+    names = [f"s{n if kind == 'stream' else 0}" for n in range(count)]
+    await asyncio.gather(*[writer.stream(name).create() for name in dict.fromkeys(names)])
+    await writer.table("t").put("other", "1")
+    tail = await log.tail()
+    follow = {
+        "key": lambda n: log.stream("s0").follow(tail, key=f"{n}."),
+        "stream": lambda n: log.stream(names[n]).follow(tail),
+        "log": lambda n: log.follow(tail),
+        "table": lambda n: log.table("t").watch(f"{n}."),
+    }[kind]
+    lists, tasks = zip(*[collect(follow(n)) for n in range(count)], strict=True)
+    await asyncio.sleep(2)
+    before = log.endpoint.counters().messages_in
+    await asyncio.sleep(1)
+    if kind == "table":
+        table = writer.table("t")
+        await writer.transact(lambda tx: [tx.put(table, f"{n}.", "x") for n in range(count)])
+    else:
+        records = [writer.stream(name).record(b"x", key=f"{n}.") for n, name in enumerate(names)]
+        await writer.append_many(records)
+    await asyncio.sleep(0.1)
+    assert {len(each) for each in lists} == {count if kind == "log" else 1}
+    assert log.endpoint.counters().messages_in - before < count
+    await log.close()
+    assert {type(e) for e in await asyncio.gather(*tasks, return_exceptions=True)} == {UsageError}
+
+
+@shares_scans
+@archive_test(archivers=0, replicas=3, chains=2)
+async def test_late_and_slow_followers_get_each_record_once_across_a_failover(
+    scenario, monkeypatch
+):
+    monkeypatch.setattr(shared_follows, "OWN_SCANS_MAX", 0)
+    monkeypatch.setattr(shared_follows, "BUFFER_BYTES_MAX", 1000)
+    writer, log, rng = await scenario.log(), await scenario.log(), random.Random(1)
+    records = [(rng.choice("abc"), rng.choice("xy"), b"%d" % n) for n in range(200)]
+    await asyncio.gather(*[writer.stream(name).create() for name in "abc"])
+
+    async def follow(name, key):
+        await asyncio.sleep(rng.uniform(0, 3))
+        iterator = log.follow(0) if name is None else log.stream(name).follow(0, key=key)
+        for own_name, own_key, data in records:
+            if name in (None, own_name) and key in (None, own_key):
+                assert (await anext(iterator)).data == data
+                await asyncio.sleep(0.5 * (rng.random() < 0.05))
+        await iterator.aclose()
+
+    wanted = [(None, None), *[(name, key) for name in "abc" for key in (None, "x", "y")]]
+    followers = asyncio.gather(*[follow(*each) for each in wanted * 2])
+    for number, (name, key, data) in enumerate(records):
+        if number == 100:
+            scenario.leaders()[0].kill()
+        await writer.stream(name).append(data, key=key)
+        await asyncio.sleep(0.02)
+    await asyncio.wait_for(followers, 30)
+    await asyncio.sleep(1)
+    assert log.endpoint.link.pending_count == 0
+
+
+@shares_scans
+@pytest.mark.parametrize("is_archived", [False, True])
+@reliable_test
+async def test_only_a_paused_follower_notices_removed_offsets(scenario, monkeypatch, is_archived):
+    monkeypatch.setattr(shared_follows, "OWN_SCANS_MAX", 0)
+    monkeypatch.setattr(shared_follows, "BUFFER_BYTES_MAX", 1)
+    log = await (scenario.archive_on() if is_archived else scenario.log())
+    stream = log.stream("s")
+    await stream.append(b"0")
+    paused, (idle, task) = stream.follow(0), collect(stream.follow(0, key="k"))
+    await anext(paused)
+    for number in range(1, 6):
+        await stream.append(b"%d" % number)
+        await asyncio.sleep(0.1)
+    await (scenario.run_archive(log) if is_archived else log.trim(await log.tail()))
+    await stream.append(b"6", key="k")
+    resumed, resuming = collect(paused)
+    await asyncio.sleep(2)
+    assert [each.data for each in idle] == [b"6"]
+    assert [int(each.data) for each in resumed] == ([1, 2, 3, 4, 5, 6] if is_archived else [1])
+    assert resuming.cancel() if is_archived else isinstance(resuming.exception(), TrimmedError)
+    assert task.cancel()
