@@ -1,4 +1,4 @@
-"""`SharedCalls`: lets concurrent equal reads share one result."""
+"""`SharedCalls`: lets concurrent equal calls share one result."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _T = TypeVar("_T")
 
 
 class SharedCalls:
-    """The reads in progress, by name. Their results must not depend on when they began."""
+    """The calls in progress, by name. Their results must not depend on when they began."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -26,7 +26,7 @@ class SharedCalls:
         result: _T | None = None
         if (other := self._calls.get(name)) is not None:
             if not await wait_until_done(other, max(0.0, deadline - self._now())):
-                raise UnavailableError("read: no answer in time: the request is still in flight")
+                raise UnavailableError("no answer in time: an equal request is still in flight")
             result = other.result()
             # After an error, such as the other call's timeout, this call reads for itself.
             return await read(deadline) if result is None else result

@@ -87,6 +87,7 @@ from corfu.messages import (
 )
 from corfu.refusals import TrimLimitError, error_of
 from corfu.runtime.event_loop import wait_until_done
+from corfu.shared_calls import SharedCalls
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, Range, State, StreamId
 
@@ -139,6 +140,7 @@ class ClusterBackend(Backend):
         self._heads = FilteredReader(cluster, heads, wall_us)
         self._stored = Reader(cluster, self._spawn, ValueCache(0), decode=stored_value)
         self._shared_follows = SharedFollows(cluster, self._scan_units, self._spawn)
+        self._creations = SharedCalls(cluster.endpoint.now)
         self.archive = ArchiveClient(cluster, directory)
         self._tiers = ArchiveReader(cluster, directory, self.archive)
         self._internal = InternalEntryFilter(cluster, directory)
@@ -218,7 +220,8 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         if self.is_read_only and (found := await self.find_guarded(name, deadline)) is not None:
             return found
-        return await self._run(self.guarded_directory.create(name, kind, deadline))
+        create = partial(self.guarded_directory.create, name, kind)
+        return await self._run(self._creations.call(name, create, deadline))
 
     async def find_guarded(self, name: str, deadline: float) -> GuardedInfo | None:
         """See `Backend`."""

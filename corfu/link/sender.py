@@ -20,6 +20,7 @@ from corfu.link.transfer_quota import TransferQuota
 from corfu.messages import (
     KIND_OF,
     Copy,
+    FindGuarded,
     Inspect,
     Message,
     Read,
@@ -41,9 +42,10 @@ _READ_KINDS = {kind for message, kind in KIND_OF.items() if issubclass(message, 
 """Requests whose reply contains entries, up to 1 MiB in total."""
 
 _WINDOWED_KINDS = _READ_KINDS | {
-    KIND_OF[message] for message in REPLICA_INSPECTIONS | {Inspect, ReadArchive, SeekArchive}
+    KIND_OF[message]
+    for message in REPLICA_INSPECTIONS | {FindGuarded, Inspect, ReadArchive, SeekArchive}
 }
-"""Requests that wait in a server's bounded queue, and therefore pass through a `ReadWindow`."""
+"""Reads of entries and of metadata, which pass through a `ReadWindow`."""
 
 
 class Sender:
@@ -299,7 +301,9 @@ class Sender:
             peer.on_loss(pending.size, now)
         elif not pending.delayed:
             peer.timed_out(pending.size, now)
-        if not peer.spend_retry(now):
+        # The read window bounds these retries, and would fill with lost reads without them.
+        is_free = pending.in_read_window and peer.heard_at >= pending.sent_at
+        if not (is_free or peer.spend_retry(now)):
             self._counters.deferred += 1
         elif pending.frames:
             pending.retries += 1

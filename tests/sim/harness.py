@@ -51,3 +51,15 @@ def before_next_call(owner, method, action):
         return await getattr(owner, method)(*arguments, **options)
 
     setattr(owner, method, delayed)
+
+
+def calls_of(owner, method):
+    """Return a list that gets the arguments of each later call of a method."""
+    real, calls = getattr(owner, method), []
+
+    def counted(*arguments, **options):
+        calls.append(arguments)
+        return real(*arguments, **options)
+
+    setattr(owner, method, counted)
+    return calls

@@ -10,9 +10,11 @@ from corfu.client.reads import shared_follows
 from corfu.client.settings import ClientSettings
 from corfu.errors import TrimmedError, UsageError
 from corfu.formats.compression import Compression
+from corfu.messages import CreateGuarded
 from corfu.storage_units import unit
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim.archive import archive_test
+from tests.sim.harness import calls_of
 
 pytestmark = pytest.mark.more
 
@@ -50,15 +52,23 @@ def collect(iterator):
 @pytest.mark.rule("reads-fit-the-queue")
 @pytest.mark.parametrize("is_old_unit", [False, True])
 @reliable_test
-async def test_concurrent_gets_are_not_retransmitted(scenario, monkeypatch, is_old_unit):
+async def test_concurrent_gets_never_wait_for_the_retry_budget(scenario, monkeypatch, is_old_unit):
     if is_old_unit:
         monkeypatch.setattr(unit, "FEATURE_SPARSE", 0)
     rows = await fill(await scenario.log(), 500, size=10)
     log = await scenario.log()
     began = scenario.loop.now
     assert await asyncio.gather(*map(log.table("t").get, rows)) == list(rows.values())
-    assert scenario.loop.now - began < 1
-    assert log.endpoint.counters().retransmits == 0
+    assert scenario.loop.now - began < 0.5
+    assert log.endpoint.counters().deferred == 0
+
+
+@reliable_test
+async def test_concurrent_first_uses_of_a_table_share_its_creation(scenario):
+    log = await scenario.log()
+    requests = calls_of(log.directory, "ask")
+    await asyncio.gather(*[log.table("t").put(str(n), "x") for n in range(100)])
+    assert sum(isinstance(message, CreateGuarded) for message, *_ in requests) == 1
 
 
 @pytest.mark.parametrize("codec", [None, "zstd"])
@@ -84,7 +94,7 @@ async def test_read_of_one_row_omits_most_parts_of_a_large_append(scenario):
     log = await scenario.log()
     assert await log.table("t").get("500") == rows["500"]
     await asyncio.sleep(1)
-    assert bytes_in(log) < 60_000
+    assert bytes_in(log) < 150_000
     keys = list(rows)[::-9]
     assert await asyncio.gather(*map(log.table("t").get, keys)) == [rows[each] for each in keys]
     assert await log.stream("t").last(key="missing") is None

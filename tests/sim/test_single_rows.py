@@ -24,7 +24,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import policies
 from corfu.storage_units import unit
 from tests.sim.archive import archive_test
-from tests.sim.harness import before_next_call
+from tests.sim.harness import before_next_call, calls_of
 
 pytestmark = pytest.mark.more
 
@@ -39,18 +39,6 @@ async def fill(log, count=500, value="0"):
 
 async def increment(tx, table, key):
     tx.put(table, key, str(int(await tx.get(table, key, b"0")) + 1))
-
-
-def calls_of(owner, method):
-    """Return a list that gets the arguments of each later call of a method."""
-    real, calls = getattr(owner, method), []
-
-    def counted(*arguments, **options):
-        calls.append(arguments)
-        return real(*arguments, **options)
-
-    setattr(owner, method, counted)
-    return calls
 
 
 async def hold_token(log, name, key):

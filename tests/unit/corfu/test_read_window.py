@@ -59,3 +59,12 @@ def test_window_grows_on_a_long_path():
     world.run(lambda: len(client.answered) == 3000)
     # A constant window would need 63 round trips.
     assert world.now < 15 * 0.05
+
+
+def test_lost_reads_do_not_fill_the_window():
+    world = World(1, Faults(loss=0.15))
+    client, _ = world.host(A), world.host(B, handler=reply)
+    ask_reads(client, 2000)
+    world.run(lambda: not client.link.pending_count)
+    assert len(client.answered) > 1980
+    assert world.now < 2
