@@ -16,7 +16,7 @@ from typing import Generic, Protocol, TypeVar
 from msgspec import Struct
 
 from corfu.addresses import UDP_HINT, format_tried
-from corfu.client.server_features import ServerFeatures
+from corfu.client.server_features import ResolvingEndpoint, ServerFeatures
 from corfu.client.settings import ClientSettings
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.formats.compression import EntryCodec
@@ -31,7 +31,7 @@ from corfu.messages import (
     ReportLatency,
     TailIs,
 )
-from corfu.ports import Clock, DeniedError, Network, OtherClusterError, UnansweredError
+from corfu.ports import DeniedError, OtherClusterError, UnansweredError
 from corfu.runtime.event_loop import background_task, shielded
 from corfu.runtime.loggers import LOG
 from corfu.types import Address, ClusterId, Epoch, Offset
@@ -63,7 +63,7 @@ _LATENCY_REPORT_S = 5.0
 """Interval at which a client reports its write latency to the leader."""
 
 
-class Endpoint(Network, Clock, Protocol):
+class Endpoint(ResolvingEndpoint, Protocol):
     """The network and the clock: everything that a client needs from its environment."""
 
     def keep_alive(self, addresses: Iterable[Address]) -> None:
@@ -75,10 +75,6 @@ class Endpoint(Network, Clock, Protocol):
 
     def is_unreached(self, server: Address) -> bool:
         """Return True if a server gets keep-alives, and has never acknowledged one."""
-        ...
-
-    def resolve(self, to: Address) -> Address | None:
-        """Return the numeric address of a process, or None if its name is not resolved."""
         ...
 
     def window_bytes(self, to: Address) -> int:

@@ -12,17 +12,14 @@ import asyncio
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from msgspec import Struct, field
 
 from corfu.messages import DirectoryIs, FeaturesAre, GetDirectory, GetFeatures, Message
-from corfu.ports import UnansweredError
+from corfu.ports import Clock, Network, UnansweredError
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
 from corfu.types import Address
-
-if TYPE_CHECKING:
-    from corfu.client.cluster import Endpoint
 
 WAIT_S = 0.1
 """How long `wait_for_flags` waits for a server, once per epoch."""
@@ -32,6 +29,14 @@ RETRY_S = 10.0
 
 QUERY_AFTER_S = 0.01
 """Time without a reply to an optimistic request after which the server's features are queried."""
+
+
+class ResolvingEndpoint(Network, Clock, Protocol):
+    """The network, the clock and the resolver of host names."""
+
+    def resolve(self, to: Address) -> Address | None:
+        """Return the numeric address of a process, or None if its name is not resolved."""
+        ...
 
 
 class _Server(Struct):
@@ -49,7 +54,7 @@ class _Server(Struct):
 class ServerFeatures:
     """Answers whether a server supports a feature: True, False, or None if that is unknown."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: ResolvingEndpoint) -> None:
         self.on_change: Callable[[], None] = lambda: None
         """Called when a server has reported its flags, or has been forgotten."""
         self._endpoint = endpoint
@@ -87,7 +92,7 @@ class ServerFeatures:
         await self.ask(replica, GetDirectory(self._endpoint.new_request()), budget_s)
 
     async def ask(self, address: Address, message: Message, budget_s: float) -> Message:
-        """Send a request like `Endpoint.ask`, and cache any flags or version in its reply."""
+        """Send a request like `Network.ask`, and cache any flags or version in its reply."""
         # A reply that arrives after `clear` or `forget` updates only the discarded entry.
         server = self._server(address)
         reply = await self._endpoint.ask(address, message, budget_s)
@@ -164,7 +169,7 @@ class ServerFeatures:
         server = self._servers.get(numeric)
         if server is None:
             # The first query may have been sent before the host name was resolved.
-            server = self._servers[numeric] = self._servers.pop(address, None) or _Server()
+            server = self._servers[numeric] = self._servers.pop(address, _Server())
         return server
 
     async def _query_in_background(
