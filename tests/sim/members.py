@@ -8,11 +8,11 @@ from corfu.tools.lab.sim.world import World
 from tests.sim.harness import play
 
 
-def simulated(steps):
+def simulated(steps, **options):
     """Turn a function into a test with an open log that has the stream "s"."""
 
     def test():
-        world = World(7, Options(chains=2, units_per_chain=1))
+        world = World(7, Options(chains=2, units_per_chain=1, **options))
 
         async def use(log):
             async with asyncio.timeout(120), await log.open():

@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections import defaultdict
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.streams.group import _skipped
 from corfu.types import Position
+from tests.sim.cluster import FIRST_USE
 from tests.sim.members import join, produce, shape, simulated
 from tests.unit.corfu.batching import entry_of
 
@@ -199,7 +201,7 @@ async def test_running_group_switches_when_the_first_gateway_starts(log, world):
 
 
 @pytest.mark.more
-@simulated
+@partial(simulated, sequencer=FIRST_USE)
 async def test_group_keeps_working_with_stored_slots_while_a_replica_is_down(log, world):
     await shape(log, 4)
     follower = next(host for host in world.replicas if host not in world.leaders())
