@@ -61,6 +61,7 @@ async def check_order(log, last):
     assert {*range(0, last + 1, 2)} <= {*numbers}
 
 
+@pytest.mark.rule("abandoned-takes-no-token")
 @pytest.mark.parametrize("kind", WRITES)
 @stalls_test(client=ClientSettings(large=True))
 async def test_cancelled_write_with_a_late_token_or_a_filled_offset_keeps_its_order(world, kind):
@@ -87,6 +88,7 @@ async def test_write_that_is_cancelled_during_a_failover_is_dropped(world, kind)
     assert [each.data async for each in log.stream("s").scan()] == [b"0", b"2"]
 
 
+@pytest.mark.rule("later-write-waits")
 @pytest.mark.parametrize("kind", ["append", "put", "timeout"])
 @stalls_test()
 async def test_next_write_waits_for_a_relayed_write_that_was_given_up(world, kind):

@@ -70,6 +70,7 @@ async def two_logs(scenario, is_same_client=False):
     return log, log if is_same_client else await scenario.log()
 
 
+@pytest.mark.rule("refusals-take-lock")
 @pytest.mark.parametrize("is_same_client", [False, True])
 @pytest.mark.parametrize("is_manual", [False, True])
 @cluster_test
