@@ -15,6 +15,7 @@ from corfu.queues.claims import Span
 from corfu.queues.ranges import UNSET
 from corfu.queues.state import Unfinished
 from corfu.queues.table import QueueTable
+from corfu.tools.cli.streams.deletion_warnings import deletion_warnings
 from corfu.tools.lab.sim.kafka_transactions import TOPIC
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.promotion import Promotion
@@ -215,6 +216,10 @@ async def test_escaped_pulsar_name_and_the_owner_of_a_subscription_are_copied(ea
     await promote(west)
     assert name in await target.call(lambda service: service.catalog.topics())
     assert (await target.call(subscription)).owner == "ads"
+    log = await east.log()
+    await log.streams()
+    warnings = await deletion_warnings(log, name.stream, 2**40, hides=False)
+    assert warnings == ["the Pulsar subscription s may miss messages"]
 
 
 @mirror_test()
@@ -250,6 +255,9 @@ async def test_unknown_fields_are_copied_and_unknown_rows_are_named(east, west):
         assert part in text
     for (table, key), row in copied.items():
         assert json.loads(await internal_table(target, table).get(key)).items() >= row.items()
+    for name, part in (("s", "with its consumers"), ("t", "topic t"), ("u", "topic u")):
+        (warning,) = await deletion_warnings(source, name, 0, hides=True)
+        assert part in warning
 
 
 @mirror_test(east_archivers=1)
