@@ -34,7 +34,7 @@ class CallDeadlines:
             heap[:] = [item for item in heap if not item[2].future.done()]
             heapq.heapify(heap)
             self._kept_max = max(_KEPT_MIN, 2 * len(heap))
-        if self._timer is None or heap[0][2] is call:
+        if heap and (self._timer is None or heap[0][2] is call):
             self._set_timer()
 
     def cancel(self) -> None:
