@@ -8,10 +8,12 @@ from dataclasses import dataclass
 
 from corfu.tools.lab.history.violations import RULES
 from corfu.tools.lab.sim.archive import RULES as ARCHIVE_RULES
+from corfu.tools.lab.sim.cancellation import RULES as CANCELLATION_RULES
 from corfu.tools.lab.sim.kafka import RULES as KAFKA_RULES
 from corfu.tools.lab.sim.large import RULES as LARGE_RULES
 from corfu.tools.lab.sim.link_auditor import RULES as KEY_RULES
 from corfu.tools.lab.sim.mirrors import RULES as MIRROR_RULES
+from corfu.tools.lab.sim.progress import RULES as PROGRESS_RULES
 from corfu.tools.lab.sim.pulsar import RULES as PULSAR_RULES
 from corfu.tools.lab.sim.queues import RULES as QUEUE_RULES
 from corfu.tools.lab.sim.seed import simulate
@@ -79,6 +81,8 @@ def violation_of(problem: str) -> str:
         *MIRROR_RULES,
         *PULSAR_RULES,
         *QUEUE_RULES,
+        *CANCELLATION_RULES,
+        *PROGRESS_RULES,
     )
     if rule in (*RULES, *simulated, "liveness", "alarm"):
         return rule

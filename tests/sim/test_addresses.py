@@ -18,6 +18,7 @@ from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.simulate_command import SeedChoices
 from tests.sim.cluster import ClusterScenario
 from tests.sim.harness import passing_run
+from tests.sim.pinned_seeds import UNSTRESSED
 
 pytestmark = pytest.mark.more
 
@@ -231,4 +232,4 @@ def test_default_seeds_include_reused_addresses():
     ],
 )
 def test_seed_that_once_failed_breaks_no_rule(seed):
-    assert simulate(seed, SeedChoices("both", ()).options(seed)).problem is None
+    assert simulate(seed, SeedChoices("both", UNSTRESSED).options(seed)).problem is None

@@ -7,6 +7,7 @@ from corfu.tools.backup.archive_builder import ArchiveBuilder
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.simulate_command import SeedChoices
 from tests.sim.harness import passing_run
+from tests.sim.pinned_seeds import UNSTRESSED
 from tests.size import sized
 
 pytestmark = [pytest.mark.more, pytest.mark.sized]
@@ -16,6 +17,7 @@ CALM = (
     *("goals=[]", "only_faults=[]", "archivers=1", "clients=0", "members=0", "seconds=4"),
     *("hot_s=0", "backup_gap_s=1.5", "wrong_clock_share=0.5", "object_store=false"),
     'archive_steps=["request_run", "trim_stream"]',
+    *UNSTRESSED,
 )
 
 

@@ -28,6 +28,7 @@ from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.shrink import shrink
 from corfu.tools.lab.sim.simulate_command import SeedChoices
+from tests.sim.pinned_seeds import UNSTRESSED
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
@@ -132,7 +133,8 @@ def test_disk_callback_after_a_pause_belongs_to_its_process() -> None:
 @pytest.mark.more
 def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
     """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
-    report = simulate(820010, SeedChoices("safety", ("keys=off", "seconds=2")).options(820010))
+    choices = SeedChoices("safety", (*UNSTRESSED, "keys=off", "seconds=2"))
+    report = simulate(820010, choices.options(820010))
     assert report.problem is None
     assert any("it becomes a spare" in event for event in report.event_list)
 

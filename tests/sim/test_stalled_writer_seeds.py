@@ -3,6 +3,7 @@
 import pytest
 
 from corfu.tools.lab.sim.simulate_command import SeedChoices, run_seed
+from tests.sim.pinned_seeds import UNSTRESSED
 
 SETS = "stalled_writers=2 streams_first=true clients=1 seconds=1.0 blocking_share=0.5"
 
@@ -16,5 +17,5 @@ SETS = "stalled_writers=2 streams_first=true clients=1 seconds=1.0 blocking_shar
     ],
 )
 def test_seed_breaks_no_rule(seed):
-    choices = SeedChoices("both", tuple(SETS.split()), frozenset(), False)
+    choices = SeedChoices("both", (*UNSTRESSED, *SETS.split()), frozenset(), False)
     assert run_seed(seed, choices.options(seed)).problem is None

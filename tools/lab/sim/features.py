@@ -137,6 +137,18 @@ def with_low_cost(options: Options, seed: int) -> Options:
     )
 
 
+def with_cancellations_and_bursts(options: Options, seed: int) -> Options:
+    """Let some seeds cancel calls of every kind, and check progress before their faults."""
+    rng = generator("cancellations", seed)
+    return replace(
+        options,
+        call_cancel_share=rng.choice((0.0, 0.1, 0.3)),
+        transact_cancel_share=rng.choice((0.0, 0.2)),
+        cancelled_writes=rng.random() < 0.5,
+        burst_calls=rng.choice((0, 100)),
+    )
+
+
 def _with_shared_load(options: Options, workloads: int) -> Options:
     """Slow down each of several workloads, so that together they cost about as much as one."""
     if workloads == 1:

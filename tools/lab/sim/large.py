@@ -27,6 +27,7 @@ from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import FinalLog
 from corfu.types import Offset, Record
 
+from .cancellation import Canceller
 from .invariants import RuleBroken
 from .randomness import generator
 from .world import World
@@ -64,6 +65,7 @@ class LargeWorkload:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._canceller = Canceller(world, "large appends")
         self._rng = generator("large-appends", world.seed)
         self._appends: dict[bytes, _Append] = {}
         """Every append, by its first record."""
@@ -142,7 +144,7 @@ class LargeWorkload:
             async with await self._open() as log:
                 is_aborted = False
                 while not (self._is_ending or is_aborted):
-                    appending = asyncio.create_task(self._append(log))
+                    appending = asyncio.create_task(self._canceller.run(self._append(log)))
                     if is_aborted := rng.random() < _ABORT_SHARE:
                         await asyncio.sleep(rng.expovariate(1 / 0.005))
                         await log.close(timeout=0)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from corfu.archiver.settings import ArchiverSettings
 from corfu.client.settings import ClientSettings
+from corfu.config import LinkSettings
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
@@ -233,7 +234,22 @@ class Options:
     """Probability that such a client trims at each opportunity."""
 
     cancel_share: float = 0.0
+    """Fraction of the calls of `clients` that are cancelled."""
+
+    call_cancel_share: float = 0.0
+    """The same for transactors, their members, the queue's clients and large appends."""
+
+    cancelled_writes: bool = False
+    """Whether a run with tables has a client that cancels writes and then repeats their keys."""
+
+    burst_calls: int = 0
+    """Number of concurrent reads in the checks of progress, in a run with tables; 0 for none."""
+
+    limits: tuple[str, ...] = ()
+    """Lowered limits, each as `NAME=NUMBER`. See `limits.py`."""
+
     visits: bool = False
+    link: LinkSettings = field(default_factory=LinkSettings)
     client: ClientSettings = field(default_factory=ClientSettings)
     unit: UnitSettings = field(default_factory=UnitSettings)
     sequencer: SequencerSettings = field(default_factory=SequencerSettings)

@@ -20,6 +20,7 @@ from corfu.queues.view import QueueView
 from corfu.queues.work_queue import WorkQueue
 from corfu.types import Position
 
+from .cancellation import Canceller
 from .client_processes import ClientProcesses, connect, start_task
 from .groups import LEASE_SHARE
 from .invariants import RuleBroken
@@ -90,6 +91,7 @@ class QueueWorkload:
         self._numbers = itertools.count()
         self._producers = ClientProcesses(world, "producer")
         self._workers = ClientProcesses(world, "worker")
+        self._canceller = Canceller(world, "queue calls")
         self._due: dict[bytes | None, float] = {}
         """The time before which each delayed job must not be delivered, by its data."""
         self._acked: dict[Position, int] = {}
@@ -201,7 +203,7 @@ class QueueWorkload:
                 self._due[data] = log.internals.wall_time() + (delay or 0)
                 records.append(stream.record(data, key=rng.choice((None, "hot")), delay=delay))
             with suppress(AppendError):
-                await stream.append_many(records, timeout=TIMEOUT_S)
+                await self._canceller.run(stream.append_many(records, timeout=TIMEOUT_S))
             await asyncio.sleep(min(rng.expovariate(1 / options.job_gap_s), 1.0))
 
     async def _reset(self) -> None:
@@ -221,7 +223,7 @@ class QueueWorkload:
                 async with queue:
                     self._joined.append(worker)
                     asyncio.get_running_loop().call_later(self._rng.uniform(0.2, 5), queue.stop)
-                    await self._consume(worker)
+                    await self._canceller.run(self._consume(worker), 0.001, 2.0)
             worker.has_ended_itself = self._has_lease(worker, 1)
             await asyncio.sleep(self._rng.uniform(0, 0.3))
 

@@ -22,6 +22,7 @@ from corfu.types import Offset
 from .archive import SimulatedArchive
 from .backup_checks import BackupChecker
 from .backups import SimulatedBackups
+from .cancellation import CancellationWorkload
 from .disasters import Disasters
 from .draw import draw
 from .gateway_fleet import fleet_faults
@@ -32,12 +33,14 @@ from .invariants import RuleBroken
 from .key_faults import KeyFaults
 from .key_operator import KeyOperator
 from .large import LargeWorkload
+from .limits import lowered_limits
 from .link_auditor import LinkAuditor
 from .loop import SimulationError
 from .mirrors import MirrorWorkload, QueueMirrorWorkload
 from .nemesis import Fault, Nemesis
 from .operator import Operator
 from .options import Options
+from .progress import check_progress
 from .queues import QueueWorkload
 from .recovery import (
     check_placement_stays,
@@ -92,7 +95,11 @@ class SeedReport:
 
 def simulate(seed: int, options: Options | None = None) -> SeedReport:
     """Run one seed; the same seed and options give the same report in any process."""
-    options = draw(seed) if options is None else options
+    with lowered_limits(draw(seed) if options is None else options) as lowered:
+        return _simulate(seed, lowered)
+
+
+def _simulate(seed: int, options: Options) -> SeedReport:
     world = World(seed, options)
     world.loop.events_max = EVENTS_MAX
     history: list[Operation] = []
@@ -257,6 +264,8 @@ async def _prepare(
     await _run_servers_alone(world, world.rng.uniform(0, options.alone_s))
     if options.streams and options.streams_first:
         await _create_streams(world)
+    if options.burst_calls and options.has_tables:
+        await check_progress(world)
     if archive is not None:
         await archive.prepare()
     if gateways is not None:
@@ -265,7 +274,13 @@ async def _prepare(
         await archive.begin(gateways)
 
 
-_TableWorkload = TransactionWorkload | MirrorWorkload | QueueWorkload | QueueMirrorWorkload
+_TableWorkload = (
+    TransactionWorkload
+    | MirrorWorkload
+    | QueueWorkload
+    | QueueMirrorWorkload
+    | CancellationWorkload
+)
 
 
 async def _begin_transactions(world: World) -> list[_TableWorkload]:
@@ -279,6 +294,8 @@ async def _begin_transactions(world: World) -> list[_TableWorkload]:
         workloads.append(queue := QueueWorkload(world))
         if world.options.queue_mirror:
             workloads.append(QueueMirrorWorkload(world, queue))
+    if world.options.cancelled_writes and world.options.has_tables:
+        workloads.append(CancellationWorkload(world))
     if not workloads:
         return []
     for workload in workloads:

@@ -1,15 +1,16 @@
 """Shrinks a failing run to the smallest one that fails in the same way.
 
 This is delta debugging (ddmin in Zeller and Hildebrandt, "Simplifying and Isolating Failure-
-Inducing Input", 2002): first over the faults, then over one option at a time, until nothing more
-can be removed.
+Inducing Input", 2002): first over the faults, then over one option at a time, and then over the
+lowered limits, until nothing more can be removed.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from corfu.client.settings import ClientSettings
 from corfu.sequencer.settings import SequencerSettings
@@ -18,6 +19,8 @@ from corfu.storage_units.settings import UnitSettings
 from .disk_worker import DiskLatency
 from .options import RELIABLE_NETWORK, TOPIC_KINDS, Options
 from .seed import SeedReport, simulate
+
+T = TypeVar("T")
 
 Run = Callable[[int, Options], SeedReport]
 
@@ -74,28 +77,32 @@ class _Shrinker:
             return None
         while True:
             before = self._best
-            self._remove_faults()
+            self._remove(
+                self._faults, lambda kept: replace(self._best, only_faults=frozenset(kept))
+            )
             for simpler in _simplifications(self._best):
                 if self._out_of_runs():
                     break
                 changed = simpler(self._best)
                 if changed != self._best:
                     self._try(changed)
+            self._remove(
+                lambda: self._best.limits, lambda kept: replace(self._best, limits=tuple(kept))
+            )
             if self._best == before or self._out_of_runs():
                 break
         assert self._report is not None
         return ShrinkResult(self._best, self._report, self._runs)
 
-    def _remove_faults(self) -> None:
-        """Remove as many faults as possible: by halves, then quarters, down to single faults."""
-        faults = self._faults()
+    def _remove(
+        self, remaining: Callable[[], Sequence[T]], keeping: Callable[[list[T]], Options]
+    ) -> None:
+        """Remove as many items as possible: by halves, then quarters, down to single items."""
         parts = 2
-        while faults and not self._out_of_runs():
-            size = max(1, len(faults) // parts)
-            for first in range(0, len(faults), size):
-                kept = faults[:first] + faults[first + size :]
-                if self._try(replace(self._best, only_faults=frozenset(kept))):
-                    faults = self._faults()
+        while (items := remaining()) and not self._out_of_runs():
+            size = max(1, len(items) // parts)
+            for first in range(0, len(items), size):
+                if self._try(keeping([*items[:first], *items[first + size :]])):
                     parts = max(2, parts - 1)
                     break
                 if self._out_of_runs():
@@ -103,7 +110,7 @@ class _Shrinker:
             else:
                 if size == 1:
                     return
-                parts = min(len(faults), parts * 2)
+                parts = min(len(items), parts * 2)
 
     def _faults(self) -> list[int]:
         assert self._report is not None
@@ -135,6 +142,7 @@ def _signature(report: SeedReport) -> str:
 def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]:
     """Yield functions that simplify options, the most effective first."""
     simple_values: dict[str, tuple[object, ...]] = {
+        "limits": ((),),
         "goals": ((),),
         "keys": ("off",),
         "key_steps": ((),),
@@ -154,6 +162,10 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "minority_stops": (False,),
         "visits": (False,),
         "cancel_share": (0.0,),
+        "call_cancel_share": (0.0,),
+        "transact_cancel_share": (0.0,),
+        "cancelled_writes": (False,),
+        "burst_calls": (0,),
         "network": (RELIABLE_NETWORK,),
         "clients": (1,),
         "appenders": (1,),

@@ -27,8 +27,16 @@ from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 
 from .draw import with_some_address_faults, with_some_stalled_writers
-from .features import draw_features, draw_with_features, draws_backup, with_backup, with_low_cost
+from .features import (
+    draw_features,
+    draw_with_features,
+    draws_backup,
+    with_backup,
+    with_cancellations_and_bursts,
+    with_low_cost,
+)
 from .indexes import with_some_keyed_reads
+from .limits import check_limits, draw_limits
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
 from .seed import SeedReport
@@ -106,7 +114,9 @@ class SeedChoices:
 
     def drawn(self, seed: int) -> Options:
         """Return a seed's options before the mode and the overrides are applied."""
-        return with_some_keyed_reads(self._drawn_workloads(seed), seed)
+        options = with_some_keyed_reads(self._drawn_workloads(seed), seed)
+        options = with_cancellations_and_bursts(options, seed)
+        return replace(options, limits=draw_limits(options, seed))
 
     def _drawn_workloads(self, seed: int) -> Options:
         options = draw_with_features(seed, self.features_of(seed))
@@ -144,6 +154,7 @@ Examples:
   corfu simulate --seeds 100 --start 5000 --jobs 1
   corfu simulate --seeds 1 --start 17 --trace         replay seed 17, with its event list
   corfu simulate --set keys=on                        or off, half-way, open (default: random)
+  corfu simulate --set limits=default                 do not lower caps, caches and queues
   corfu simulate --kafka                              with Kafka gateways and their clients
   corfu simulate --pulsar                             with Pulsar gateways and their clients
   corfu simulate --archive                            with archivers, retention and compaction
@@ -162,8 +173,8 @@ Modes:
   both      Let each seed choose one of the two.
 
 With the same version of Python, a seed always produces the same run. Exit status 1 means that a
-rule was violated. The first failing seed is then shrunk to the fewest faults, machines and
-settings that still fail.
+rule was violated. The first failing seed is then shrunk to the fewest faults, machines,
+lowered limits and settings that still fail.
 
 {STATUS_HELP}"""
 )
@@ -228,7 +239,7 @@ def simulate(
         require_pulsar_extra()
     choices = SeedChoices(mode, sets, frozenset(name for name in features if features[name]), mixed)
     try:
-        choices.options(start)
+        check_limits(choices.options(start))
     except (OverrideError, ValueError) as error:
         raise click.UsageError(str(error)) from None
     if to_shrink is not None:
@@ -281,6 +292,11 @@ def _run_all(
                 click.echo(f"seed {report.seed}  trace {report.trace_hash:016x}")
             if report.problem is not None:
                 console.print(f"{choices.describe(report.seed)}: {report.problem}", markup=False)
+                console.print(_describe_limits(choices.options(report.seed)), markup=False)
+
+
+def _describe_limits(options: Options) -> str:
+    return f"lowered limits: {' '.join(options.limits) or 'none'}"
 
 
 def _shrink(seed: int, choices: SeedChoices) -> None:
@@ -305,6 +321,7 @@ def _describe_shrunk(seed: int, shrunk: ShrinkResult, choices: SeedChoices) -> I
     faults = len(report.injected)
     yield f"{choices.describe(seed)}, shrunk in {shrunk.runs} runs to {faults} faults:"
     yield from report.event_list
+    yield _describe_limits(shrunk.options)
     yield f"violation: {report.problem}"
     yield f"replay: corfu simulate --seeds 1 --start {seed} {words} --trace"
 

@@ -28,6 +28,7 @@ from corfu.tools.lab.history.operations import Operation
 from corfu.tools.lab.workload.recorded_transactions import RecordedTransaction, TransactionRecorder
 from corfu.tools.lab.workload.recorder import Recorder
 
+from .cancellation import Canceller
 from .client_processes import ClientProcesses, connect, until_available
 from .invariants import RuleBroken
 from .options import Options
@@ -112,6 +113,8 @@ class TransactionWorkload:
         self._clients = ClientProcesses(world, "transactor")
         self._members = ClientProcesses(world, "member")
         self._watcher = ClientProcesses(world, "watcher")
+        self._canceller = Canceller(world, "table calls")
+        self._member_canceller = Canceller(world, "members")
         self._watched: dict[str, str] = {}
         self._short_lived: list[str] = []
         self._deleted: list[str] = []
@@ -188,7 +191,7 @@ class TransactionWorkload:
                 recorded, versions = self._recorded(log), _VersionWriter(log, rng)
                 while not self._is_ending and (calls := calls - 1) >= 0:
                     with suppress(AppendError, UnavailableError):
-                        await self._call(log, recorded, versions)
+                        await self._canceller.run(self._call(log, recorded, versions))
                     await self._pause(options.transact_gap_s)
 
     def _draw_row_reader(self, log: LogClient) -> None:
@@ -320,7 +323,8 @@ class TransactionWorkload:
             async with log.group(GROUP, streams=[INPUTS], on_lost="skip") as member:
                 await member.process(self._recorded(log).handler(handle))
 
-        await until_available(process)
+        while not await self._member_canceller.run(until_available(process), 0.001, 2.0):
+            self._world.note("member", "is cancelled and joins again")
 
     async def _watch(self) -> None:
         self._watched.clear()

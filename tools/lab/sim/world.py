@@ -189,7 +189,7 @@ class World:
 
     def link_settings(self) -> LinkSettings:
         """Return the link settings of this run."""
-        return LinkSettings(datagram_bytes_max=self.options.datagram_bytes_max)
+        return replace(self.options.link, datagram_bytes_max=self.options.datagram_bytes_max)
 
     def client_key(self, role: Role) -> AccessKey | None:
         """Return the access key for a new client, or None. Some clients share a key."""

@@ -1,0 +1,10 @@
+"""Options for the seeds that were chosen for what happens in their runs."""
+
+UNSTRESSED = (
+    "limits=default",
+    "call_cancel_share=default",
+    "transact_cancel_share=default",
+    "cancelled_writes=default",
+    "burst_calls=default",
+)
+"""Overrides for a seed that was found without lowered limits, cancellations and bursts."""
