@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.more, pytest.mark.xdist_group("markers")]
 TESTS = Path(__file__).parent
 
 SIZED, MORE, LONG = "pytest.mark.sized", "pytest.mark.more", "pytest.mark.long"
-LONG_CASES = "tests.integration.bad_cases.selection.only"
+LONG_CASES = "tests.integration.selection.only"
 SCALING_HELPERS = "tests.size.", "tests.unit.machines.explore", "tests.exhaustive.checks."
 RELEASE_HELPERS = "tests.integration.releases."
 
@@ -71,6 +71,12 @@ def test_every_test_of_a_release_or_an_upgrade_runs_in_ci():
         for test, found in all_tests().items()
         if uses(found, RELEASE_HELPERS) or re.search("release.*::|upgrade", test)
     }
+    assert selected
+    assert [test for test, found in selected.items() if found & {LONG, LONG_CASES}] == []
+
+
+def test_every_failure_scenario_runs_in_ci():
+    selected = {test: found for test, found in all_tests().items() if "/bad_cases/" in test}
     assert selected
     assert [test for test, found in selected.items() if found & {LONG, LONG_CASES}] == []
 

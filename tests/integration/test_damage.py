@@ -19,7 +19,6 @@ from corfu.journal.scan import ScannedBatch, scan_file
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process
 from tests.integration.appending import ContinuousAppender, contents
-from tests.integration.bad_cases.selection import only
 from tests.integration.redundancy import status_of
 from tests.integration.running import (
     DEADLINE_S,
@@ -30,6 +29,7 @@ from tests.integration.running import (
     local_cluster,
     until,
 )
+from tests.integration.selection import only
 
 pytestmark = pytest.mark.processes
 

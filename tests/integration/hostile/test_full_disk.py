@@ -20,7 +20,7 @@ from tests.integration.bad_cases.clients import Clients, judge
 from tests.integration.hostile.figures import Figures
 from tests.integration.running import DEADLINE_S, local_cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 DISK_MIB = 320
 """Room for the first files of two units and a replica, and a few more."""

@@ -63,8 +63,10 @@ async def _process(cluster: LocalCluster, place: str) -> Process:
     return cluster.process("sequencer", leader.program.id % 3 + 1)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("call", "number"), [(SYNC, errno.EIO), (WRITE, errno.ENOSPC)])
+@pytest.mark.parametrize(
+    ("call", "number"),
+    [(SYNC, errno.EIO), pytest.param(WRITE, errno.ENOSPC, marks=pytest.mark.long(cpu_s=5))],
+)
 @pytest.mark.parametrize("place", ["head", "tail", "leader", "follower"])
 async def test_cluster_survives_a_process_whose_disk_fails_and_it_rejoins(
     tmp_path: Path, figures: Figures, place: str, call: str, number: int
@@ -83,7 +85,6 @@ async def test_cluster_survives_a_process_whose_disk_fails_and_it_rejoins(
     figures.add(clients.history)
 
 
-@pytest.mark.long
 async def test_unit_with_read_errors_keeps_running_and_readers_use_other_copies(
     tmp_path: Path, figures: Figures
 ) -> None:

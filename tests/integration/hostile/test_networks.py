@@ -19,6 +19,7 @@ from tests.integration.bad_cases.network import OwnNetwork
 from tests.integration.hostile.figures import Figures
 from tests.integration.redundancy import whole
 from tests.integration.running import DEADLINE_S, local_cluster
+from tests.size import sized
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -28,7 +29,7 @@ NARROW_BYTES = 1280
 """The least that IPv6 asks of a path."""
 
 LARGE_BYTES = 100_000
-WORKS_S = 15.0
+LARGE_APPENDS = sized(50, 50, 1000)
 
 
 def _lossy(network: OwnNetwork) -> None:
@@ -50,34 +51,30 @@ async def test_network_that_loses_and_duplicates_datagrams_does_no_harm(
     figures.add(clients.history, datagrams_lost=lost, doubled=doubled)
 
 
-@pytest.mark.long
 async def test_lossy_network_with_three_replicas_and_two_chains_does_no_harm(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
     _lossy(network)
     async with local_cluster(tmp_path / "log") as cluster:
-        async with Clients(cluster) as clients, asyncio.timeout(DEADLINE_S + WORKS_S):
-            until = time.monotonic() + WORKS_S
-            while time.monotonic() < until:
+        async with Clients(cluster) as clients:
+            for _ in range(LARGE_APPENDS):
                 await clients.append(length=LARGE_BYTES)
         await judge(cluster, clients.history)
     lost, doubled = network.hits
     figures.add(clients.history, datagrams_lost=lost, doubled=doubled)
 
 
-@pytest.mark.long
 async def test_datagrams_longer_than_the_mtu_are_fragmented_and_delivered(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
     """The kernel cuts what is too long for the link itself: no send fails (EMSGSIZE)."""
     network.set_mtu(NARROW_BYTES)
     async with local_cluster(tmp_path / "log") as cluster:
-        async with Clients(cluster) as clients, asyncio.timeout(DEADLINE_S + WORKS_S):
-            until = time.monotonic() + WORKS_S
-            while time.monotonic() < until:
+        async with Clients(cluster) as clients:
+            for _ in range(LARGE_APPENDS):
                 assert await clients.append(length=LARGE_BYTES) is not None
         await judge(cluster, clients.history)
-    assert network.fragments > 10_000
+    assert network.fragments > LARGE_APPENDS * LARGE_BYTES // NARROW_BYTES
     figures.add(clients.history, fragments=network.fragments)
 
 
@@ -107,7 +104,6 @@ async def test_socket_on_a_link_with_low_mtu_sends_long_datagrams_whole(
     assert network.fragments > 20
 
 
-@pytest.mark.long
 async def test_mtu_black_hole_does_not_affect_datagrams_of_the_default_length(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
@@ -127,7 +123,6 @@ async def test_mtu_black_hole_does_not_affect_datagrams_of_the_default_length(
     figures.add(clients.history)
 
 
-@pytest.mark.long
 async def test_mtu_black_hole_causes_timeouts_and_loses_nothing(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:

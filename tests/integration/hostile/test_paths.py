@@ -12,8 +12,9 @@ from tests.integration.hostile.chaos import chaos
 from tests.integration.hostile.figures import Figures
 from tests.integration.hostile.proxy import Chaos
 from tests.integration.running import DEADLINE_S, local_cluster
+from tests.integration.selection import only
 
-pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
 APPENDS = 500
 APPENDS_S_MAX = 240.0
@@ -37,7 +38,7 @@ PATHS = {
 }
 
 
-@pytest.mark.parametrize("name", PATHS)
+@pytest.mark.parametrize("name", only(["all at once"], PATHS, cpu_s=14))
 async def test_hostile_path_between_all_processes_does_no_harm(
     tmp_path: Path, network: OwnNetwork, figures: Figures, name: str
 ) -> None:

@@ -107,7 +107,6 @@ _VICTIMS: tuple[Callable[[LocalCluster, random.Random], list[Process]], ...] = (
 )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("cause", ["--sync os", "the disk syncs nothing"])
 async def test_data_loss_on_disks_that_ignore_syncs_is_detected(tmp_path: Path, cause: str) -> None:
     """The proof that the cuts bite: `--sync os` does not promise to survive them, and a disk that
