@@ -5,6 +5,7 @@ import contextlib
 import io
 import json
 import re
+import runpy
 import secrets
 import subprocess
 import sys
@@ -22,19 +23,11 @@ from tests.integration.running import DEADLINE_S, ROOT, environment, healthy_sta
 
 RELEASED = Path(__file__).parent / "released"
 
-RELEASES = ("3368f5f5",)
-"""The commits whose folders and pickles store_release.py has written."""
+RELEASES = ("3368f5f5", "8c6af613")
+"""The commits whose folders and pickles store_release.py has written, oldest first."""
 
 STEP_S_MAX = 400
 """The time limit for one step of a release's program."""
-
-NOT_IN_BACKUPS = ("embedded", "keys", "tenants")
-IN_BACKUPS = (
-    *("streams", "compression", "large", "groups", "tables", "process", "queues", "mirror"),
-    *("kafka", "kinesis", "pulsar", "archive"),
-)
-FEATURES = NOT_IN_BACKUPS + IN_BACKUPS
-"""The features of a release's program."""
 
 OLD_GATEWAY = sys.executable, "-c", "from corfu.tools.kafka.command import gateway; gateway()"
 """`corfu gateway` in the sources `038a95d_gateway`."""
@@ -43,6 +36,15 @@ CHAINS = (1, 2), (3, 4)
 
 SETTINGS = ("--set", "change_gap_s=1", "--set", "unit_dead_s=15", "--set", "snapshot_slots=5")
 """On a busy machine a restart is slow, and the unit must not be dropped meanwhile."""
+
+
+def features_of(release):
+    """Return the features of a release's program, in the order in which to resume them.
+
+    The archive comes last, because it evicts what the others read from the units.
+    """
+    features = runpy.run_path(str(RELEASED / f"{release}_program.py"))["FEATURES"]
+    return sorted(features, key=lambda name: name == "archive")
 
 
 def unpacked(commit, folder):

@@ -1,12 +1,13 @@
 """Writes the sample folder and the pickles of a release to `released/`.
 
-Copy the last release's two programs to `released/COMMIT_program.py` and `COMMIT_pickles.py`, and
-add the new features. Then run this file with a Python in which that commit is installed:
+Write `released/COMMIT_program.py` and `COMMIT_pickles.py`, which extend those of the last release
+with the new calls and the formats marked "next". If formats of disaster recovery have changed, also
+write `COMMIT_disasters.py`. Then run this file with a Python in which that commit is installed:
 
     RELEASE/bin/python tests/integration/store_release.py COMMIT
 
-Add the commit to `RELEASES` in releases.py, and to the table in docs/reference/formats.md. Add its
-new public names to `released/public_names.txt`.
+Add the commit to `RELEASES` in releases.py, and to the tables in docs/reference/formats.md and
+docs/upgrades.md. Add its new public names to `released/public_names.txt`.
 
 This file uses only the public interface, because it runs with the code of any release.
 """
@@ -29,8 +30,8 @@ RELEASED = Path(__file__).resolve().parent / "released"
 SOURCE = "--keys --sequencers 1 --replicas 1 --chains 1 --journal-mb 4"
 CLUSTER = "--keys --sequencers 1 --replicas 1 --chains 2 --journal-mb 4"
 GATEWAYS = "--kafka-port 0 --kinesis-port 0 --pulsar-port 0"
-SERVERS_MAX = 3
-DEADLINE_S = 600
+SERVERS_MAX = 6
+DEADLINE_S = 1200
 
 
 def free_port():
@@ -46,7 +47,9 @@ def free_port():
 @contextlib.contextmanager
 def cluster(folder, options):
     """Run `corfu dev`, and yield the ids of its servers."""
-    line = f"-m corfu.tools dev --data {folder} --base-port {free_port()} {options} -o json"
+    if not Path(folder).exists():
+        options += f" --base-port {free_port()}"
+    line = f"-m corfu.tools dev --data {folder} {options} -o json"
     with subprocess.Popen([sys.executable, *line.split()], stdout=subprocess.PIPE) as dev:
         try:
             yield [each["pid"] for each in json.loads(dev.stdout.readline())["processes"]]
@@ -81,13 +84,17 @@ def store(commit):
         run(f"{commit}_program.py", "write")
         run(f"{commit}_pickles.py", "fast_path.pickle", CORFU_FAST_PATH="on")
         run(f"{commit}_pickles.py", "fallback.pickle", CORFU_FAST_PATH="off")
+        if (RELEASED / f"{commit}_disasters.py").exists():
+            run(f"{commit}_disasters.py", "disasters")
         # After a crash, the next start must replay journals and gateway commands. The mirror's
         # source is the sample of a clean stop.
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
     pickles = set(Path().glob("*.pickle"))
     pack(f"{commit}_pickles", pickles)
-    pack(commit, set(Path().iterdir()) - pickles)
+    if disasters := set(Path().glob("disasters")):
+        pack(f"{commit}_disasters", disasters)
+    pack(commit, set(Path().iterdir()) - pickles - disasters)
 
 
 def main(commit):

@@ -1,12 +1,10 @@
 """Every feature of a release continues on its stored folder and its backup, and its program runs.
 
-The expected values are in the release's program, in `released/`. The tests of one class share a
-cluster. The archive's test runs last, because it evicts what the others read from the units.
+The expected values are in the release's program, in `released/`.
 """
 
 import contextlib
-import json
-import runpy
+import re
 import shutil
 import sys
 
@@ -15,11 +13,10 @@ import pytest
 from corfu import Position
 from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.releases import (
-    FEATURES,
-    IN_BACKUPS,
     RELEASED,
     RELEASES,
     STEP_S_MAX,
+    features_of,
     on_free_ports,
     unpacked,
 )
@@ -36,24 +33,22 @@ from tests.integration.store_release import CLUSTER, GATEWAYS, SERVERS_MAX, SOUR
 
 pytest.importorskip("pulsar")
 
-pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(1200)]
 
-
-@pytest.fixture(scope="module", params=RELEASES)
-def release(request):
-    return request.param
+NOT_IN_BACKUPS = "embedded", "embedded_additions", "keys", "tenants", "owners"
 
 
 def run_step(release, folder, *step):
     argv = sys.executable, RELEASED / f"{release}_program.py", *step
-    assert program_output(None, *argv, cwd=folder, seconds=STEP_S_MAX) == "all calls work\n"
+    output = program_output(None, *argv, cwd=folder, seconds=STEP_S_MAX)
+    # Pulsar's client prints the refusals that the program expects.
+    assert "all calls work" in output.splitlines()
 
 
 def check_and_resume(release, folder, *features):
     run_step(release, folder, "check", *features)
     run_step(release, folder, "resume", *features)
-    if "mirror" in features:
-        run_step(release, folder, "promote")
+    run_step(release, folder, "promote")
 
 
 def start(folder, shape, *options):
@@ -78,50 +73,41 @@ def clusters(folder, *options):
     require_no_traceback(cluster.folder)
 
 
-class TestStoredFolder:
-    @pytest.fixture(scope="class")
-    @classmethod
-    def folder(cls, release, tmp_path_factory):
-        folder = unpacked(release, tmp_path_factory.mktemp("stored"))
-        with clusters(folder) as cluster:
-            # Readers get stop entries for the first round, and find the second on the units.
-            first, second = (folder / "streams-bare.txt").read_text().split()
-            evicted_until = cluster.as_admin("archive show")["evicted_until"]
-            assert Position.parse(first).offset < evicted_until <= Position.parse(second).offset
-            yield folder
+@pytest.mark.parametrize("release", RELEASES)
+def test_stored_folder_is_intact_and_continues(release, tmp_path):
+    folder = unpacked(release, tmp_path)
+    backup = folder / "backup"
+    with clusters(folder) as cluster:
+        # Readers get stop entries for the first round, and find the second on the units.
+        first, second = (folder / "streams-bare.txt").read_text().split()
+        evicted_until = cluster.as_admin("archive show")["evicted_until"]
+        assert Position.parse(first).offset < evicted_until <= Position.parse(second).offset
+        check_and_resume(release, folder, *features_of(release))
 
-    @pytest.mark.parametrize("feature", FEATURES)
-    def test_feature_is_intact_and_continues(self, release, folder, feature):
-        check_and_resume(release, folder, feature)
-
-    def test_backup_gets_another_restore_point(self, folder):
-        cluster = json.loads((folder / "cluster/cluster.json").read_text())["cluster"]
-        before = json_of(None, "backup", "show", folder / "backup")
-        output_of(cluster, "backup", folder / "backup", "--key", folder / "cluster/admin.key")
-        output_of(None, "backup", "verify", folder / "backup")
-        after = json_of(None, "backup", "show", folder / "backup")
-        assert (before["points"], after["points"]) == (2, 3)
+        assert json_of(None, "backup", "show", backup)["points"] == 2
+        output_of(cluster, "backup", backup, "--key", cluster.key_file("admin"))
+        output_of(None, "backup", "verify", backup)
+        assert json_of(None, "backup", "show", backup)["points"] == 3
+    # Reads would also succeed if the servers had rejected the stored indexes.
+    for log in cluster.folder.glob("*.log"):
+        assert not re.search("(postings-|[.]keys).* is rebuilt", log.read_text()), log
 
 
-class TestRestoredBackup:
-    @pytest.fixture(scope="class")
-    @classmethod
-    def folder(cls, release, tmp_path_factory):
-        folder = unpacked(release, tmp_path_factory.mktemp("restored"))
-        shutil.rmtree(folder / "cluster")
-        output_of(None, "backup", "verify", folder / "backup")
-        with clusters(folder, "--restore", str(folder / "backup")) as cluster:
-            cluster.as_admin("archive on")  # a restore pauses the policies
-            yield folder
-
-    @pytest.mark.parametrize("feature", IN_BACKUPS)
-    def test_feature_is_intact_and_continues(self, release, folder, feature):
-        check_and_resume(release, folder, feature)
+@pytest.mark.parametrize("release", RELEASES)
+def test_restored_backup_is_intact_and_continues(release, tmp_path):
+    folder = unpacked(release, tmp_path)
+    shutil.rmtree(folder / "cluster")
+    output_of(None, "backup", "verify", folder / "backup")
+    with clusters(folder, "--restore", str(folder / "backup")) as cluster:
+        cluster.as_admin("archive on")  # a restore pauses the policies
+        features = [each for each in features_of(release) if each not in NOT_IN_BACKUPS]
+        check_and_resume(release, folder, *features)
 
 
-def test_program_runs_on_a_new_cluster(release, tmp_path):
-    program = runpy.run_path(str(RELEASED / f"{release}_program.py"))
-    assert sorted(program["FEATURES"]) == sorted(FEATURES)
+def test_program_runs_on_a_new_cluster(tmp_path):
+    """The program of the last release includes those of the earlier ones."""
+    last = RELEASES[-1]
+    assert all(set(features_of(each)) <= set(features_of(last)) for each in RELEASES)
     with clusters(tmp_path, "--archive"):
-        run_step(release, tmp_path, "write")
-        run_step(release, tmp_path, "check", *FEATURES)
+        run_step(last, tmp_path, "write")
+        run_step(last, tmp_path, "check", *features_of(last))

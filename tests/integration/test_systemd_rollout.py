@@ -24,7 +24,7 @@ from tests.integration.systemd_machines import debian_image, systemd_machines
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(7200)]
 
-OLD_COMMIT = "3368f5f5"
+OLD_COMMIT = "8c6af613"
 STORED_MB = int(os.environ.get("CORFU_ROLLOUT_MB", "2000"))
 EXTRAS = "[kafka,console]"
 
@@ -147,7 +147,6 @@ def test_runbook_rolls_a_new_wheel_out_under_load_and_copies_little(built, tmp_p
 
         roll(operator, servers, "corfu deploy restart clicks.toml")
         assert operator.shell(read) == stored
-        # This needs the new service file.
         require_restart_after_sighup(servers[1], "corfu-sequencer@sequencer-2")
 
 

@@ -17,11 +17,11 @@ from corfu.tools.lab.nemesis.services import GatewayLoad, add_servers
 from tests.integration.deployments import ROLLOUT_CLIENT, appending
 from tests.integration.ports import cluster_base_port
 from tests.integration.releases import (
-    FEATURES,
     RELEASED,
     RELEASES,
     SETTINGS,
     STEP_S_MAX,
+    features_of,
     old_environment,
 )
 from tests.integration.running import (
@@ -128,8 +128,8 @@ async def test_clients_keep_working_during_an_upgrade(release, tmp_path, monkeyp
             output_of(cluster, "gateway", "upgrade")
             await require_progress(gateways)
             assert await gateways.finish() == []
-        step("check", *FEATURES)
-        step("resume", *FEATURES)
+        step("check", *features_of(release))
+        step("resume", *features_of(release))
         output_of(None, "backup", "verify", tmp_path / "backup")
         assert not cluster.deaths()
     remove_journals(tmp_path)

@@ -1,6 +1,6 @@
 """Seeds in which some of the stalled writers and their followers run the code of a release.
 
-    python -m tests.sim.released_clients FIRST COUNT [FEATURE ...]
+    python -m tests.sim.released_clients COMMIT FIRST COUNT [FEATURE ...]
 
 The release's sources come from git, and are imported under another name. They use no fast path.
 """
@@ -32,37 +32,43 @@ from corfu.tools.lab.sim.options import BASE_KINDS, STORM_KINDS
 from corfu.tools.lab.sim.stalled_writers import StalledWriters
 from corfu.types import State
 
-COMMIT = "3368f5f5"
-PACKAGE = f"corfu_{COMMIT}"
+FILTER_MODULES = {"3368f5f5": "filters", "8c6af613": "formats.filters"}
+"""The releases, and the module in which each defines `Filter`."""
 
 
-def released(module):
-    return import_module(f"{PACKAGE}.{module}")
+def released(commit, module):
+    return import_module(f"corfu_{commit}.{module}")
 
 
 @contextmanager
-def released_clients():
-    """Add the release's clients to all seeds with stalled writers."""
-    git = ["git", "archive", "--format=zip", f"{COMMIT}:corfu"]
+def released_clients(commit):
+    """Add a release's clients to all seeds with stalled writers."""
+    package = f"corfu_{commit}"
+    git = ["git", "archive", "--format=zip", f"{commit}:corfu"]
     done = subprocess.run(git, cwd=Path(__file__).parents[2], capture_output=True, check=False)
     if done.returncode:
-        pytest.skip(f"needs commit {COMMIT}: git fetch --unshallow")
+        pytest.skip(f"needs commit {commit}: git fetch --unshallow")
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        zipfile.ZipFile(io.BytesIO(done.stdout)).extractall(Path(folder, PACKAGE))
+        zipfile.ZipFile(io.BytesIO(done.stdout)).extractall(Path(folder, package))
         for file in Path(folder).rglob("*.py"):
-            file.write_text(re.sub(r"\bfrom corfu\b", f"from {PACKAGE}", file.read_text()))
+            file.write_text(re.sub(r"\bfrom corfu\b", f"from {package}", file.read_text()))
         patch.syspath_prepend(folder)
+        patch.setattr(MixedStalledWriters, "commit", commit)
         patch.setattr(seed_module, "StalledWriters", MixedStalledWriters)
-        patch.setattr(link_auditor, "Driver", Driver | released("runtime.driver").Driver)
-        yield
+        patch.setattr(link_auditor, "Driver", Driver | released(commit, "runtime.driver").Driver)
+        try:
+            yield
+        finally:
+            for name in [each for each in sys.modules if each.startswith(package)]:
+                del sys.modules[name]
 
 
-def new_client(world):
+def new_client(commit, world):
     key = world.client_key(Role.ADMIN)
-    driver = released("runtime.endpoint").open_endpoint(
+    driver = released(commit, "runtime.endpoint").open_endpoint(
         world.open_socket(key),
         cluster=None,
-        settings=released("config").LinkSettings(
+        settings=released(commit, "config").LinkSettings(
             datagram_bytes_max=world.options.datagram_bytes_max
         ),
         rng=world.rng,
@@ -70,15 +76,15 @@ def new_client(world):
         loop=world.loop,
         on_fatal=world.fail,
         native=None,
-        key=key and released("keys").parse_key(key.text()),
+        key=key and released(commit, "keys").parse_key(key.text()),
     )
 
     async def stop():
         driver.stop()
 
-    return released("client.log_client").LogClient(
+    return released(commit, "client.log_client").LogClient(
         driver,
-        released("client.settings").ClientSettings(),
+        released(commit, "client.settings").ClientSettings(),
         rng=world.rng,
         entropy=world.entropy,
         sequencers=world.sequencers,
@@ -87,10 +93,10 @@ def new_client(world):
     )
 
 
-async def connect(world):
-    log = new_client(world)
+async def connect(commit, world):
+    log = new_client(commit, world)
     while True:
-        with suppress(released("errors").UnavailableError):
+        with suppress(released(commit, "errors").UnavailableError):
             return await log.open(timeout=5)
         await asyncio.sleep(0.05)
 
@@ -98,19 +104,20 @@ async def connect(world):
 class MixedStalledWriters(StalledWriters):
     """Every second writer process, and the first stream's follower, are of the release."""
 
+    commit = None
     _started = 0
 
     async def _write(self):
         self._started += 1
         if self._started % 2:
-            await self._append_with_stalls(await connect(self._world))
+            await self._append_with_stalls(await connect(self.commit, self._world))
         else:
             await super()._write()
 
     async def _append(self, log):
-        with suppress(released("errors").AppendError):
+        with suppress(released(self.commit, "errors").AppendError):
             await super()._append(log)
-            if type(log).__module__.startswith(PACKAGE):
+            if type(log).__module__.startswith(f"corfu_{self.commit}"):
                 self._world.count("released appends")
 
     async def _follow(self, follower):
@@ -120,7 +127,8 @@ class MixedStalledWriters(StalledWriters):
             await super()._follow(follower)
 
     async def _follow_as_released(self, follower):
-        log, only = await connect(self._world), released("filters").Filter(follower.only.streams)
+        log = await connect(self.commit, self._world)
+        only = released(self.commit, FILTER_MODULES[self.commit]).Filter(follower.only.streams)
         async with aclosing(log._backend.scan(0, None, 5.0, only)) as lists:
             async for values in lists:
                 for each in values:
@@ -147,14 +155,14 @@ def run_seed(seed, features=()):
     return seed_module.simulate(seed, options)
 
 
-def main(first, count, *features):
+def main(commit, first, count, *features):
     failures = 0
-    with released_clients():
+    with released_clients(commit):
         for seed in range(int(first), int(first) + int(count)):
             report = run_seed(seed, features)
             failures += report.problem is not None
             appends = report.faults.get("released appends", 0)
-            print(f"{seed}: {report.problem or 'ok'} ({appends} appends of {COMMIT})", flush=True)
+            print(f"{seed}: {report.problem or 'ok'} ({appends} appends of {commit})", flush=True)
     return int(failures > 0)
 
 

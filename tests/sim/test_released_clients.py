@@ -1,4 +1,4 @@
-"""Seeds with stalled writers and followers of the last release, and with cancelled transactions."""
+"""Seeds with stalled writers and followers of earlier releases, and with cancelled transactions."""
 
 from collections import Counter
 
@@ -6,24 +6,21 @@ import pytest
 
 from corfu.storage_units.handlers.token_queries import TokenQuerier
 from corfu.transaction_reads import TransactionReads
+from tests.integration.releases import RELEASES
 from tests.planted.planting import edit, plant
 from tests.sim.released_clients import released_clients, run_seed
 
 pytestmark = pytest.mark.more
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _released_clients():
-    with released_clients():
-        yield
-
-
-def test_seeds_with_released_clients_break_no_rule():
+@pytest.mark.parametrize("release", RELEASES)
+def test_seeds_with_released_clients_break_no_rule(release):
     counts = Counter()
-    for seed, features in enumerate([(), (), (), ["transactions"], ["transactions"]]):
-        report = run_seed(seed, features)
-        assert report.problem is None, f"seed {seed}"
-        counts.update(report.faults)
+    with released_clients(release):
+        for seed, features in enumerate([(), (), (), ["transactions"], ["transactions"]]):
+            report = run_seed(seed, features)
+            assert report.problem is None, f"seed {seed}"
+            counts.update(report.faults)
     for event in ("released appends", "released reads", "transactions cancelled"):
         assert counts[event], event
 
@@ -41,4 +38,6 @@ def test_cancelled_commit_that_loses_its_condition_is_found():
 
 
 def first_problem(seeds, features=()):
-    return next(filter(None, (run_seed(seed, features).problem for seed in seeds)), "")
+    """Run seeds with the last release whose clients do not name the streams of their tokens."""
+    with released_clients("3368f5f5"):
+        return next(filter(None, (run_seed(seed, features).problem for seed in seeds)), "")

@@ -232,7 +232,9 @@ def test_codecs_are_listed_with_their_numbers() -> None:
 def test_every_release_has_a_sample_folder_that_a_test_opens() -> None:
     tests = Path(__file__).parents[1] / "integration"
     stored = {path.name.removesuffix(".tar.xz") for path in (tests / "released").iterdir()}
-    folders = {name for name in stored if re.fullmatch(r"[0-9a-f]{7,8}(_retention)?", name)}
+    folders = {
+        name for name in stored if re.fullmatch(r"[0-9a-f]{7,8}(_retention|_disasters)?", name)
+    }
     rows = [row for row in rows_of("Common to all") if (row[0], row[3]) != ("next", "none")]
     assert {name for row in rows for name in row[3].split(", ")} == folders
     sources = "".join(path.read_text() for path in tests.glob("*.py"))
