@@ -24,6 +24,7 @@ from tests.integration.running import (
     corfu,
     dev,
     environment,
+    json_of,
     remove_journals,
     shape_options,
 )
@@ -127,7 +128,7 @@ def test_append_reports_rates_latencies_and_the_cpu_of_each_role(
     assert ET.parse(plot).getroot().tag == "{http://www.w3.org/2000/svg}svg"
 
 
-@pytest.mark.more
+@pytest.mark.long(cpu_s=1)
 def test_serial_append_is_one_at_a_time(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "append", "--cluster", running.cluster, *SHORT, "--serial", "--set", "ordered=true"
@@ -140,7 +141,7 @@ def test_serial_append_is_one_at_a_time(running: Dev, folder: Path) -> None:
     assert latency["mean"] * row["records"] <= row["seconds"] * 1e6 * 1.05 + 2 * latency["max"]
 
 
-@pytest.mark.more
+@pytest.mark.long(cpu_s=2)
 def test_append_in_batches_counts_records(running: Dev, folder: Path) -> None:
     row = _row(
         _measured(folder, "append", "--cluster", running.cluster, *SHORT, "--batch", "7"), "append"
@@ -156,7 +157,7 @@ def test_read_scans_what_it_has_appended(folder: Path) -> None:
     assert _roles(found) == {"client": 1, "leader": 1, "units": 2}
 
 
-@pytest.mark.more
+@pytest.mark.long(cpu_s=2)
 def test_random_read_reads_whole_entries(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "read", "--cluster", running.cluster, *SHORT, "--megabytes", "2", "--random"
@@ -165,7 +166,7 @@ def test_random_read_reads_whole_entries(running: Dev, folder: Path) -> None:
     assert row["records"] >= row["latency_us"]["count"] // 2
 
 
-@pytest.mark.more
+@pytest.mark.long(cpu_s=4)
 def test_cold_read_reads_the_log_once(folder: Path) -> None:
     result = _bench(folder, "read", *SHAPE, "-o", "json", "--megabytes", "2", "--cold")
     assert result.returncode == 0, result.stderr
@@ -233,7 +234,7 @@ def test_disk_sums_up_its_processes(folder: Path) -> None:
     assert found["ratios"]["MB/s of each process"] == pytest.approx(row["mb_per_s"] / 2, rel=0.01)
 
 
-@pytest.mark.more
+@pytest.mark.long(cpu_s=4)
 @pytest.mark.parametrize("more", [(), ("--trimmed",)])
 def test_disk_of_units_counts_the_entries_that_they_have_made_durable(
     folder: Path, more: tuple[str, ...]
@@ -375,7 +376,7 @@ def test_unreachable_cluster_is_one_line_and_status_3(folder: Path) -> None:
 TURNS = ("--serial", "--replicas", "1", "--seconds", "0.2", "-o", "json")
 
 
-@pytest.mark.long
+@pytest.mark.more
 def test_keys_compares_two_clusters_in_turns(tmp_path):
     found = _measured(tmp_path, "keys", "--rounds", "2", *TURNS)
     assert [row["what"] for row in found["results"]] == ["without keys", "with keys"]
@@ -404,3 +405,19 @@ def test_cli_benchmark_measures_append_and_read(tmp_path: Path) -> None:
     assert list(rates) == ["append", "read_stream", "read_log"]
     assert min(rates.values()) > 0
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.more
+def test_large_measures_one_writer_and_several(running: Dev) -> None:
+    sizes = "--size", 2_000_000, "--records", 2, "--writers", 2
+    results = json_of(None, "bench", "large", "--cluster", running.cluster, *sizes)["results"]
+    assert list(results) == ["1", "2"]
+    assert all(max(figures.values()) > 0 for figures in results.values())
+
+
+@pytest.mark.more
+def test_producer_compares_each_option_with_none(tmp_path: Path) -> None:
+    sizes = "--records", 2000, "--rounds", 1
+    bare, *others = json_of(None, "bench", "producer", *SHAPE, "--data", tmp_path, *sizes)["rows"]
+    assert bare["ratio"] == pytest.approx(1)
+    assert min(each["entries"] for each in others) > 0

@@ -33,9 +33,6 @@ from .running import (
     wait_until_gone,
 )
 
-MODES = (SyncMode.ALWAYS, pytest.param(SyncMode.OS, marks=pytest.mark.long))
-"""Only one mode runs by default, since the other differs by a single setting."""
-
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
@@ -88,6 +85,7 @@ async def measure_all_workloads(peer, setup, folder):
     return durability
 
 
+@pytest.mark.long(cpu_s=4)
 async def test_corfu_many_appends_whole_entries(tmp_path: Path) -> None:
     (trial,), _ = await measure("corfu-many", Setup(), tmp_path, ["producer"])
     # Each call, timed once, appends 560 records of 100 bytes.
@@ -121,7 +119,8 @@ async def test_nats_peer_is_measured_in_the_mode_that_it_names(
     assert len(_found(tmp_path, "nats-*/jetstream/*/streams/bench")) == 3
 
 
-@pytest.mark.parametrize("sync", MODES)
+@pytest.mark.long(cpu_s=3)
+@pytest.mark.parametrize("sync", SyncMode)
 async def test_redis_peer_is_measured_in_the_mode_that_it_names(
     tmp_path: Path, sync: SyncMode
 ) -> None:
@@ -135,6 +134,7 @@ def _found(folder: Path, pattern: str) -> list[Path]:
     return sorted(folder.glob(pattern))
 
 
+@pytest.mark.long(cpu_s=2)
 async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, kafka: str) -> None:
     setup = Setup(kafka=kafka, kafka_topic="logs")
     durability = await measure_all_workloads("kafka", setup, tmp_path)
@@ -272,6 +272,7 @@ def test_wrong_usage_is_one_line(arguments: tuple[str, ...], output: str) -> Non
     assert result.returncode == 2
 
 
+@pytest.mark.long
 def test_parallel_latency_runs_at_half_of_the_top_rate(tmp_path):
     cases = (trials.Case("parallel-latency", 100, 0.4),)
     sides = tuple(Side(name, name, Setup(), cases) for name in ("gateway", "corfu"))
@@ -286,6 +287,7 @@ def test_parallel_latency_runs_at_half_of_the_top_rate(tmp_path):
     assert paced == [pytest.approx(half, abs=25)] * 2
 
 
+@pytest.mark.long(cpu_s=4)
 def test_fsync_workload_starts_a_cluster_that_syncs(tmp_path):
     side = Side("corfu", "corfu", Setup(), (trials.Case("serial-fsync", 100, 0.1),))
     results = ComparisonResults()

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from corfu.tools.lab.bench.index_runner import GOALS
+from corfu.tools.lab.bench.index_runner import GOALS, READS, WORKLOADS
 from tests.integration.running import command, corfu, environment
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -18,8 +18,12 @@ DEADLINE_S = 280
 
 
 @pytest.mark.timeout(DEADLINE_S + 20)
-def test_bench_index_has_a_ratio_for_each_workload_and_place(tmp_path):
-    argv = command("bench", "index", *SHAPE, *SIZES, "--data", str(tmp_path), "-o", "json")
+@pytest.mark.parametrize(
+    "works", [READS, pytest.param(WORKLOADS, marks=pytest.mark.long)], ids=["reads", "all"]
+)
+def test_bench_index_has_a_ratio_for_each_workload_and_place(tmp_path, works):
+    options = "--work", ",".join(works), "--data", tmp_path, "-o", "json"
+    argv = command("bench", "index", *SHAPE, *SIZES, *options)
     result = subprocess.run(
         argv, capture_output=True, env=environment(None), timeout=DEADLINE_S, check=False
     )
@@ -27,7 +31,7 @@ def test_bench_index_has_a_ratio_for_each_workload_and_place(tmp_path):
     assert not list(tmp_path.iterdir())
     rows = json.loads(result.stdout)["results"]
     judged = {(row["work"], row["figure"]) for row in rows if row["goal"] is not None}
-    assert judged == {(goal.work, goal.figure) for goal in GOALS}
+    assert judged == {(goal.work, goal.figure) for goal in GOALS if goal.work in works}
     assert {"storage_index_mb", "archiver_index_mb"} <= {row["figure"] for row in rows}
     assert [row for row in rows if row["value"] <= 0] == []
 

@@ -23,6 +23,15 @@ def bench(folder, words):
     return done
 
 
+@pytest.mark.processes
+def test_short_run_gives_a_value(tmp_path):
+    short = "--rounds 1 --warmup-rounds 0 --seconds 0.5 --size 1000"
+    done = bench(tmp_path, f"{short} --work serial --gateways 1 -o json")
+    assert done.returncode == 0, done.stderr
+    (trial,) = json.loads(done.stdout)["trials"]
+    assert trial["value"] > 0
+
+
 @pytest.mark.long
 @pytest.mark.processes
 def test_every_workload_gives_a_value_and_cleans_up(tmp_path):

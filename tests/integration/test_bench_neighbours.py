@@ -19,6 +19,13 @@ def measure(folder, *options):
     return {each["writer"]: each for each in json.loads(done.stdout)["results"]}
 
 
+def test_short_run_measures_a_reader(tmp_path):
+    (killed,) = measure(tmp_path, "--writers", "killed-100kb", "--readers", "follower").values()
+    assert [each["reader"] for each in killed["readers"]] == ["follower"]
+    assert killed["slow"]["appends_s"] == 0 < killed["prompt"]["appends_s"]
+
+
+@pytest.mark.long(cpu_s=14)
 def test_every_reader_is_measured_and_stopped_writers_hold_offsets(tmp_path):
     pytest.importorskip("pulsar")
     found = measure(tmp_path, "--writers", "distant-kafka,killed-100kb,frozen-1mib-own")

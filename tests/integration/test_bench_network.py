@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
-from tests.integration.running import command, complaint, corfu, environment
+from tests.integration.running import command, complaint, corfu, environment, json_of
 
 pytestmark = [
     pytest.mark.processes,
@@ -31,6 +31,7 @@ def test_network_measures_in_round_trips_and_leaves_no_host():
     assert "corfu-bench-" not in listed.stdout
 
 
+@pytest.mark.long(cpu_s=12)
 def test_network_reports_the_append_pause_when_a_host_is_disconnected():
     options = ("--round-trip", "5", "--seconds", "0.5", "--cut", "1", "--with", "corfu")
     # Two clusters, one after the other.
@@ -48,6 +49,13 @@ def test_network_names_an_invalid_round_trip():
     result = corfu("bench", "network", "--round-trip", "far")
     assert result.returncode == 2
     assert "invalid --round-trip 'far': expected numbers" in complaint(result)
+
+
+def test_short_run_of_scale_measures_both_workloads(tmp_path):
+    options = "--chains", "1", "--link", "1", "--seconds", "2", "--warmup", "0.5"
+    points = json_of(None, "bench", "scale", *options, "--data", tmp_path, seconds=280)["points"]
+    assert [each["work"] for each in points] == ["producer", "backlog"]
+    assert all(each["link_share"] > 0 for each in points)
 
 
 @pytest.mark.long

@@ -6,9 +6,17 @@ import subprocess
 import pytest
 
 from corfu.tools.lab.bench.tenant_workloads import GOALS
-from tests.integration.running import SMALL, command
+from tests.integration.running import SMALL, command, json_of
 
 pytest.importorskip("confluent_kafka")
+
+
+@pytest.mark.more
+@pytest.mark.processes
+def test_short_run_gives_a_figure(tmp_path):
+    short = "--work", "change", "--rounds", "1", "--sync", "os"
+    results = json_of(None, "bench", "tenants", *short, *SMALL, "--data", tmp_path)["results"]
+    assert {each["figure"]: each["value"] for each in results}["seconds_max"] > 0
 
 
 @pytest.mark.long

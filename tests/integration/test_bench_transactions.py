@@ -9,6 +9,7 @@ from corfu.tools.lab.bench.commands.transactions import WORKLOADS
 from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
 from corfu.tools.lab.bench.transaction_workloads import GOALS
 from tests.integration.running import command, complaint, corfu, environment
+from tests.integration.selection import only
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -18,8 +19,7 @@ SMALL = (
 )
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("work", WORKLOADS)
+@pytest.mark.parametrize("work", only(["load"], WORKLOADS))
 def test_workload_reports_a_figure_for_each_goal(tmp_path, work):
     if work == "mirror" and (reason := unavailable_reason()):
         pytest.skip(reason)

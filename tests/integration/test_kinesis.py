@@ -224,7 +224,6 @@ def test_example_runs_boto3_and_the_aws_cli(site):
     assert said.split()[-2:] == ["total", "2001"]
 
 
-@pytest.mark.long
 def test_benchmark_gives_a_figure_for_each_goal_of_the_gateway_alone(tmp_path):
     short = "--records", "2000", "--calls", "10", "--sync", "os", "-o", "json"
     done = running.corfu("bench", "kinesis", *short, *running.SMALL, "--data", str(tmp_path))

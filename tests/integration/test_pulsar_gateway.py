@@ -138,7 +138,6 @@ def test_cluster_with_keys_serves_a_tenant_over_tls_and_stops_on_sigterm(tmp_pat
         assert url not in cluster.with_key("admin", "status").stdout.decode()
 
 
-@pytest.mark.long
 def test_benchmark_gives_a_figure_for_each_workload_of_the_gateway_alone(tmp_path):
     short = "--records", "1000", "--sends", "10", "--rounds", "1", "--warm-up", "0", "-o", "json"
     done = running.corfu("bench", "pulsar", *short, *running.SMALL, "--data", str(tmp_path))
