@@ -21,7 +21,7 @@ from .cli import SECONDS, SEEDS, main
 from .harmless import HARMLESS
 from .planting import StaleBugError, edit, function_of, plant
 from .registry import ALL_CHANGES, BUGS
-from .search import InvalidBugError, run_planted, search, violation_of
+from .search import Finding, InvalidBugError, run_planted, search, violation_of
 
 pytestmark = pytest.mark.sized
 
@@ -32,11 +32,26 @@ SECONDS_LONG = 300.0
 """CPU time limit of a search. A busy machine needs three times as much as an idle one."""
 
 
-def replays(*, fast: bool) -> list[str]:
-    return [name for name in BUGS if name in FOUND and (FOUND[name].replay_s < FAST_S) == fast]
+def replay_marks(found: Finding) -> list[pytest.MarkDecorator]:
+    """Choose when a bug's replay runs.
+
+    If the first seed of a search has found a bug, its replay is likely to stay cheap when the runs
+    of seeds change. It takes one run with the bug, and a longer one without it.
+    """
+    if found.replay_s < FAST_S:
+        return []
+    if found.seeds == 1 and found.replay_s < 0.8:
+        return [pytest.mark.more]
+    if found.seeds == 1 and found.replay_s < 1:
+        return [pytest.mark.long(cpu_s=4 * found.replay_s)]
+    return [pytest.mark.long]
 
 
-def replay(name: str) -> None:
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=replay_marks(FOUND[name])) for name in BUGS if name in FOUND]
+)
+def test_planted_bug_is_found_from_its_saved_seed(name: str) -> None:
     """Find a bug, starting at the seed that found it last.
 
     Any change to message timing changes the whole run of a seed. Only one seed in thirty finds the
@@ -46,19 +61,6 @@ def replay(name: str) -> None:
     assert found.violation is not None, (
         f"{found.problem}\nlook for another seed: python -m tests.planted {name} --save"
     )
-
-
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", replays(fast=True))
-def test_planted_bug_is_found_from_its_saved_seed(name: str) -> None:
-    replay(name)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", replays(fast=False))
-def test_slow_planted_bug_is_found_from_its_saved_seed(name: str) -> None:
-    replay(name)
 
 
 @pytest.mark.rule("seal-for-one-process")  # the bug `seal-for-any-process`
