@@ -19,7 +19,9 @@ DEADLINE_S = 280
 
 @pytest.mark.timeout(DEADLINE_S + 20)
 @pytest.mark.parametrize(
-    "works", [READS, pytest.param(WORKLOADS, marks=pytest.mark.long)], ids=["reads", "all"]
+    "works",
+    [READS, pytest.param(WORKLOADS, marks=pytest.mark.long(cpu_s=32))],
+    ids=["reads", "all"],
 )
 def test_bench_index_has_a_ratio_for_each_workload_and_place(tmp_path, works):
     options = "--work", ",".join(works), "--data", tmp_path, "-o", "json"

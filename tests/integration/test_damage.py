@@ -108,8 +108,8 @@ async def said(process: Process, *words: str) -> None:
 
 
 # What a flip does is judged in full by tests/crash, and healing at each place of a chain by the
-# simulator's `rot`: here is one real unit each, the others are in make test-all.
-@pytest.mark.parametrize("unit", only((1,), (1, 2, 3)))
+# simulator's `rot`: here is one real unit each, and the others are sampled.
+@pytest.mark.parametrize("unit", only((1,), (1, 2, 3), cpu_s=4))
 async def test_bit_flip_in_a_stopped_units_journal_is_reported_and_repaired(
     tmp_path: Path, unit: int
 ) -> None:
@@ -128,7 +128,7 @@ async def test_bit_flip_in_a_stopped_units_journal_is_reported_and_repaired(
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("unit", only((3,), (1, 2, 3)))
+@pytest.mark.parametrize("unit", only((3,), (1, 2, 3), cpu_s=4))
 async def test_bit_flip_under_a_running_unit_is_found_and_repaired_by_the_scrub(
     tmp_path: Path, unit: int
 ) -> None:
@@ -182,7 +182,7 @@ async def test_damaged_or_missing_index_file_is_reported_and_rebuilt(tmp_path: P
 @pytest.mark.more
 @pytest.mark.parametrize(
     ("unit", "running"),
-    only(((1, False), (2, True)), ((1, False), (1, True), (2, False), (2, True))),
+    only(((1, False), (2, True)), ((1, False), (1, True), (2, False), (2, True)), cpu_s=3),
 )
 async def test_deleted_journal_file_is_reported_and_its_entries_are_restored(
     tmp_path: Path, unit: int, running: bool
@@ -320,7 +320,9 @@ def flip_identity(data: Path) -> str:
 # tests/crash flips bits of all of them; here one real process says so and ends.
 @pytest.mark.more
 @pytest.mark.rule("damaged-never-starts")
-@pytest.mark.parametrize("harm", only((flip_vote,), (flip_snapshot, flip_vote, flip_identity)))
+@pytest.mark.parametrize(
+    "harm", only((flip_vote,), (flip_snapshot, flip_vote, flip_identity), cpu_s=2)
+)
 async def test_replica_with_a_damaged_file_refuses_to_start_and_the_others_continue(
     tmp_path: Path, harm: Callable[[Path], str]
 ) -> None:
