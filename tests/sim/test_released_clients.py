@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from corfu.client.appends.packing import OutgoingEntry
 from corfu.storage_units.handlers.token_queries import TokenQuerier
 from corfu.transaction_reads import TransactionReads
 from tests.integration.releases import RELEASES
@@ -31,9 +32,20 @@ def test_unit_that_passes_the_tokens_of_released_clients_is_found():
         assert "passed: " in first_problem(range(40))
 
 
-def test_cancelled_commit_that_loses_its_condition_is_found():
+def test_cancelled_commit_that_loses_its_condition_is_found(monkeypatch):
+    """The bug also needs an entry that requests tokens after its call was cancelled."""
+
+    def has_timed_out(entry):
+        return all(call.future.done() and not call.future.cancelled() for call in entry.calls)
+
+    monkeypatch.setattr(OutgoingEntry, "is_abandoned", property(has_timed_out))
+    keep = "if not call.future.done()", "if call.future.cancelled() or not call.future.done()"
     change = "self._followed_reads.has_changed = True", "self._single = {}"
-    with plant([edit(TransactionReads, "end", change)]):
+    edits = [
+        edit(TransactionReads, "end", change),
+        edit(OutgoingEntry, "remove_abandoned_calls", keep),
+    ]
+    with plant(edits):
         assert "serializable: " in first_problem(range(31, 100), ["transactions"])
 
 
