@@ -42,8 +42,9 @@ _READ_KINDS = {kind for message, kind in KIND_OF.items() if issubclass(message, 
 """Requests whose reply contains entries, up to 1 MiB in total."""
 
 _WINDOWED_KINDS = _READ_KINDS | {
-    KIND_OF[message]
-    for message in REPLICA_INSPECTIONS | {FindGuarded, Inspect, ReadArchive, SeekArchive}
+    kind
+    for message, kind in KIND_OF.items()
+    if message in (FindGuarded, Inspect, ReadArchive, SeekArchive, *REPLICA_INSPECTIONS)
 }
 """Reads of entries and of metadata, which pass through a `ReadWindow`."""
 
