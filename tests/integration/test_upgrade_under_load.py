@@ -38,12 +38,24 @@ from tests.integration.running import (
     succeeded,
 )
 from tests.integration.store_release import SERVERS_MAX, SOURCE
+from tests.size import sized
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(1800)]
 
 SHAPE = "--keys --sequencers 3 --chains 1 --replicas 3 --journal-mb 4"
 PROTOCOLS = "kafka", "kinesis", "pulsar"
 ORDER = "sequencer", "storage", "archiver", "gateway", "kinesis", "pulsar"
+
+LOADED_RELEASES = sized(RELEASES[-1:], RELEASES[-1:], RELEASES)
+"""The releases that are upgraded under continuous load, which takes minutes of CPU time."""
+
+ROW_CLIENT = """
+import sys, corfu.sync
+with corfu.sync.connect(timeout=60) as log:
+    log.table("upgraded").put("last", sys.argv[1])
+with corfu.sync.connect(timeout=60) as log:
+    print(log.table("upgraded").get("last").decode())
+"""
 
 
 @contextlib.asynccontextmanager
@@ -107,6 +119,31 @@ async def require_progress(gateways):
         await asyncio.wait_for(gateways.progressed(client), STEP_S_MAX)
 
 
+async def upgrade_under_load(cluster, programs, native_clients):
+    gateways = GatewayLoad(cluster, PROTOCOLS)
+    try:
+        await gateways.start()
+        with native_clients:
+            for program in programs:
+                await require_progress(gateways)
+                await upgrade(cluster, program)
+            output_of(cluster, "gateway", "upgrade")
+            await require_progress(gateways)
+            assert await gateways.finish() == []
+    finally:
+        await gateways.kill()
+
+
+async def upgrade_between_calls(cluster, programs, old):
+    """Upgrade each server, and then let an old client write a row and read it back."""
+    env = old | {"CORFU_CLUSTER": cluster.cluster, "CORFU_KEY": str(cluster.key)}
+    for program in programs:
+        await upgrade(cluster, program)
+        argv = sys.executable, "-c", ROW_CLIENT, program.name
+        assert program_output(None, *argv, env=env) == f"{program.name}\n"
+    output_of(cluster, "gateway", "upgrade")
+
+
 @pytest.mark.parametrize("release", RELEASES)
 async def test_clients_keep_working_during_an_upgrade(release, tmp_path, monkeypatch):
     old = old_environment(release, tmp_path / "old")
@@ -118,16 +155,10 @@ async def test_clients_keep_working_during_an_upgrade(release, tmp_path, monkeyp
         cluster, programs = await stack.enter_async_context(old_cluster(tmp_path / "cluster", old))
         monkeypatch.setenv("CORFU_KEY", str(cluster.key))
         step("write")
-        gateways = GatewayLoad(cluster, PROTOCOLS)
-        stack.push_async_callback(gateways.kill)
-        await gateways.start()
-        with native_load(cluster, other, tmp_path, old):
-            for program in programs:
-                await require_progress(gateways)
-                await upgrade(cluster, program)
-            output_of(cluster, "gateway", "upgrade")
-            await require_progress(gateways)
-            assert await gateways.finish() == []
+        if release in LOADED_RELEASES:
+            await upgrade_under_load(cluster, programs, native_load(cluster, other, tmp_path, old))
+        else:
+            await upgrade_between_calls(cluster, programs, old)
         step("check", *features_of(release))
         step("resume", *features_of(release))
         output_of(None, "backup", "verify", tmp_path / "backup")
