@@ -53,8 +53,9 @@ class Canceller:
         delay_s = None
         if self._rng.random() < self._share:
             delay_s = math.exp(self._rng.uniform(math.log(delay_s_min), math.log(delay_s_max)))
+        cancellation = asyncio.timeout(delay_s)
         try:
-            async with asyncio.timeout(delay_s) as cancellation:
+            async with cancellation:
                 await call
         except TimeoutError:
             if not cancellation.expired():
