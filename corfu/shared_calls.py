@@ -7,9 +7,16 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, TypeVar
 
 from corfu.errors import UnavailableError
-from corfu.runtime.event_loop import wait_until_done
 
 _T = TypeVar("_T")
+
+
+class _Call:
+    """A call in progress. Unlike a future, its event drops its oldest waiter in constant time."""
+
+    def __init__(self) -> None:
+        self.ended = asyncio.Event()
+        self.result: Any = None
 
 
 class SharedCalls:
@@ -17,21 +24,25 @@ class SharedCalls:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._calls: dict[Hashable, asyncio.Future[Any]] = {}
+        self._calls: dict[Hashable, _Call] = {}
 
     async def call(
         self, name: Hashable, read: Callable[[float], Awaitable[_T]], deadline: float
     ) -> _T:
         """Call `read` with a deadline, or wait for the result of a call with the same name."""
-        result: _T | None = None
         if (other := self._calls.get(name)) is not None:
-            if not await wait_until_done(other, max(0.0, deadline - self._now())):
-                raise UnavailableError("no answer in time: an equal request is still in flight")
-            result = other.result()
+            try:
+                async with asyncio.timeout(deadline - self._now()):
+                    await other.ended.wait()
+            except TimeoutError:
+                raise UnavailableError("no answer in time: an equal request is in flight") from None
+            shared: _T | None = other.result
             # After an error, such as the other call's timeout, this call reads for itself.
-            return await read(deadline) if result is None else result
-        self._calls[name] = asyncio.get_running_loop().create_future()
+            return await read(deadline) if shared is None else shared
+        own = self._calls[name] = _Call()
         try:
-            return (result := await read(deadline))
+            result = own.result = await read(deadline)
+            return result
         finally:
-            self._calls.pop(name).set_result(result)
+            del self._calls[name]
+            own.ended.set()

@@ -26,6 +26,7 @@ from corfu.chain_span import spans_of
 from corfu.client import backlog_queries, stream_policies
 from corfu.client.appends.append import Appender
 from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED
+from corfu.client.appends.commit_window import CommitWindow
 from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.client.appends.write import Inconclusive, ask_fill
@@ -140,6 +141,7 @@ class ClusterBackend(Backend):
         self._heads = FilteredReader(cluster, heads, wall_us)
         self._stored = Reader(cluster, self._spawn, ValueCache(0), decode=stored_value)
         self._shared_follows = SharedFollows(cluster, self._scan_units, self._spawn)
+        self._commits = CommitWindow(cluster.endpoint.now)
         self._creations = SharedCalls(cluster.endpoint.now)
         self.archive = ArchiveClient(cluster, directory)
         self._tiers = ArchiveReader(cluster, directory, self.archive)
@@ -165,7 +167,9 @@ class ClusterBackend(Backend):
     async def close(self, timeout_s: float) -> None:
         """See `Backend`."""
         self._end_error = self._end_error or UsageError("the log was closed")
-        await self.appender.close(timeout_s)
+        deadline = self._endpoint.now() + timeout_s
+        await self._commits.close(deadline)
+        await self.appender.close(max(0.0, deadline - self._endpoint.now()))
         self._marks.give_up()
         tasks = [*self._calls, *self._work]
         for task in tasks:
@@ -179,6 +183,7 @@ class ClusterBackend(Backend):
     def fail(self, why: UsageError) -> None:
         """Fail all pending calls immediately with the error `why`."""
         self._end_error = why
+        self._commits.refuse(str(why))
         self.appender.fail(str(why))
         self._marks.give_up()
         asyncio.get_running_loop().call_soon(self._followers.interrupt, why)
@@ -295,7 +300,11 @@ class ClusterBackend(Backend):
             raise _writer_required(Write)
         if self._end_error is not None:
             raise copy(self._end_error)
-        return await self.appender.append_if(records, condition, deadline, slots)
+        await self._commits.enter(deadline)
+        try:
+            return await self.appender.append_if(records, condition, deadline, slots)
+        finally:
+            self._commits.leave()
 
     def has_shape(self, names: Sequence[str]) -> bool:
         """See `Backend`."""

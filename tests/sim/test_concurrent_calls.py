@@ -1,4 +1,4 @@
-"""Many concurrent reads and followers on one connection."""
+"""Many concurrent calls and followers on one connection."""
 
 import asyncio
 import random
@@ -6,13 +6,15 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.client.appends import commit_window
 from corfu.client.reads import shared_follows
 from corfu.client.settings import ClientSettings
-from corfu.errors import TrimmedError, UsageError
+from corfu.errors import NotAppendedError, TrimmedError, UsageError
 from corfu.formats.compression import Compression
 from corfu.messages import CreateGuarded
 from corfu.storage_units import unit
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from corfu.types import Position
 from tests.sim.archive import archive_test
 from tests.sim.harness import calls_of
 
@@ -69,6 +71,28 @@ async def test_concurrent_first_uses_of_a_table_share_its_creation(scenario):
     requests = calls_of(log.directory, "ask")
     await asyncio.gather(*[log.table("t").put(str(n), "x") for n in range(100)])
     assert sum(isinstance(message, CreateGuarded) for message, *_ in requests) == 1
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+@reliable_test
+async def test_commits_beyond_the_window_wait_until_the_log_is_closed(
+    scenario, monkeypatch, has_leader
+):
+    monkeypatch.setattr(commit_window, "COMMITS_IN_FLIGHT_MAX", 4)
+    log = await scenario.log()
+    table = log.table("t")
+    await table.put("first", "x")
+    if not has_leader:
+        scenario.leaders()[0].kill()
+    puts = asyncio.gather(*[table.put(str(n), "x") for n in range(30)], return_exceptions=True)
+    await asyncio.sleep(0)
+    assert log.internals.backend.appends.entries_in_flight == 4
+    if not has_leader:
+        with pytest.raises(NotAppendedError, match="earlier commits"):
+            await table.put("late", "x", timeout=0.1)
+    await log.close()
+    results = await asyncio.wait_for(puts, 0.1)
+    assert {type(each) for each in results} == {Position if has_leader else NotAppendedError}
 
 
 @pytest.mark.parametrize("codec", [None, "zstd"])
