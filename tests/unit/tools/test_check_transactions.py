@@ -150,6 +150,15 @@ def test_check_with_an_anomaly_reports_its_rule(name):
     assert {each.rule for each in check(SETUP + history, None)} == {rule}
 
 
+@pytest.mark.parametrize("outcome", [REFUSED, UNKNOWN])
+def test_failed_call_may_read_an_outdated_state_but_not_a_fractured_one(outcome):
+    history = SETUP + committed("a", 2, 3, 1, put("x", "a"), put("y", "a"))
+    outdated = call("r", 4, 5, get("x", "0"), get("y", "0"), outcome=outcome)
+    fractured = call("r", 4, 5, get("x", "0"), get("y", "a"), outcome=outcome)
+    assert check(history + outdated, None) == []
+    assert [each.rule for each in check(history + fractured, None)] == ["snapshot"]
+
+
 def test_anomalies_cover_every_rule():
     assert {rule for rule, _ in ANOMALIES.values()} == set(TRANSACTION_RULES)
 

@@ -159,7 +159,10 @@ class _Checker:
             if call.name in self._states:
                 seen = self._states[call.name] if call.outcome is Outcome.APPENDED else 0
             else:
-                seen = self._snapshot(call, index, floor, witness)
+                # Rule `commit-confirms-snapshot`: an attempt may begin with outdated cached rows,
+                # and a call that was cancelled or has timed out may not have validated them.
+                earliest = floor if call.outcome is Outcome.APPENDED else 0
+                seen = self._snapshot(call, index, earliest, witness)
             completed = math.inf if call.completed is None else call.completed
             heapq.heappush(ending, (completed, seen, index))
 
