@@ -72,6 +72,9 @@ _REISSUED_S = 0.4
 The time here is shorter, because a busy unit may have received the first Read late.
 """
 
+_DELAYED_S = 0.005
+"""A request that was queued for this long shows that the server is overloaded."""
+
 _CROSSED_S = 0.02
 """A scan that arrives again this soon after its reply was sent crossed the reply in flight."""
 
@@ -116,7 +119,7 @@ class _Request(Struct):
     queued_at: float
     received_at: float
     """When it was last received."""
-    was_queued: bool = False
+    was_delayed: bool = False
     suspended: int = 0
     """Number of its disk reads in progress."""
 
@@ -287,7 +290,7 @@ class Scheduler:
 
     def _serve_next(self, queue: _Queue, now: float) -> list[Effect]:
         request = queue.pop(now)
-        request.was_queued = True
+        request.was_delayed = now - request.queued_at >= _DELAYED_S
         if now - request.received_at > _ABANDONED_S:
             self.reads_dropped += 1
             self.charge(2)
@@ -315,13 +318,13 @@ class Scheduler:
             return True
         # A Read with a longer wait is not retransmitted yet, and a follower renews it unchanged.
         is_retransmitted = message.wait_ms <= 1000 * _CROSSED_S
-        return is_retransmitted and (request.was_queued or self.has_scans)
+        return is_retransmitted and (request.was_delayed or self.has_scans)
 
     def _age_replies(self, now: float) -> None:
         """Start the crossing time of the last turn's replies, and forget those that are past it."""
         replied = self._replied
         for request in self._just_replied:
-            crossed_s = _CROSSED_BUSY_S if request.was_queued or self.has_scans else _CROSSED_S
+            crossed_s = _CROSSED_BUSY_S if request.was_delayed or self.has_scans else _CROSSED_S
             replied[request.message, request.sender] = now + crossed_s
         self._just_replied.clear()
         while replied and next(iter(replied.values())) <= now:
