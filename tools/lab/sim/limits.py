@@ -32,6 +32,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "client.bytes_in_flight_max": (2000, 20_000),
     "client.queue_bytes_max": (2000, 20_000),
     "client.cache_bytes": (2000, 20_000),
+    "client.appends.commit_window.COMMITS_IN_FLIGHT_MAX": (8, 16),
     "client.appends.deadlines.KEPT_MIN": (1, 4),
     "client.appends.large_writer.PARTS_IN_FLIGHT_MAX": (1, 2),
     "client.reads.archive_reader.LIST_BYTES": (1, 2000),
