@@ -241,6 +241,13 @@ def _encode(calls, id_, now_us):
     return encode_calls(EntryCodec(Compression()), {}, calls, id_, now_us)
 
 
+class _Waiting:
+    """The future of a call that is never cancelled."""
+
+    def done(self) -> bool:
+        return False
+
+
 def writer(
     offsets: tuple[Offset, ...], id_: EntryId = ENTRY, *, fan_out_first: bool = False
 ) -> Procedure:
@@ -250,7 +257,7 @@ def writer(
     """
 
     async def write(world: World) -> None:
-        call = Call((b"record",), _LONG, cast("Any", None), 0.0)
+        call = Call((b"record",), _LONG, cast("Any", _Waiting()), 0.0)
         entry = OutgoingEntry([call], id_, 0, ordered=False, encode=_encode)
         tokens = _Tokens(world, offsets)
         entry.alone = fan_out_first

@@ -15,6 +15,7 @@ from corfu.messages import (
     FEATURE_OPEN,
     FEATURE_PUSH,
     FEATURE_SLOTS,
+    FEATURE_SPARSE,
     AlreadyWritten,
     Copy,
     Deliver,
@@ -132,7 +133,8 @@ def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
         | FEATURE_OPEN
         | FEATURE_PUSH
         | FEATURE_KEYS
-        | FEATURE_SLOTS,
+        | FEATURE_SLOTS
+        | FEATURE_SPARSE,
     )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)
