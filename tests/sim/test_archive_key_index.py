@@ -132,6 +132,8 @@ async def test_unusable_index_changes_no_result_and_is_rebuilt(scenario, fault):
         objects[name] = {"truncated": intact[:-9], "swapped": objects[other]}.get(fault, flipped)
     await scenario.restart_archivers(0)
     await compare_with_full_scan(log, "a", "b")
+    # Until an archiver has listed the store, it also counts the indexes that no read has opened.
+    await asyncio.sleep(1)
     assert (await log.archive.usage(scenario.deadline())).unindexed_files == 1
     await asyncio.sleep(35)
     assert objects[name] == intact
