@@ -42,6 +42,8 @@ class ResolvingEndpoint(Network, Clock, Protocol):
 class _Server(Struct):
     """What is known about one server in one epoch."""
 
+    is_numeric: bool = False
+    """Whether the address under which it is cached resolves to itself."""
     flags: int = 0
     has_all_flags: bool = False
     """Whether the server has reported `flags`. Until then, they are those that it has used."""
@@ -165,11 +167,15 @@ class ServerFeatures:
             task.cancel()
 
     def _server(self, address: Address) -> _Server:
-        numeric = self._endpoint.resolve(address) or address
+        if (server := self._servers.get(address)) is not None and server.is_numeric:
+            return server
+        resolved = self._endpoint.resolve(address)
+        numeric = resolved or address
         server = self._servers.get(numeric)
         if server is None:
             # The first query may have been sent before the host name was resolved.
             server = self._servers[numeric] = self._servers.pop(address, _Server())
+        server.is_numeric |= resolved == address
         return server
 
     async def _query_in_background(

@@ -456,13 +456,15 @@ class Sender:
                     return
                 item.queued = False
                 item.sent_at = now
-                if now < _active_at(peer, item) + item.budget_s:
+                is_read = item.in_read_window
+                if now < (_active_at(peer, item) if is_read else peer.heard_at) + item.budget_s:
                     item.expires = now + item.budget_s
                 peer.send_count += 1
                 item.send_number = peer.send_count
                 peer.on_send(item.size)
                 self._outbox.put_burst(item.to, item.wire, item.frames)
-                wait = PARKED_HOLD_S if _is_held(item) else item.park_s + peer.interval(0)
+                is_held = is_read and _is_held(item)
+                wait = PARKED_HOLD_S if is_held else item.park_s + peer.interval(0)
                 self.timers.set(item, min(item.expires, now + wait))
             queue.popleft()
 

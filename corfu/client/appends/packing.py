@@ -443,7 +443,9 @@ class OutgoingEntry:
     def is_abandoned(self) -> bool:
         """Whether all its calls were cancelled or have timed out."""
         # Calls usually end in order, so the last one decides at once.
-        return all(call.future.done() for call in reversed(self.calls))
+        if self.calls and not self.calls[-1].future.done():
+            return False
+        return all(call.future.done() for call in self.calls)
 
     @property
     def deadline(self) -> float:
@@ -470,6 +472,8 @@ class OutgoingEntry:
         read. The remainder is a new entry with a new id, because one id must never have two
         digests. Removing records keeps the order of the rest; only adding could break it.
         """
+        if len(self.calls) == 1 and not self.calls[0].future.done():
+            return
         waiting = [call for call in self.calls if not call.future.done()]
         if self.unsettled is None and len(waiting) < len(self.calls):
             self.calls = waiting
