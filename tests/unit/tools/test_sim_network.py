@@ -11,7 +11,7 @@ import pytest
 
 from corfu.ports import Datagrams
 from corfu.tools.lab.sim.loop import VirtualLoop
-from corfu.tools.lab.sim.network import NetworkSettings, SimDatagrams, SimNetwork
+from corfu.tools.lab.sim.network import NetworkSettings, PathFault, SimDatagrams, SimNetwork
 from corfu.types import Address
 
 A, B, C = (Address("10.0.0.1", port) for port in (1, 2, 3))
@@ -290,3 +290,34 @@ def test_endpoint_at_its_send_limit_stops_sending_and_notifies_once(peers: _Peer
     peers.send(A, B, b"7")
     peers.run_for(1)
     assert b"7" in peers.got[B]
+
+
+@pytest.mark.parametrize(
+    ("fault", "dropped"),
+    [
+        (PathFault([A], [B]), {b"12", b"21"}),
+        (PathFault([A], [B], inbound=False), {b"12"}),
+        (PathFault([A], outbound=False), {b"21", b"31"}),
+        (PathFault([A, B]), {b"13", b"23", b"31", b"32"}),
+        (PathFault([A], [B], above_bytes=1), {b"12", b"21"}),
+        (PathFault([A], [B], above_bytes=2), set()),
+    ],
+)
+def test_path_fault_drops_only_the_datagrams_that_it_names(peers, fault, dropped):
+    peers.network.path_faults.append(fault)
+    paths = {b"%d%d" % (a.port, b.port): (a, b) for a in peers.ends for b in peers.ends}
+    for data, (source, target) in paths.items():
+        peers.send(source, target, data)
+    peers.run_for(1)
+    assert paths.keys() - {data for got in peers.got.values() for data in got} == dropped
+
+
+def test_lossy_machine_drops_at_its_rate_until_healed(peers):
+    peers.network.path_faults.append(PathFault([A], loss=0.2))
+    peers.send(A, B, *_numbered(1000))
+    peers.run_for(1)
+    peers.network.heal()
+    peers.send(A, C, *_numbered(100))
+    peers.run_for(1)
+    assert 750 < len(peers.got[B]) < 850
+    assert len(peers.got[C]) == 100

@@ -1,8 +1,8 @@
 """Simulated datagram network that drops, delays, duplicates, reorders and corrupts.
 
-Faults are plain data: the current settings, the blocked address pairs and the paused endpoints. All
-of them can change while the cluster runs. All randomness comes from one generator, so a seed
-reproduces the whole run.
+Faults are plain data: the current settings, the blocked address pairs, the faulty paths and the
+paused endpoints. All of them can change while the cluster runs. All randomness comes from one
+generator, so a seed reproduces the whole run.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import contextvars
 import errno
 import random
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Protocol
 
@@ -90,6 +90,36 @@ class Captured:
     source: Address
     target: Address
     data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class PathFault:
+    """Fault of the paths between a machine and its peers. Traffic within the machine is unaffected.
+
+    Attributes:
+        machine: Addresses of the machine's processes.
+        peers: Addresses at the other end, or None for all others, including future clients.
+        loss: Probability that a datagram is dropped. The default is a broken link.
+        above_bytes: Only larger datagrams are dropped, and their sender gets no error.
+        outbound: Whether the fault affects what the machine sends.
+        inbound: Whether the fault affects what the machine receives.
+    """
+
+    machine: Collection[Address]
+    peers: Collection[Address] | None = None
+    loss: float = 1.0
+    above_bytes: int = 0
+    outbound: bool = True
+    inbound: bool = True
+
+    def affects(self, source: Address, target: Address) -> bool:
+        """Return True if the path from `source` to `target` has this fault."""
+        is_outbound = source in self.machine
+        if is_outbound == (target in self.machine):
+            return False
+        if self.peers is not None and (target if is_outbound else source) not in self.peers:
+            return False
+        return self.outbound if is_outbound else self.inbound
 
 
 class Tap(Protocol):
@@ -269,6 +299,7 @@ class SimNetwork:
     Attributes:
         settings: Settings for datagrams sent from now on. Assign to change them.
         counters: Faults and deliveries so far.
+        path_faults: Current faults of single paths. Append or remove them at any time.
         tap: Optional traffic observer. Set it before any endpoint listens.
     """
 
@@ -276,6 +307,7 @@ class SimNetwork:
         self.loop = loop
         self.settings = settings
         self.counters = NetworkCounters()
+        self.path_faults: list[PathFault] = []
         self.tap: Tap | None = None
         self.nat = SimNat()
         self.context = contextvars.Context()
@@ -333,7 +365,8 @@ class SimNetwork:
         self._isolated.discard(address)
 
     def heal(self) -> None:
-        """End every block and isolation."""
+        """End every block, isolation and path fault."""
+        self.path_faults.clear()
         self._blocked.clear()
         self._isolated.clear()
 
@@ -431,7 +464,7 @@ class SimNetwork:
         origin = source
         if self.nat.clients:
             origin, target = self.nat.private(source), self.nat.inbound(source, target)
-        if self._is_cut(origin, target):
+        if self._is_cut(origin, target, len(data)):
             self.counters.blocked += 1
             return
         endpoint = self._endpoints.get(target)
@@ -444,7 +477,11 @@ class SimNetwork:
             loop.trace(loop.now, "datagram", f"{source} -> {target}: {len(data)} bytes")
         endpoint._arrive(data, source)
 
-    def _is_cut(self, source: Address, target: Address) -> bool:
+    def _is_cut(self, source: Address, target: Address, size: int = 1) -> bool:
+        for fault in self.path_faults:
+            is_affected = size > fault.above_bytes and fault.affects(source, target)
+            if is_affected and self._rng.random() < fault.loss:
+                return True
         isolated = self._isolated
         if isolated and source != target and (source in isolated or target in isolated):
             return True

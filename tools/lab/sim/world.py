@@ -124,6 +124,14 @@ class World:
         """The replicas' addresses."""
         return tuple(host.advertised or host.address for host in self.replicas)
 
+    def machine(self, number: int) -> list[Host]:
+        """Return the replica and the unit with a number, from 1. Faults of a machine hit both."""
+        return [*self.replicas[number - 1 : number], *self.units[number - 1 : number]]
+
+    def machine_addresses(self, number: int) -> list[Address]:
+        """Return the addresses of the servers on a machine, for a `PathFault`."""
+        return [host.address for host in self.machine(number)]
+
     def native(self) -> ModuleType | None:
         """Return the Rust module or None at random, so that clusters mix both implementations."""
         if self.options.key_hash_bits < 64:
