@@ -48,7 +48,14 @@ from .archive import (
     RequestRun,
 )
 from .credentials import ChangeKeys
-from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
+from .directory import (
+    CreateStreams,
+    Directory,
+    DirectoryCommand,
+    OpenDirectory,
+    OpenFeature,
+    OpenKeys,
+)
 from .dropped_tables import OpenDrops, RemoveTable
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
@@ -415,6 +422,12 @@ class LoseOffsets(Struct, frozen=True):
     loss: ChainLoss
 
 
+class OpenChains(OpenFeature, frozen=True):
+    """Command that enables `ClusterFeature.CHAINS`, once every replica supports it."""
+
+    feature = ClusterFeature.CHAINS
+
+
 StateCommand = (
     Noop
     | ReserveOffsets
@@ -484,6 +497,7 @@ KINDS: dict[int, type[Command]] = {
     63: OpenTablePolicies,
     64: OpenDrops,
     65: RemoveTable,
+    66: OpenChains,
     90: LoseOffsets,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
