@@ -9,11 +9,11 @@ import statistics
 import time
 from collections.abc import Sequence
 
-from corfu.messages import ArchiveConfig
+from corfu.messages import ArchiveConfig, CountsAre, GetCounts
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.local.processes import Role, stop_all
 
-from .archive_target import ArchiveTarget, open_log
+from .archive_target import STALL_S_MAX, TIMEOUT_S, ArchiveTarget, open_log
 from .goals import MB, Figures, Goal, require_count
 from .index_gateways import GATEWAYS, running_gateway, time_gateway_start
 from .index_workloads import READS, STARTS, IndexSizes, SharedLog
@@ -57,6 +57,8 @@ async def measure_index(
                 show_status(f"{place}: {work}")
                 figures = await _compare(logs, work, sizes.samples)
                 results[work] |= {f"{place}_{name}": value for name, value in figures.items()}
+            if place == "restarted":
+                await _wait_for_posting_files(logs[-1].cluster)
             if place in _FILES:
                 results["size"] |= _size_figures(logs[-1].cluster, *_FILES[place])
     return results
@@ -105,6 +107,22 @@ async def _restart(cluster: ArchiveTarget) -> None:
             raise CommandError("the restarted cluster closes no offsets", Status.UNAVAILABLE)
         await asyncio.sleep(_POLL_S)
         await cluster.log.tail()
+
+
+async def _wait_for_posting_files(cluster: ArchiveTarget) -> None:
+    """Wait until the first unit has written the postings that were buffered at its restart."""
+    endpoint = cluster.log.endpoint
+    address = cluster.local.process("storage", 1).program.address
+    deadline = endpoint.now() + STALL_S_MAX
+    while endpoint.now() < deadline:
+        reply = await endpoint.ask(address, GetCounts(endpoint.new_request()), TIMEOUT_S)
+        assert isinstance(reply, CountsAre)
+        counts = {each.name: each.value for each in reply.counts}
+        # A unit counts no offset as unindexed before it learns that the offset is closed.
+        if counts["index_bytes"] and not counts["unindexed_offsets"]:
+            return
+        await asyncio.sleep(_POLL_S)
+    raise CommandError("the restarted unit does not complete its index", Status.UNAVAILABLE)
 
 
 async def _archive(cluster: ArchiveTarget, *, has_kafka: bool) -> None:
