@@ -6,6 +6,7 @@ Python fallback for the fast path's `conditions.rs`.
 from __future__ import annotations
 
 import struct
+from collections.abc import Collection, Iterable
 from itertools import repeat
 
 from corfu.messages import CONDITION_HASHES_MAX, GetTokenIf
@@ -41,23 +42,24 @@ class WriteMarks:
         """Return the lowest snapshot at which the request's reads are certainly unchanged."""
         if not request.reads:
             return Offset(0)
-        reads, floor = struct.unpack_from(f">{request.reads}Q", request.hashes), self._floor
-        new, old = (
-            map(self._new.get, reads, repeat(floor)),
-            map(self._old.get, reads, repeat(floor)),
-        )
-        return max(*new, *old)
+        reads = struct.unpack_from(f">{request.reads}Q", request.hashes)
+        older = map(self._old.get, reads, repeat(self._floor))
+        return max(map(self._new.get, reads, older))
 
-    def get(self, hashes: list[int]) -> list[Offset]:
+    def get(self, hashes: Iterable[int]) -> list[Offset]:
         """Return for each hash the lowest snapshot at which it is certainly unchanged."""
         return [self._new.get(each, self._old.get(each, self._floor)) for each in hashes]
 
-    def mark(self, request: GetTokenIf, offset: Offset) -> None:
-        """Record the writes of a request that was granted `offset`."""
+    def mark(self, request: GetTokenIf, offset: Offset, locked: Collection[int]) -> None:
+        """Record the writes of a request that was granted `offset`.
+
+        The marks of `locked` outlast their generation (rule `locks-keep-marks`).
+        """
         count, after = len(request.hashes) // 8 - request.reads, Offset(offset + 1)
         writes = struct.unpack_from(f">{count}Q", request.hashes, 8 * request.reads)
         self._new.update(zip(writes, repeat(after)))
         if len(self._new) >= self._size:
+            self._new.update(zip(locked, self.get(locked), strict=True))
             self._floor, self._old_until = self._old_until, after
             self._new, self._old = {}, self._new
 

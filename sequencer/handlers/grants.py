@@ -312,7 +312,7 @@ class Grants:
 
     def mark(self, request: GetTokenIf, offset: Offset) -> None:
         """Record the writes of a request. The caller must grant `offset` to it next."""
-        self._marks.mark(request, offset)
+        self._marks.mark(request, offset, self._locked)
         self._granted_conditionally += 1
 
     def skip(self, count: int, now: float) -> None:

@@ -10,6 +10,7 @@ from corfu import row_cache, transactions
 from corfu.errors import ChangedError
 from corfu.formats import conditions
 from corfu.manual_transaction import ManualTransaction
+from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.archive import archive_test
 
@@ -90,6 +91,24 @@ async def test_function_runs_once_beside_writes_of_other_rows(scenario, is_same_
             await log.transact(add_up)
     assert sums == [int(await other.table("t").get("sum"))] == [2 * len(KEYS)]
     assert not log.internals.locks.queue.locks
+
+
+@pytest.mark.rule("locks-keep-marks")
+@archive_test(
+    archivers=0,
+    latency=DiskLatency(stall_probability=0),
+    sequencer=SequencerSettings(written_hashes_max=2),
+)
+async def test_transaction_commits_while_the_leader_keeps_forgetting_writes(scenario):
+    log, other = await two_logs(scenario)
+
+    async def copy(tx):
+        tx.put(log.table("t"), "copy", await tx.get(log.table("t"), "0"))
+        await asyncio.sleep(0.01)
+
+    async with writing(lambda: other.table("u").put("other", "1"), tasks=8):
+        await log.transact(copy, timeout=0.2)
+    assert await other.table("t").get("copy") == b"1"
 
 
 @cluster_test

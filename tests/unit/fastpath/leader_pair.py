@@ -71,6 +71,9 @@ def compare_leaders(fast_path, seed, *, is_large=False):
         request = rng.choice(sent) if rng.random() < 0.1 else sent[-1]
         # During an outage, Python grants the tokens, from the marks that the fast path has made.
         one.outage = other.outage = Outage(frozenset({1}), 3) if rng.random() < 0.1 else NO_OUTAGE
+        if sequence % 40 == 39:
+            for each in (one, other):
+                each.grants.watch_locked([sequence // 40 + 1], [sequence // 40])
         answered = front.plain
         replies = front.ask(other, request, SENDER, now)
         assert replies == one.handle(request, SENDER, now, paused=False), seed
@@ -78,6 +81,7 @@ def compare_leaders(fast_path, seed, *, is_large=False):
             reply = replies[0].message
             name = reply.reason.name if isinstance(reply, Rejected) else type(reply).__name__
             outcomes[name, front.plain > answered] += 1
+        assert one.grants.write_marks([*range(12)]) == other.grants.write_marks([*range(12)]), seed
         wanted = one.reserve(now)
         assert other.reserve(now) == wanted, seed
         until = wanted or until

@@ -53,11 +53,8 @@ async def check_progress(world: World) -> None:
         groups: list[tuple[Callable[[LogClient], Awaitable[None]], ...]] = [
             (checks.get_rows, checks.get_rows, checks.read_last_records),
             (checks.follow_keys, checks.scan_keys, checks.put_rows, checks.increment_row),
+            (checks.transact_widely, checks.process_widely),
         ]
-        # If the writers' keys and their table fill a generation of write marks, the leader's floor
-        # keeps passing every snapshot, and a lock on other rows does not prevent that.
-        if options.sequencer.written_hashes_max > _WRITERS + 1:
-            groups.append((checks.transact_widely, checks.process_widely))
         for choices in groups:
             # A new connection has empty caches.
             async with await connect(world) as log:

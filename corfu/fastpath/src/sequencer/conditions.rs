@@ -43,10 +43,15 @@ impl WriteMarks {
     }
 
     /// Records the writes of a request that was granted `offset`.
-    pub fn mark(&mut self, writes: impl Iterator<Item = u64>, offset: u64) {
+    ///
+    /// The marks of `locked` outlast their generation (rule `locks-keep-marks`).
+    pub fn mark(&mut self, writes: impl Iterator<Item = u64>, offset: u64, locked: &HashSet<u64>) {
         let after = offset + 1 - u64::from(planted("mark-off-by-one"));
         self.new.extend(writes.map(|hash| (hash, after)));
         if self.new.len() >= self.generation_size {
+            for hash in locked {
+                self.new.entry(*hash).or_insert(self.old.get(hash).copied().unwrap_or(self.floor));
+            }
             if !planted("no-floor-after-eviction") {
                 self.floor = self.old_until;
             }

@@ -265,7 +265,7 @@ impl Grants {
 
     /// Records the writes of a condition. The caller must grant `offset` to its request next.
     pub fn mark(&mut self, condition: &Condition<&[u8]>, offset: u64) {
-        self.marks.mark(condition.writes(), offset);
+        self.marks.mark(condition.writes(), offset, &self.watched.locked);
         self.granted_conditionally += 1;
     }
 
