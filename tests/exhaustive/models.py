@@ -13,6 +13,7 @@ from . import (
     queues,
     tables,
     transactions,
+    unsealed_chains,
 )
 from .fan_out import model as fan_out
 from .model import Model
@@ -28,6 +29,7 @@ def models() -> dict[str, Model]:
         transactions,
         tables,
         open_tokens,
+        unsealed_chains,
         mirrors,
         queues,
         key_shared,

@@ -24,6 +24,7 @@ from .planting import Patch
 from .queues import QUEUE_BUGS
 from .tables import TABLE_BUGS
 from .transactions import TRANSACTION_BUGS
+from .unsealed_chains import UNSEALED_CHAIN_BUGS
 
 STATES_MAX = 150_000
 """State limit, higher than any of the bugs needs."""
@@ -76,6 +77,7 @@ PLANTED = {
         | TRANSACTION_BUGS
         | TABLE_BUGS
         | OPEN_TOKEN_BUGS
+        | UNSEALED_CHAIN_BUGS
         | MIRROR_BUGS
         | DISASTER_BUGS
         | QUEUE_BUGS

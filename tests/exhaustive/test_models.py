@@ -6,7 +6,17 @@ import pytest
 
 from tests.size import SIZE, sized
 
-from . import consumers, disasters, key_shared, mirrors, open_tokens, queues, tables, transactions
+from . import (
+    consumers,
+    disasters,
+    key_shared,
+    mirrors,
+    open_tokens,
+    queues,
+    tables,
+    transactions,
+    unsealed_chains,
+)
 from .explorer import STATES_MAX, Explorer
 from .fan_out import model as fan_out
 from .model import Report
@@ -96,7 +106,7 @@ def test_models_are_all_explored_by_more_than_a_million_states() -> None:
     # These have tests of their own.
     apart = fan_out.models() | consumers.models() | transactions.models() | disasters.models()
     apart |= tables.models() | mirrors.models() | queues.models() | key_shared.models()
-    apart |= open_tokens.models()
+    apart |= open_tokens.models() | unsealed_chains.models()
     assert EXHAUSTED.keys() | BOUNDED.keys() == models().keys() - apart.keys()
     assert sum(EXHAUSTED.values()) + sum(BOUNDED.values()) > 1_000_000
 
