@@ -11,6 +11,7 @@ from . import (
     open_tokens,
     paxos,
     queues,
+    retained,
     tables,
     transactions,
     unsealed_chains,
@@ -33,6 +34,7 @@ def models() -> dict[str, Model]:
         mirrors,
         queues,
         key_shared,
+        retained,
         disasters,
     )
     return {name: model for kind in kinds for name, model in kind.models().items()}

@@ -22,6 +22,7 @@ from .planted_chain import CHAIN_BUGS
 from .planted_paxos import PAXOS_BUGS
 from .planting import Patch
 from .queues import QUEUE_BUGS
+from .retained import RETAINED_BUGS
 from .tables import TABLE_BUGS
 from .transactions import TRANSACTION_BUGS
 from .unsealed_chains import UNSEALED_CHAIN_BUGS
@@ -77,6 +78,7 @@ PLANTED = {
         | TRANSACTION_BUGS
         | TABLE_BUGS
         | OPEN_TOKEN_BUGS
+        | RETAINED_BUGS
         | UNSEALED_CHAIN_BUGS
         | MIRROR_BUGS
         | DISASTER_BUGS
