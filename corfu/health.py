@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
+from msgspec import structs
+
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
 from corfu.maintenance import RELEASED_COUNTER, detached_units
@@ -55,6 +57,8 @@ class Health:
         trim_holds: Descriptions of what holds back trims or retention. They are also remarks.
         locations: The machine and zone of each unit that reported its counters.
         misplaced: Descriptions of the chains that could be spread better. They are also problems.
+        reached: The units that answered the caller, although `best` had not heard from them.
+        unreachable_leader: The replica that leads others, but does not answer the caller.
     """
 
     best: StatusIs
@@ -67,11 +71,20 @@ class Health:
     trim_holds: tuple[str, ...] = ()
     locations: Mapping[UnitId, UnitLocation] = field(default_factory=dict)
     misplaced: tuple[str, ...] = ()
+    reached: frozenset[UnitId] = frozenset()
+    unreachable_leader: ReplicaId | None = None
 
     @property
     def missing(self) -> tuple[str, ...]:
         """The recoverable problems. While there are any, no other server should be stopped."""
         return tuple(problem for problem in self.problems if problem not in self.lost)
+
+    @property
+    def no_leader_text(self) -> str:
+        """The reason why `leader` is None."""
+        if self.unreachable_leader is None:
+            return "no replica leads"
+        return f"the leader, replica {self.unreachable_leader}, is unreachable from this machine"
 
     @property
     def leader_address(self) -> Address | None:
@@ -91,24 +104,35 @@ def leader_of(answers: Sequence[StatusIs]) -> StatusIs | None:
     return max(granting, key=lambda answer: answer.layout.epoch, default=None)
 
 
-def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
-    """Assess a cluster from the status replies of its replicas. There must be at least one."""
+def assess(
+    asked: Sequence[Address],
+    answers: Sequence[StatusIs],
+    reached: frozenset[UnitId] = frozenset(),
+    waited_ms: float = SILENT_MS,
+) -> Health:
+    """Assess a cluster from the status replies of its replicas. There must be at least one.
+
+    `reached` has the units that are silent according to the replies, but have answered the caller.
+    A silent leader runs if a follower has heard from it during the caller's wait of `waited_ms`.
+    """
     # A replica may have been asked at several of its addresses.
     answers = list({(each.replica, each.incarnation): each for each in answers}.values())
     leader = leader_of(answers)
-    best = leader or max(answers, key=lambda answer: answer.applied)
+    best = leader or max(answers, key=lambda answer: (answer.applied, _leads(answer)))
+    if reached and not _leads(best):
+        # A follower rarely probes the units, so their silence means nothing.
+        units = (structs.replace(u, heard_ms=0) if u.unit in reached else u for u in best.units)
+        best = structs.replace(best, units=tuple(units))
+        answers = [best if each.replica == best.replica else each for each in answers]
+    unreachable = None if leader else _unreachable_leader(answers, min(waited_ms, SILENT_MS))
     replicas = _replicas(answers, best)
+    has_leader = leader is not None or unreachable is not None
     problems = [
-        *([] if leader else [_no_grants_problem(answers), *_lost_majority(replicas)]),
-        *(
-            f"replica {replica.id} at {replica.address} does not answer: start it again; if its "
-            f"disk is lost: corfu sequencer replace {replica.id} NEW-ADDRESS"
-            for replica in replicas
-            if replica.answer is None
-        ),
+        *([] if has_leader else [_no_grants_problem(answers), *_lost_majority(replicas)]),
+        *(_silent_replica(each, unreachable) for each in replicas if each.answer is None),
         *_nonvoting_replicas(replicas, leader),
-        *_unreachable_chains(best, granting=leader is not None),
-        *(problem for unit in best.units for problem in _unit_problems(best, unit)),
+        *(_unreachable_chains(best, reached, granting=leader is not None) if _leads(best) else ()),
+        *(problem for unit in best.units for problem in _unit_problems(best, unit, reached)),
         *([] if best.pending_epoch is None else [f"epoch {best.pending_epoch} is being made"]),
         *([] if any(best.layout.open_segment.chains) else ["no chain takes appends"]),
         *_short_chains(best),
@@ -116,7 +140,44 @@ def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
     ]
     lost = lost_texts(best, best.trim_mark)
     remarks = _stale_addresses(asked, best)
-    return Health(best, leader, replicas, (*problems, *lost), remarks, lost)
+    return Health(
+        best,
+        leader,
+        replicas,
+        (*problems, *lost),
+        remarks,
+        lost,
+        reached=reached,
+        unreachable_leader=unreachable,
+    )
+
+
+def _leads(answer: StatusIs) -> bool:
+    return answer.role is ReplicaRole.LEADS
+
+
+def _unreachable_leader(answers: Sequence[StatusIs], within_ms: float) -> ReplicaId | None:
+    """Return the leader from which a follower has just heard, if that leader has not answered."""
+    answered = {each.replica for each in answers}
+    for each in answers:
+        is_recent = each.leader_heard_ms is not None and each.leader_heard_ms < within_ms
+        is_listed = any(replica.id == each.leader for replica in each.layout.replicas)
+        if is_recent and is_listed and each.leader not in answered:
+            return each.leader
+    return None
+
+
+def _silent_replica(replica: ReplicaHealth, unreachable_leader: ReplicaId | None) -> str:
+    name = f"replica {replica.id} at {replica.address}"
+    if replica.id == unreachable_leader:
+        return (
+            f"the leader, {name}, is unreachable from this machine, so clients here cannot append "
+            "and this report is incomplete: check the network, or run the command on a server"
+        )
+    return (
+        f"{name} does not answer: start it again; if its disk is lost: "
+        f"corfu sequencer replace {replica.id} NEW-ADDRESS"
+    )
 
 
 def _nonvoting_replicas(
@@ -161,7 +222,7 @@ def rebuild_problems(best: StatusIs) -> list[str]:
 
 def _no_grants_problem(answers: Sequence[StatusIs]) -> str:
     for answer in answers:
-        if answer.role is ReplicaRole.LEADS:
+        if _leads(answer):
             return (
                 f"replica {answer.replica} leads, and has no epoch to grant in: nothing can be "
                 "appended now. Its log says what it waits for"
@@ -302,7 +363,7 @@ def with_overload(health: Health, counts: Mapping[Address, Mapping[str, int]]) -
             "reduce its load (corfu top shows it)"
         )
         if address in silent:
-            as_silent = _unit_problems(health.best, silent[address])
+            as_silent = _unit_problems(health.best, silent[address], health.reached)
             problems = [text if each in as_silent else each for each in problems]
         else:
             remarks.append(text)
@@ -369,6 +430,11 @@ def is_up(unit: UnitStatus) -> bool:
     return unit.heard_ms is not None and unit.heard_ms <= SILENT_MS
 
 
+def silent_state(best: StatusIs) -> str:
+    """Return the state of a unit that is not up. Only a leader can tell that it is down."""
+    return "down" if _leads(best) else "unreachable"
+
+
 def _replicas(answers: Sequence[StatusIs], best: StatusIs) -> tuple[ReplicaHealth, ...]:
     by_id = {answer.replica: answer for answer in answers}
     return tuple(
@@ -408,13 +474,19 @@ def is_detached(best: StatusIs, unit: UnitStatus) -> bool:
     return any((each.id, each.incarnation) == key for each in detached_units(best.layout))
 
 
-def _unit_problems(best: StatusIs, unit: UnitStatus) -> list[str]:
+def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId]) -> list[str]:
     if is_retired(best, unit):
         return []
     name = f"storage unit {unit.unit} at {unit.address}"
     if is_detached(best, unit):
         remedy = f"run corfu maintenance end {unit.unit}" if is_up(unit) else "start it again"
         return [f"{name} is in maintenance (see corfu maintenance ls): when that is done, {remedy}"]
+    if unit.unit in reached:
+        # The replica's other information about this unit is outdated.
+        remedy = "check its log and disk, and the network between them"
+        return [f"{name} runs, but does not answer the leader: {remedy}"] if _leads(best) else []
+    if not (is_up(unit) or _leads(best)):
+        return [f"{name} is unreachable from this machine: check the network, and that it runs"]
     if unit.heard_ms is None:
         # A running unit is also silent if it belongs to another cluster or has another folder.
         return [
@@ -436,13 +508,13 @@ def _unit_problems(best: StatusIs, unit: UnitStatus) -> list[str]:
     return [f"{name} {what}" for what, holds in conditions.items() if holds]
 
 
-def _unreachable_chains(best: StatusIs, *, granting: bool) -> list[str]:
+def _unreachable_chains(best: StatusIs, reached: frozenset[UnitId], *, granting: bool) -> list[str]:
     """Describe each chain in which no unit responds, with the consequences and the remedy.
 
     Closed offsets need no seal, so the cluster continues without a chain that holds only those.
     """
     layout = best.layout
-    up = {unit.unit for unit in best.units if is_up(unit)}
+    up = reached | {unit.unit for unit in best.units if is_up(unit)}
     silent = {
         chain: segment.end is None or segment.end > best.closed_until
         for segment in layout.segments

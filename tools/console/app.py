@@ -114,8 +114,10 @@ def application(
         return PlainTextResponse("ok\n")
 
     async def ready(_request: Request) -> Response:
-        leads = (await monitor.snapshots())[-1].health.leader is not None
-        return PlainTextResponse("ok\n" if leads else "no replica leads\n", 200 if leads else 503)
+        health = (await monitor.snapshots())[-1].health
+        if health.leader is None:
+            return PlainTextResponse(f"{health.no_leader_text}\n", 503)
+        return PlainTextResponse("ok\n")
 
     routes = [
         Route("/events", _with_json_errors(events)),

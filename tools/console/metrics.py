@@ -271,12 +271,12 @@ def _gauges(snapshot: ClusterSnapshot) -> list[Metric]:
         (
             "corfu_unit_free_bytes",
             "Free disk space of a unit.",
-            [(name, each.free_bytes) for name, each in units if each.heard_ms is not None],
+            [(name, each.free_bytes) for name, each in units if each.sync is not None],
         ),
         (
             "corfu_unit_tail_offset",
             "Highest offset stored by a unit, plus one.",
-            [(name, each.local_tail) for name, each in units if each.heard_ms is not None],
+            [(name, each.local_tail) for name, each in units if each.sync is not None],
         ),
         (
             "corfu_chain_replica_lag_entries",

@@ -37,7 +37,8 @@ def test_assess_of_a_healthy_cluster_finds_nothing() -> None:
 
 
 def test_assess_without_leader_or_replica_says_so() -> None:
-    problems = assess(ASKED, [status_reply(2), status_reply(3)]).problems
+    answers = [replace(status_reply(each), leader_heard_ms=5000) for each in (2, 3)]
+    problems = assess(ASKED, answers).problems
     assert any("no replica leads" in problem for problem in problems)
     assert any("replica 1" in problem and "does not answer" in problem for problem in problems)
 

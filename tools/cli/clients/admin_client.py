@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import compress
 from statistics import median
 
 from corfu.addresses import UDP_HINT, format_tried, parse_addresses
@@ -15,7 +16,15 @@ from corfu.client.keys import key_status
 from corfu.client.stream_listing import StreamListing
 from corfu.disk_health import is_check_pending, with_replica_disks
 from corfu.errors import OldReplicaError, UsageError
-from corfu.health import Health, assess, released_problems, with_lagging_replicas, with_vacancies
+from corfu.health import (
+    Health,
+    assess,
+    is_retired,
+    is_up,
+    released_problems,
+    with_lagging_replicas,
+    with_vacancies,
+)
 from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
 from corfu.layout import Layout
 from corfu.messages import (
@@ -30,6 +39,8 @@ from corfu.messages import (
     GetStatus,
     GetTimes,
     HistoryIs,
+    Inspect,
+    Inspected,
     KeysAre,
     ListStreams,
     Message,
@@ -41,6 +52,7 @@ from corfu.messages import (
     StatusIs,
     StreamsAre,
     TimesAre,
+    UnitStatus,
 )
 from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.driver import Driver
@@ -51,7 +63,7 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import own_key, warn
 from corfu.tools.cli.common.runner import Result, run
 from corfu.trim_holds import TrimHolds
-from corfu.types import Address, ClusterId, Epoch, RequestId
+from corfu.types import OFFSET_MAX, Address, ClusterId, Epoch, Offset, RequestId
 
 SERVER_TIMEOUT_S = 0.3
 """Timeout of requests that servers of earlier versions may ignore."""
@@ -305,9 +317,37 @@ class AdminClient:
         asked = tuple(
             each if each in members else self._listed_as.get(each, each) for each in asked
         )
-        health = assess(asked, [*answers, *await self._statuses(more, budget_s)])
+        health = await self._assess(
+            asked, [*answers, *await self._statuses(more, budget_s)], budget_s
+        )
         health = await self._with_replica_counters(health, budget_s)
         return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
+
+    async def _assess(
+        self, asked: tuple[Address, ...], answers: list[StatusIs], budget_s: float
+    ) -> Health:
+        """Assess the replies, after verifying what they imply about silent servers."""
+        health = assess(asked, answers)
+        if health.unreachable_leader is not None:
+            # These replies are one timeout old, and the leader may have failed just before them.
+            live = tuple(_live_replicas(health))
+            answers = [*answers, *await statuses(self._driver, live, SERVER_TIMEOUT_S)]
+            health = assess(asked, answers)
+        best = health.best
+        silent = [each for each in best.units if not (is_up(each) or is_retired(best, each))]
+        running = await asyncio.gather(*map(self._is_running, silent))
+        reached = frozenset(each.unit for each in compress(silent, running))
+        return assess(asked, answers, reached, 1000 * budget_s)
+
+    async def _is_running(self, unit: UnitStatus) -> bool:
+        """Return True if a unit answers with the folder that the layout lists."""
+        reply = await self.ask(unit.address, self.identity_request(), SERVER_TIMEOUT_S)
+        listed = unit.unit, unit.incarnation
+        return isinstance(reply, Inspected) and (reply.unit, reply.incarnation) == listed
+
+    def identity_request(self) -> Inspect:
+        """Return a request that units of every version answer in any epoch, without a disk read."""
+        return Inspect(self.new_request(), Offset(OFFSET_MAX - 1), Offset(OFFSET_MAX))
 
     async def _with_replica_counters(self, health: Health, budget_s: float) -> Health:
         """Wait for the test writes that the status requests began, and add the problems found."""

@@ -71,7 +71,7 @@ async def transfer_leadership(
         health = await client.health(cluster, min(timeout_s, STATUS_TIMEOUT_S))
         leader = health.leader
         if leader is None:
-            raise CommandError("no replica leads", Status.UNAVAILABLE)
+            raise CommandError(health.no_leader_text, Status.UNAVAILABLE)
         before = leader.replica
         if before == to:
             return before, leader.layout.epoch

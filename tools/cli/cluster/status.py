@@ -20,6 +20,7 @@ from corfu.goals import GoalStatus
 from corfu.health import (
     Health,
     is_up,
+    silent_state,
     with_disk_usage,
     with_overload,
     with_refused,
@@ -278,6 +279,8 @@ def _print(report: StatusReport) -> None:
     console, health, compiled = table_console(), report.health, report.compiled
     best = health.best
     leader = "none" if health.leader is None else f"replica {health.leader.replica}"
+    if health.unreachable_leader is not None:
+        leader = f"replica {health.unreachable_leader} (unreachable)"
     tail = "unknown" if best.tail is None else f"{best.tail:,}"
     console.print(
         f"epoch {best.layout.epoch}, leader: {leader}, tail: {tail}, trimmed below "
@@ -323,6 +326,8 @@ def _replica_table(health: Health, compiled: Compiled) -> Table:
     for replica in health.replicas:
         answer = replica.answer
         state = "down" if answer is None else "leads" if answer is health.leader else "up"
+        if replica.id == health.unreachable_leader:
+            state = "unreachable"
         if replica.address in health.overloaded:
             state = "leads, overloaded" if state == "leads" else "overloaded"
         table.add_row(
@@ -355,7 +360,7 @@ def _unit_table(health: Health, compiled: Compiled) -> Table:
         if unit is None:
             table.add_row(place, str(id_), str(address), "unknown", "", "", "")
         else:
-            state = "up" if is_up(unit) else "down"
+            state = "up" if is_up(unit) else silent_state(health.best)
             table.add_row(
                 place,
                 str(id_),

@@ -97,7 +97,7 @@ def planned(status: StatusIs, offset: Offset) -> tuple[Offset, Offset]:
         UsageError: The offset is above the tail.
     """
     if status.tail is None:
-        raise CommandError("no replica leads, so the tail is unknown", Status.UNAVAILABLE)
+        raise CommandError("no leader answers, so the tail is unknown", Status.UNAVAILABLE)
     return status.trim_mark, max(status.trim_mark, trim_end(offset, status.trim_mark, status.tail))
 
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from corfu.address_map import ADDRESS_MAP_VARIABLE
 from corfu.health import Health, is_up
-from corfu.messages import GetStatus, Inspect, Inspected, StatusIs, UnitStatus
+from corfu.messages import GetStatus, Inspected, StatusIs, UnitStatus
 from corfu.ports import DeniedError, UnansweredError
 from corfu.tools.cli.clients.admin_client import AdminClient
-from corfu.types import OFFSET_MAX, Address, Offset, UnitId
+from corfu.types import Address, UnitId
 
 _REMEDY = f"allow UDP to that port, or set {ADDRESS_MAP_VARIABLE} if it is published elsewhere"
 
@@ -29,6 +29,8 @@ async def with_client_path(client: AdminClient, health: Health, budget_s: float)
         where = f"storage unit {unit.unit} at {_route(client, unit.address)}"
         if replier is None and unit.unit in heard:
             found.append(f"{where} answers the replicas, but not this machine: {_REMEDY}")
+        elif replier is None and health.leader is None:
+            found.append(f"{where} is unreachable from this machine: if it runs, {_REMEDY}")
         elif replier is None:
             found.append(f"{where} has just stopped answering: check that it is running")
         elif replier != unit.unit:
@@ -52,10 +54,8 @@ async def with_client_path(client: AdminClient, health: Health, budget_s: float)
 
 async def _replier(client: AdminClient, unit: UnitStatus, budget_s: float) -> UnitId | None:
     """Return the id of the unit that answers the caller at a unit's address, if any does."""
-    # Units of every version answer this request in any epoch. No entry has to be read for it.
-    request = Inspect(client.new_request(), Offset(OFFSET_MAX - 1), Offset(OFFSET_MAX))
     try:
-        reply = await client.driver.ask(unit.address, request, budget_s)
+        reply = await client.driver.ask(unit.address, client.identity_request(), budget_s)
     except DeniedError:
         # The path works. Keys have a report of their own.
         return unit.unit

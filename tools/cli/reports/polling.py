@@ -258,7 +258,7 @@ class GatewayPoller:
         from corfu.gateway.kafka.broker.monitor import GatewayMonitor, GatewaySnapshot
 
         if at.health.leader is None:
-            return GatewaySnapshot(problem="no replica leads")
+            return GatewaySnapshot(problem=at.health.no_leader_text)
         if self._open is None:
             connecting = corfu.connect(
                 self._cluster,

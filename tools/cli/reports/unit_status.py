@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from corfu.departures import Departure, departures
-from corfu.health import Health, is_detached, is_up, percent
+from corfu.health import Health, is_detached, is_up, percent, silent_state
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.types import Offset, UnitId
@@ -72,7 +72,7 @@ def state_of(status: StatusIs, each: UnitStatus) -> str:
     if is_detached(status, each):
         return "maintenance"
     if not is_up(each):
-        return "down"
+        return silent_state(status)
     if each.frozen:
         return "conflict"
     if all(listed.id != each.unit for listed in status.layout.units):

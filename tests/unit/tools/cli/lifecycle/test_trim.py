@@ -56,7 +56,7 @@ def test_plan_above_the_tail_is_refused_and_never_goes_back() -> None:
 
 
 def test_plan_needs_a_leader() -> None:
-    with pytest.raises(CommandError, match="no replica leads"):
+    with pytest.raises(CommandError, match="no leader answers"):
         planned(replace(HEALTHY[0], tail=None), Offset(1))
 
 
