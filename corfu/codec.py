@@ -63,6 +63,7 @@ from corfu.messages import (
     GetTokenIf,
     Inspect,
     Inspected,
+    InspectHeaders,
     Message,
     ReadFiltered,
     ReadKeyed,
@@ -459,6 +460,7 @@ _CHECKS: dict[type[Message], Check] = {
     Entries: _check_entries,
     Durable: _check_durable,
     Inspect: _check_inspect,
+    InspectHeaders: _check_inspect,
     Inspected: _check_inspected,
     Sealed: _check_sealed,
 }

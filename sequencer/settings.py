@@ -93,7 +93,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     """Whether the leader drains a degraded unit if there is a spare."""
 
     rebuild_bytes_s: float = 64e6
-    """Maximum bytes per second that a rebuild copies."""
+    """Maximum bytes per second that a rebuild copies. 0 lifts this limit and `rebuild_share`."""
 
     rebuild_share: float = 0.5
     """Maximum fraction of the time that a rebuild works; it pauses for the rest."""
@@ -196,8 +196,8 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("0 < heartbeat_s < election_s_min < election_s_max must hold")
         if not 0 < self.backoff_s_min <= self.backoff_s_max:
             raise ValueError("backoff_s_min must be above 0 and at most backoff_s_max")
-        if not 0 < self.rebuild_share <= 1 or self.rebuild_bytes_s <= 0:
-            raise ValueError("rebuild_share must be in (0, 1], rebuild_bytes_s above 0")
+        if not 0 < self.rebuild_share <= 1 or self.rebuild_bytes_s < 0:
+            raise ValueError("rebuild_share must be in (0, 1], rebuild_bytes_s at least 0")
         if self.snapshot_slots < 1 or self.window_offsets_min < 1:
             raise ValueError("snapshot_slots and window_offsets_min must be at least 1")
         if not 0.1 <= self.member_dead_s <= 3600:

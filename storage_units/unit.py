@@ -20,6 +20,7 @@ from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
     FEATURE_HEADS,
+    FEATURE_INSPECT_HEADERS,
     FEATURE_KEYS,
     FEATURE_OPEN,
     FEATURE_PUSH,
@@ -42,6 +43,7 @@ from corfu.messages import (
     GetFeatures,
     GetKeyUses,
     Inspect,
+    InspectHeaders,
     Install,
     Measure,
     Measured,
@@ -465,6 +467,7 @@ class StorageUnit:
             FillList: self._fills.fill_list,
             Copy: self._reads.copy,
             Inspect: self._inspect,
+            InspectHeaders: self._inspect,
             FindEmpty: partial(find_empty, self._context),
             Rebuild: self._rebuild,
             RecoverUnit: self._recovery.recover,
@@ -521,6 +524,7 @@ class StorageUnit:
             FEATURE_FAN_OUT
             | FEATURE_FILTERS
             | FEATURE_HEADS
+            | FEATURE_INSPECT_HEADERS
             | FEATURE_OPEN
             | FEATURE_PUSH
             | FEATURE_KEYS

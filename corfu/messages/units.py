@@ -194,6 +194,14 @@ class Inspect(UnitMessage, frozen=True):
     end: Offset
 
 
+@numbered(200, Role.SERVER)
+class InspectHeaders(Inspect, frozen=True):
+    """Leader to the source of a rebuild: an `Inspect` that reads only the records' headers.
+
+    An entry whose body is damaged is listed as DATA until a `Copy` has found the damage.
+    """
+
+
 class InspectedOffset(Struct, frozen=True):
     """The state, id, digest and entry length of one offset at one unit.
 
@@ -385,6 +393,9 @@ FEATURE_SLOTS = 1 << 15
 
 FEATURE_SPARSE = 1 << 16
 """A `FeaturesAre` bit: the unit supports the flag `READ_SPARSE`."""
+
+FEATURE_INSPECT_HEADERS = 1 << 20
+"""A `FeaturesAre` bit: the unit accepts `InspectHeaders`."""
 
 FEATURE_TOKEN_STREAMS = 512
 """A `FeaturesAre` bit: the replica accepts token requests that name their streams."""

@@ -21,7 +21,7 @@ from corfu.sequencer.state.model import (
     HISTORY_MAX,
     ReplicaState,
 )
-from corfu.sequencer.units.planner import rebuilds
+from corfu.sequencer.units.planner import RebuildTask, rebuilds
 from corfu.sequencer.units.tracker import UnitTracker
 from corfu.types import (
     Address,
@@ -85,10 +85,7 @@ def status_of(
         ),
         wanted_chains=state.wanted_chains,
         wanted_replicas=state.wanted_replicas,
-        rebuilds=tuple(
-            RebuildStatus(each.unit.id, each.start, each.end, each.reached)
-            for each in rebuilds(state)
-        ),
+        rebuilds=tuple(_rebuild_status(each, state.trim_mark) for each in rebuilds(state)),
         goals=state.goals,
         drained=state.drained,
     )
@@ -110,6 +107,12 @@ def _leader_heard_ms(paxos: PaxosNode, now: float) -> int:
     if paxos.leader == paxos.id:
         return 0
     return max(0, round((now - paxos.leader_heard_at) * 1000))
+
+
+def _rebuild_status(task: RebuildTask, trim_mark: Offset) -> RebuildStatus:
+    """Return a rebuild's progress without the trimmed offsets. Its range is never empty."""
+    start = max(task.start, min(trim_mark, Offset(task.end - 1)))
+    return RebuildStatus(task.unit.id, start, task.end, max(start, task.reached))
 
 
 def _heard_ms(paxos: PaxosNode, replica: ReplicaId, now: float) -> int | None:

@@ -1,14 +1,13 @@
-"""Repair of a storage unit from the other units of its chain, directed by the leader.
+"""Resolution of a head's doubt: the other units of its chain show what it held at an offset.
 
-`DoubtResolver` decides the offsets about which a head is in doubt. `Rebuilder` copies old entries
-to a unit that joins or rejoins a chain.
+This runs in a fresh epoch, so no old Forward is in flight and every unit's reply stays true. Only a
+head needs it: a later unit is repaired by the entries that its head forwards.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 
 from msgspec import Struct
 
@@ -18,11 +17,6 @@ from corfu.messages import (
     Inspect,
     Inspected,
     InspectedOffset,
-    Reason,
-    Rebuild,
-    RebuildDone,
-    RebuildItem,
-    Refused,
     Resolution,
     Resolve,
     Resolved,
@@ -30,20 +24,14 @@ from corfu.messages import (
     ScrubIs,
     Sealed,
 )
-from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.model import DeclareLost, RecordRebuilt
-from corfu.sequencer.units.detached import unrecorded_ranges
-from corfu.sequencer.units.planner import RebuildTask, rebuilds
+from corfu.sequencer.state.model import DeclareLost
 from corfu.types import JUNK_ID, OFFSET_MAX, Digest, Offset, Range, State, UnitId
 
 from .context import RetryBackoff, TermContext
 
-# Resolving doubt: the other units of a chain can show what a head held at an offset.
-#
-# This runs in a fresh epoch, so no old Forward is in flight and every unit's reply stays true. Only
-# a head needs it: a later unit is repaired by the entries that its head forwards.
-
 _ITEMS_MAX = 512
+_ITEM_BYTES_MAX = 2 << 20
+"""Limits of one Resolve: its resolutions, and the bytes that the head must copy for them."""
 
 _RESOLVES_MAX = 3
 """Attempts to deliver a resolution to the head before the chain is inspected again."""
@@ -130,6 +118,13 @@ class _ReinspectNeeded(Exception):  # noqa: N818 - it is no error but a turn of 
     """The head did not apply a resolution, so the chain must be inspected again."""
 
 
+class _Batch(Struct):
+    """The resolutions for the next Resolve, and the total size of their entries."""
+
+    items: list[Resolution]
+    size: int = 0
+
+
 class DoubtResolver:
     """Resolves the doubt of one head, in one epoch."""
 
@@ -198,7 +193,7 @@ class DoubtResolver:
 
     async def _settle_listed(self, offsets: list[Offset]) -> None:
         """Resolve individual old offsets, inspecting adjacent ones together."""
-        items: list[Resolution] = []
+        batch = _Batch([])
         at = 0
         while at < len(offsets):
             first = last = offsets[at]
@@ -210,34 +205,38 @@ class DoubtResolver:
                     break
                 at += 1
             end = Offset(min(last + 1, first + BLOCK_OFFSETS, segment.end or OFFSET_MAX))
-            found, _ = await self._inspect_chain(segment, first % step, Range(first, end))
-            items += found
-        for start in range(0, len(items), _ITEMS_MAX):
-            await self._resolve(items[start : start + _ITEMS_MAX], all_known=False)
+            await self._settle_chain(segment, first % step, Range(first, end), batch)
+        if batch.items:
+            await self._resolve(batch.items, all_known=False)
 
     async def _settle_once(self, offsets: Range) -> bool:
-        items: list[Resolution] = []
+        batch = _Batch([])
         for segment in self._layout.segments:
-            part = overlap(segment, offsets)
             for index, chain in enumerate(segment.chains):
-                if not chain or chain[0] != self._head.id:
-                    continue
-                start = part.start
-                while start < part.end:
-                    end = min(part.end, Offset(start + BLOCK_OFFSETS))
-                    found, start = await self._inspect_chain(segment, index, Range(start, end))
-                    items += found
-                    while len(items) > _ITEMS_MAX:
-                        await self._resolve(items[:_ITEMS_MAX], all_known=False)
-                        del items[:_ITEMS_MAX]
-        return await self._resolve(items, all_known=True)
+                if chain and chain[0] == self._head.id:
+                    await self._settle_chain(segment, index, overlap(segment, offsets), batch)
+        return await self._resolve(batch.items, all_known=True)
+
+    async def _settle_chain(self, segment: Segment, index: int, part: Range, batch: _Batch) -> None:
+        """Add the resolutions for a range of one chain to `batch`, which is sent when full."""
+        start = part.start
+        while start < part.end:
+            end = min(part.end, Offset(start + BLOCK_OFFSETS))
+            found, start = await self._inspect_chain(segment, index, Range(start, end))
+            for item, size in found:
+                if len(batch.items) >= _ITEMS_MAX or batch.size >= _ITEM_BYTES_MAX:
+                    await self._resolve(batch.items, all_known=False)
+                    batch.items = []
+                    batch.size = 0
+                batch.items.append(item)
+                batch.size += size
 
     async def _inspect_chain(
         self, segment: Segment, index: int, part: Range
-    ) -> tuple[list[Resolution], Offset]:
+    ) -> tuple[list[tuple[Resolution, int]], Offset]:
         """Inspect a range at every unit of a chain.
 
-        Returns the resolutions, and the offset up to which all units have replied.
+        Returns each resolution with its entry's size, and the offset up to which all have replied.
         """
         chain = [self._layout.unit(id_) for id_ in segment.chains[index]]
         answers = await asyncio.gather(*(self._inspect(unit, part) for unit in chain))
@@ -246,7 +245,7 @@ class DoubtResolver:
         step = len(segment.chains)
         closed_until = self._context.state.closed_until
         mark = max(self._context.state.trim_mark, *(answer.trim_mark for answer in answers))
-        found: list[Resolution] = []
+        found: list[tuple[Resolution, int]] = []
         start = max(part.start, mark)
         for number in range(start + (index - start) % step, end, step):
             offset = Offset(number)
@@ -256,7 +255,8 @@ class DoubtResolver:
             ]
             settled = resolution(offset, reports, closed=offset < closed_until)
             if settled is not None:
-                found.append(settled)
+                size = max((each.held.length for each in reports if each.held), default=0)
+                found.append((settled, size))
         return found, end
 
     def _report(self, unit: Unit, offset: Offset, held: InspectedOffset | None) -> OffsetReport:
@@ -312,229 +312,3 @@ class DoubtResolver:
                 return reply.doubt
             await backoff.wait()
         raise _ReinspectNeeded
-
-
-# Rebuilding: a unit copies the old entries of its chain while appends and reads continue.
-#
-# The leader lists the chain's entries and sends the list to the new unit, which copies what it
-# lacks, verifies all of it and acknowledges. (A second verification by the leader would take as
-# long as the copy, and show nothing new.) Progress is recorded in the replicated state, so a
-# rebuild resumes after an election or a restart. Only offsets below closed_until are copied: above
-# it the chain can still change, and the copy could miss a value.
-
-_RECORD_OFFSETS = 16 * BLOCK_OFFSETS
-"""A rebuild's progress is recorded after each batch of this many offsets."""
-
-_FAILURES_MAX = 3
-"""Consecutive failures on one block after which other rebuilds get their turn."""
-
-_REST_S_MAX = 0.05
-"""Maximum pause after a block, on top of the time that the rate limit allots to its bytes."""
-
-_VALUES = (State.DATA, State.JUNK, State.LOST)
-
-HeldOffsets = dict[Offset, InspectedOffset]
-
-
-def chosen_items(
-    offsets: range, sources: list[tuple[Unit, HeldOffsets]], lost: frozenset[Offset]
-) -> tuple[RebuildItem, ...] | None:
-    """Return a chain's values at `offsets`, each taken from a source that holds it intact.
-
-    Returns None if some offset has no intact copy; the rebuild then waits until that is resolved.
-    """
-    items: list[RebuildItem] = []
-    for number in offsets:
-        offset = Offset(number)
-        if offset in lost:
-            items.append(RebuildItem(offset, State.LOST, JUNK_ID, Digest(0), None))
-            continue
-        for unit, held in sources:
-            found = held.get(offset)
-            # A tentative entry must not be copied yet.
-            if found is not None and found.state in _VALUES and not found.tentative:
-                source = unit.id if found.state is State.DATA else None
-                items.append(RebuildItem(offset, found.state, found.entry_id, found.digest, source))
-                break
-        else:
-            return None
-    return tuple(items)
-
-
-def rest_s(settings: SequencerSettings, worked_s: float, copied_bytes: int) -> float:
-    """Return how long a rebuild pauses after copying `copied_bytes` in `worked_s`.
-
-    The pause leaves most of each disk's capacity to appends.
-    """
-    bytes_s = copied_bytes / settings.rebuild_bytes_s
-    # If few bytes take long, the CPUs are busy, not the disks. An equally long pause would only
-    # delay restoring redundancy, by minutes when there are many small entries.
-    share_s = min(worked_s / settings.rebuild_share - worked_s, _REST_S_MAX + bytes_s)
-    return max(share_s, bytes_s - worked_s, 0.0)
-
-
-class Rebuilder:
-    """Runs the rebuilds of one epoch, one at a time and rate-limited."""
-
-    def __init__(
-        self, context: TermContext, layout: Layout, is_paused: Callable[[], bool] = lambda: False
-    ) -> None:
-        """`is_paused` is True during a hand-over, when a substitute looks like a replacement."""
-        self._is_paused = is_paused
-        self._context = context
-        self._layout = layout
-        self._logged: set[tuple[UnitId, Offset]] = set()
-        self._refused: Reason | None = None
-
-    async def run(self) -> None:
-        """Rebuild until nothing is left to copy. Cancelled when the epoch ends."""
-        context = self._context
-        backoff = RetryBackoff(context)
-        for command in unrecorded_ranges(context.state):
-            # If the epoch has ended, the next one records the range.
-            await context.decide(command)
-        # The set of rebuilds changes only with the layout, which starts a new `Rebuilder`.
-        while todo := [each for each in rebuilds(context.state) if each.reached < each.end]:
-            moved, closed = False, context.state.closed_until
-            for task in todo:
-                while (at := self._reached(task)) < task.end:
-                    copied = await self._copy(task, at, min(task.end, Offset(at + _RECORD_OFFSETS)))
-                    if copied is None:
-                        return
-                    moved |= copied
-                    if not copied:
-                        # The source may be down for long, which must not block the other rebuilds.
-                        break
-            if moved:
-                backoff.reset()
-            else:
-                await backoff.wait(until=partial(self._closed_more, closed))
-
-    def _closed_more(self, closed: Offset) -> bool:
-        return self._context.state.closed_until > closed
-
-    def _reached(self, task: RebuildTask) -> Offset:
-        place = (task.unit, task.start, task.chain)
-        for now in rebuilds(self._context.state):
-            if (now.unit, now.start, now.chain) == place:
-                return now.reached
-        return task.end
-
-    async def _copy(self, task: RebuildTask, start: Offset, end: Offset) -> bool | None:
-        """Copy a range and record the progress.
-
-        Returns True on success, False if the copy must wait, and None if the epoch has ended.
-        """
-        context = self._context
-        if self._is_paused():
-            return False
-        if context.state.closed_until < end:
-            return False
-        if (task.unit.id, task.start) not in self._logged:
-            self._logged.add((task.unit.id, task.start))
-            context.log(
-                f"unit {task.unit.id} is rebuilt from {start} to {task.end}, "
-                f"chain {'-'.join(str(id_) for id_ in task.sources)}"
-            )
-        backoff = RetryBackoff(context)
-        failures = 0
-        at = start
-        while at < end:
-            began = context.now()
-            # Skip offsets that were trimmed in the meantime.
-            at = max(at, min(end, context.state.trim_mark))
-            until = min(end, Offset(at + BLOCK_OFFSETS))
-            copied = await self._copy_block(task, at, until)
-            if copied is None:
-                failures += 1
-                if failures >= _FAILURES_MAX:
-                    return False
-                await backoff.wait()
-                continue
-            failures = 0
-            backoff.reset()
-            at = until
-            await context.driver.sleep(rest_s(context.settings, context.now() - began, copied))
-        outcome = await context.decide(
-            RecordRebuilt(
-                self._layout.epoch, task.unit.id, task.unit.incarnation, start, end,
-                task.chains, task.chain,
-            )
-        )  # fmt: skip
-        if not outcome.accepted:
-            context.log(f"a rebuild could not be recorded: {outcome.reason}")
-        return True if outcome.accepted else None
-
-    async def _copy_block(self, task: RebuildTask, start: Offset, end: Offset) -> int | None:
-        """Have the unit copy and verify one block; return the bytes copied, or None to retry."""
-        context = self._context
-        offsets = range(start + (task.chain - start) % task.chains, end, task.chains)
-        items = await self._items(task, start, end, offsets)
-        if items is None:
-            return None
-        message = Rebuild(
-            context.driver.new_request(), self._layout.epoch, task.unit.id, task.unit.incarnation,
-            context.state.trim_mark, context.state.closed_until, items,
-        )  # fmt: skip
-        reply = await context.ask(task.unit.address, message, 5 * context.settings.seal_s)
-        if isinstance(reply, Refused) and reply.reason is not self._refused:
-            self._refused = reply.reason
-            context.log(f"unit {task.unit.id} refuses to be rebuilt: {reply.reason.name}")
-        if not isinstance(reply, RebuildDone) or (reply.unit, reply.incarnation) != (
-            task.unit.id,
-            task.unit.incarnation,
-        ):
-            return None
-        context.core.rebuild_copied_bytes += reply.copied_bytes
-        return reply.copied_bytes
-
-    async def _items(
-        self, task: RebuildTask, start: Offset, end: Offset, offsets: range
-    ) -> tuple[RebuildItem, ...] | None:
-        if not offsets:
-            return ()
-        sources: list[tuple[Unit, HeldOffsets]] = []
-        lost = frozenset(
-            Offset(offset)
-            for each in self._context.state.lost
-            for offset in range(max(start, each.start), min(end, each.end))
-        )
-        # One source is enough, unless it has damage.
-        for id_ in task.sources:
-            unit = self._layout.unit(id_)
-            answer = await self._inspect(unit, start, end)
-            if answer is None:
-                continue
-            held, mark = answer
-            sources.append((unit, held))
-            if mark > start:
-                # The range was trimmed during the request; those entries need no copying.
-                offsets = range(offsets.start + _round_up(mark - offsets.start, task.chains), end,
-                                task.chains)  # fmt: skip
-            items = chosen_items(offsets, sources, lost)
-            if items is not None:
-                return items
-        return None
-
-    async def _inspect(
-        self, unit: Unit, start: Offset, end: Offset
-    ) -> tuple[HeldOffsets, Offset] | None:
-        """Return a unit's records in a range, and its trim mark; None if it does not reply."""
-        context = self._context
-        held: HeldOffsets = {}
-        at, mark = start, Offset(0)
-        while at < end:
-            inspect = Inspect(context.driver.new_request(), at, end)
-            reply = await context.ask(unit.address, inspect, context.settings.seal_s)
-            if not isinstance(reply, Inspected) or reply.start != at or reply.end <= at:
-                return None
-            if (reply.unit, reply.incarnation) != (unit.id, unit.incarnation):
-                return None
-            held |= {each.offset: each for each in reply.offsets}
-            at, mark = reply.end, max(mark, reply.trim_mark)
-        return held, mark
-
-
-def _round_up(distance: int, step: int) -> int:
-    """Return the smallest non-negative multiple of `step` that is at least `distance`."""
-    return max(0, -(-distance // step) * step)

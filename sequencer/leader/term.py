@@ -50,8 +50,9 @@ from .held_offsets import sample_held_offsets
 from .maintenance import maintenance_step
 from .maintenance_requests import MaintenanceRequests
 from .placement import PlacementRepair
+from .rebuild import Rebuilder
 from .reconfiguration import Reconfigurator, install
-from .repair import DoubtResolver, Rebuilder
+from .repair import DoubtResolver
 from .retention import RetentionManager
 from .slow_disks import SlowDiskMonitor
 from .trim import OffsetCloser, TrimOperation, heads_of

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from msgspec import Struct
 
@@ -13,7 +13,7 @@ from corfu.messages import (
     Entries,
 )
 from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.storage.index import entry_digest
+from corfu.storage_units.storage.index import EntryName, entry_digest
 from corfu.storage_units.storage.store import Store
 from corfu.timers import Timers
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId, State
@@ -22,6 +22,12 @@ Continuation = Callable[[float], list[Effect]]
 
 _RESTART_AFTER_S = 1.0
 """Minimum age of a pending copy before a retransmitted request starts it again."""
+
+_WAITERS_MAX = 8
+"""Most requests that wait for one copy. The oldest is dropped, and must be retransmitted."""
+
+_WRITABLE = (State.EMPTY, State.DAMAGED)
+_REPLACEABLE = (*_WRITABLE, State.DATA, State.JUNK)
 
 
 class WantedEntry(Struct, frozen=True):
@@ -32,16 +38,33 @@ class WantedEntry(Struct, frozen=True):
     digest: Digest
 
 
+class _Waiter(Struct, frozen=True):
+    """The continuations of a request that waits for a copy; see `EntryCopier.start`."""
+
+    then: Continuation
+    no_room: Continuation | None
+    no_entry: Continuation | None
+
+
 class _PendingCopy(Struct):
-    origin: RequestId
     source: Address
     epoch: Epoch
     wanted: dict[Offset, WantedEntry]
     reserve: bool
     replace: bool
-    expires: float
-    then: Continuation
-    no_room: Continuation | None
+    waiters: dict[RequestId, _Waiter]
+    expires: float = 0.0
+
+    def is_same(self, other: _PendingCopy) -> bool:
+        """Return True if both fetch the same entries, and store them in the same way."""
+        return (
+            (self.source, self.epoch, self.reserve, self.replace)
+            == (other.source, other.epoch, other.reserve, other.replace)
+        ) and self.wanted == other.wanted
+
+
+def _resume_all(continuations: Iterable[Continuation | None], now: float) -> list[Effect]:
+    return [effect for each in continuations if each is not None for effect in each(now)]
 
 
 class EntryCopier:
@@ -49,7 +72,8 @@ class EntryCopier:
 
     The number of copies in progress is bounded, and each request has at most one. The copier never
     retransmits: the original request is retransmitted if it still matters, and then asks for the
-    entries that are still missing. Entries that have arrived are kept in any case.
+    entries that are still missing. Entries that have arrived are kept in any case. Requests for the
+    same entries share one copy, which has one reply of at most 1 MiB in flight.
     """
 
     def __init__(
@@ -84,11 +108,12 @@ class EntryCopier:
         reserve: bool,
         replace: bool = False,
         no_room: Continuation | None = None,
+        no_entry: Continuation | None = None,
     ) -> list[Effect]:
         """Request the wanted entries from `source`, and call `then` once all are stored.
 
         Args:
-            origin: The request that needs the entries. Its earlier copy, if any, is cancelled.
+            origin: The request that needs the entries. It stops waiting for any other copy.
             source: Address of a unit of the chain.
             epoch: The epoch in which the request was admitted.
             wanted: The entries to copy.
@@ -99,21 +124,40 @@ class EntryCopier:
                 includes this unit.
             no_room: Called if the journal has no room for the entries; None if no requester is
                 waiting for a refusal.
+            no_entry: Called if the source has no intact copy of the remaining entries.
         """
-        for request in [r for r, copy in self._pending.items() if copy.origin == origin]:
-            del self._pending[request]
+        by_offset = {each.offset: each for each in wanted}
+        copy = _PendingCopy(source, epoch, by_offset, reserve, replace, {})
+        request = None
+        for pending_request, pending in list(self._pending.items()):
+            pending.waiters.pop(origin, None)
+            if request is None and pending.is_same(copy):
+                # Keep the Copy's id: a reply in flight stays valid, and the source reads only once.
+                request = pending_request
+                copy = self._pending.pop(request)
+            elif not pending.waiters:
+                del self._pending[pending_request]
         if len(self._pending) >= self._settings.copies_max:
             del self._pending[next(iter(self._pending))]
-        by_offset = {each.offset: each for each in wanted}
-        expires = now + self._settings.copy_s_max
-        return self._send_copy(
-            _PendingCopy(origin, source, epoch, by_offset, reserve, replace, expires, then, no_room)
-        )
+        if len(copy.waiters) >= _WAITERS_MAX:
+            del copy.waiters[next(iter(copy.waiters))]
+        copy.waiters[origin] = _Waiter(then, no_room, no_entry)
+        return self._send_copy(request or self.new_request(), copy, now)
 
     def is_copying(self, origin: RequestId, now: float) -> bool:
-        """Return True if a copy for the request started recently and is still incomplete."""
+        """Return True if a copy for the request is incomplete, and has recently made progress."""
         recent_expiry = now + self._settings.copy_s_max - _RESTART_AFTER_S
-        return any(c.origin == origin and c.expires > recent_expiry for c in self._pending.values())
+        return any(
+            origin in c.waiters and c.expires > recent_expiry for c in self._pending.values()
+        )
+
+    def is_full(self, now: float) -> bool:
+        """Return True if another copy would cancel one that has recently made progress."""
+        recent_expiry = now + self._settings.copy_s_max - _RESTART_AFTER_S
+        return (
+            sum(c.expires > recent_expiry for c in self._pending.values())
+            >= self._settings.copies_max
+        )
 
     def on_entries(self, message: Entries, sender: Address, now: float) -> list[Effect]:
         """Handle the reply to a Copy: store the entries that are wanted and intact."""
@@ -134,15 +178,17 @@ class EntryCopier:
                 del copy.wanted[entry.offset]
             else:
                 lacks_room = True
+        waiters = copy.waiters.values()
         if not copy.wanted:
-            return copy.then(now)
-        if lacks_room and copy.no_room is not None:
+            return _resume_all([each.then for each in waiters], now)
+        if lacks_room:
             # A refusal decides nothing, so it is always safe. Without one, the requester would wait
             # for its full timeout and then blame the unit that it asked.
-            return copy.no_room(now)
-        # A reply carries as many entries as fit, so ask for the rest. If there was no progress, the
-        # source lacks them too.
-        return self._send_copy(copy) if len(copy.wanted) < before else []
+            return _resume_all([each.no_room for each in waiters], now)
+        if len(copy.wanted) == before:
+            return _resume_all([each.no_entry for each in waiters], now)
+        # A reply carries as many entries as fit, so ask for the rest.
+        return self._send_copy(self.new_request(), copy, now)
 
     def cancel_all(self) -> None:
         """Cancel all copies at a seal: requests of an old epoch do not complete in a new one."""
@@ -156,27 +202,35 @@ class EntryCopier:
 
     def _store_entry(self, copy: _PendingCopy, wanted: WantedEntry, entry: bytes) -> bool:
         store, offset = self._store, wanted.offset
-        writable_states = {State.EMPTY, State.DAMAGED}
-        if copy.replace:
-            writable_states |= {State.DATA, State.JUNK}
         tentative = store.tentative.get(offset)
         if tentative is not None and tentative.name[:2] == (wanted.entry_id, wanted.digest):
             # A forward has delivered it meanwhile, and the requester knows that it is durable
             # upstream.
             store.confirm(offset)
             return True
-        if store.state(offset) not in writable_states:
+        if store.state(offset) not in (_REPLACEABLE if copy.replace else _WRITABLE):
             # It was forwarded or trimmed meanwhile. The resumed request checks the offset again.
             return True
-        size = len(entry)
-        fits = store.has_room(size, reserve=copy.reserve)
-        if not (fits or store.has_completion_room(size)):
+        if not self._has_room(copy, len(entry)):
             return False
         store.put_data(offset, copy.epoch, wanted.entry_id, wanted.digest, entry)
+        if offset < store.unit_state.closed_until:
+            # The resumed request compares the name, and would otherwise read the entry again.
+            store.memory.remember(offset, EntryName(wanted.entry_id, wanted.digest, len(entry)))
         return True
 
-    def _send_copy(self, copy: _PendingCopy) -> list[Effect]:
-        request = self.new_request()
+    def _has_room(self, copy: _PendingCopy, size: int) -> bool:
+        store = self._store
+        if store.memory.uncommitted_bytes > self._settings.backlog_bytes_max:
+            return False
+        if store.has_room(size, reserve=copy.reserve):
+            return True
+        # While the next journal file is being allocated, a rebuild leaves the rest to appends.
+        must_wait = copy.replace and store.journal.spare_refused is None
+        return not must_wait and store.has_completion_room(size)
+
+    def _send_copy(self, request: RequestId, copy: _PendingCopy, now: float) -> list[Effect]:
+        copy.expires = now + self._settings.copy_s_max
         self._pending[request] = copy
         self._timer.move()
         offsets = tuple(sorted(copy.wanted)[:HELD_MAX])

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 
 from corfu.effects import Effect, Send
 from corfu.messages import Fill, Filled, FillList, NotWritten, Reason
-from corfu.storage_units.storage.index import StoredEntry
+from corfu.storage_units.storage.index import EntryName
 from corfu.storage_units.storage.state import ChainPosition
-from corfu.types import OFFSET_MAX, Address, Epoch, Offset, Range, State
+from corfu.types import OFFSET_MAX, Address, Epoch, Offset, Range, RequestId, State
 
 from .context import UnitContext
 from .copies import EntryCopier, WantedEntry
@@ -23,6 +23,8 @@ class FillHandler:
         self._context = context
         self._copier = copies
         self._notices = notices
+        self._loading: set[RequestId] = set()
+        """The requests that wait for the disk. Their retransmissions are ignored."""
 
     def fill(self, message: Fill, sender: Address, now: float) -> list[Effect]:
         """Handle a Fill at the head: build the fill list, store its junk and forward it."""
@@ -161,15 +163,24 @@ class FillHandler:
     ) -> list[Effect]:
         """Load the names of existing entries from disk, then handle the message again."""
         context = self._context
+        if message.request in self._loading:
+            return []
         if context.loads.full:
             return context.refuse(message, Reason.BUSY, client)
 
-        def resume(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
+        def resume(names: Mapping[Offset, EntryName], later: float) -> list[Effect]:
+            self._loading.remove(message.request)
+            for offset, name in names.items():
+                context.store.memory.remember(offset, name)
             if isinstance(message, Fill):
                 return self.fill(message, sender, later)
             return self.fill_list(message, sender, later)
 
-        return context.loads.start(offsets, resume)
+        self._loading.add(message.request)
+        # A short fill also verifies the bodies, so that it repairs damage.
+        return context.loads.start_names(
+            offsets, resume, headers_only=not context.loads.fits(offsets)
+        )
 
 
 def _forward_list_or_reply(

@@ -2,6 +2,9 @@
 
 A load is a set of records that are all read and verified before its request continues. Records
 that are adjacent on disk are read together. Verification runs in steps of the scheduler.
+
+Rule `repair-bounded-by-bytes`: a request that may name any number of entries uses `start_names`,
+which reads only as many of them as fit in one load.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from functools import partial
 from msgspec import Struct, field
 
 from corfu.effects import Effect, Fetch
-from corfu.journal.format import DamagedRecordError, journal_name
+from corfu.journal.format import DamagedRecordError, decode_record_header, journal_name
 from corfu.scheduler import Job, Scheduler, Suspended, WorkKind
 from corfu.storage_units.storage.extents import extents_of
 from corfu.storage_units.storage.index import (
@@ -20,6 +23,8 @@ from corfu.storage_units.storage.index import (
     STATE_MASK,
     EntryName,
     StoredEntry,
+    cell_length,
+    cell_location,
 )
 from corfu.storage_units.storage.index_search import IndexSearch
 from corfu.storage_units.storage.records import RecordKind
@@ -28,6 +33,9 @@ from corfu.types import Digest, EntryId, Offset, State
 
 OnEntries = Callable[[Mapping[Offset, StoredEntry], float], list[Effect]]
 """Continues a request with the intact entries that were read, and the current time."""
+
+OnNames = Callable[[Mapping[Offset, EntryName], float], list[Effect]]
+"""Continues a request with the names of the intact entries that were read, and the current time."""
 
 OnBytes = Callable[[Sequence[bytes | None], float], list[Effect]]
 """Continues with the bytes of each file range (None if unreadable), and the current time."""
@@ -38,10 +46,18 @@ FileRange = tuple[str, int, int, bool]
 _STEP_RECORDS = 128
 """Most records verified in one step."""
 
+_LOAD_BYTES_MAX = 2 << 20
+"""Most bytes that `start_names` reads, unless a single record is larger."""
+
+_HEADER_COST_BYTES = 16 << 10
+"""What the header of a large record counts towards that limit. It needs a disk read of its own."""
+
 _FETCH_US = 20
 _LOCATE_US = 3
 _VERIFY_US = 10
 """Estimated cost of one file read, and of locating and verifying one record in Python."""
+
+_VERIFIED_BYTES_PER_US = 2048
 
 
 def _from_cache(_: int) -> bool:
@@ -63,6 +79,7 @@ class _Verification(Struct):
 
     then: OnEntries
     keep_names: bool
+    headers_only: bool
     records: list[tuple[Offset, int, int, int]]
     entries: dict[Offset, StoredEntry] = field(default_factory=dict)
 
@@ -88,6 +105,7 @@ class RecordLoader:
         *,
         keep_names: bool = True,
         fresh: Callable[[int], bool] = _from_cache,
+        headers_only: bool = False,
     ) -> list[Effect]:
         """Read the records of `offsets`, each of which has one on disk; then call `then`.
 
@@ -99,8 +117,9 @@ class RecordLoader:
             then: Continues the request.
             keep_names: Cache the ids and digests that were read.
             fresh: Returns True for the serial of a file that must be read past the page cache.
+            headers_only: Read and verify only the names. The entries in the result are empty.
         """
-        extents = extents_of(self._store.index, offsets)
+        extents = extents_of(self._store.index, offsets, headers_only=headers_only)
         records = [
             (offset, cell, number, position - extent.start)
             for number, extent in enumerate(extents)
@@ -113,8 +132,37 @@ class RecordLoader:
         ]
         data: list[bytes | None] = [None] * len(ranges)
         work = self._scheduler.suspend()
-        verify = partial(self._verify, work, _Verification(then, keep_names, records), data)
+        verify = partial(
+            self._verify, work, _Verification(then, keep_names, headers_only, records), data
+        )
         return self._fetch(_Load(work, verify, data, len(ranges)), ranges)
+
+    def fits(self, offsets: Sequence[Offset]) -> bool:
+        """Return True if one call of `start_names` reads all these records with their bodies."""
+        return self._count_fitting(offsets, headers_only=False) == len(offsets)
+
+    def start_names(
+        self, offsets: Sequence[Offset], then: OnNames, *, headers_only: bool
+    ) -> list[Effect]:
+        """Read the names of the first entries at `offsets`, at least one; then call `then`.
+
+        With `headers_only`, a damaged body goes unnoticed until the entry is read or copied.
+        Otherwise the bodies are verified, and the names are cached.
+        """
+
+        def done(entries: Mapping[Offset, StoredEntry], now: float) -> list[Effect]:
+            return then({offset: each.name for offset, each in entries.items()}, now)
+
+        first = offsets[: self._count_fitting(offsets, headers_only=headers_only)]
+        return self.start(first, done, keep_names=not headers_only, headers_only=headers_only)
+
+    def _count_fitting(self, offsets: Sequence[Offset], *, headers_only: bool) -> int:
+        size = 0
+        for count, length in enumerate(map(cell_length, map(self._store.index.get, offsets))):
+            size += min(length, _HEADER_COST_BYTES) if headers_only else length
+            if count and size > _LOAD_BYTES_MAX:
+                return count
+        return len(offsets)
 
     def read_ranges(self, ranges: Sequence[FileRange], then: OnBytes) -> list[Effect]:
         """Read ranges of files, and pass their bytes to `then` unverified."""
@@ -159,14 +207,27 @@ class RecordLoader:
         """Verify the next records of a load, and continue its request after the last one."""
         step, load.records = load.records[:_STEP_RECORDS], load.records[_STEP_RECORDS:]
         self._scheduler.charge(_VERIFY_US * len(step))
+        parse = self._parse_header if load.headers_only else self._parse
         for offset, cell, number, start in step:
             # If the offset was trimmed or repaired meanwhile, the bytes are obsolete.
             if self._store.index.get(offset) == cell:
-                self._parse(load, offset, cell, memoryview(data[number] or b"")[start:])
+                parse(load, offset, cell, memoryview(data[number] or b"")[start:])
         if load.records:
             return self._scheduler.resume(work, partial(self._verify, work, load, data), now)
         self._scheduler.release(work)
         return load.then(load.entries, now)
+
+    def _parse_header(
+        self, load: _Verification, offset: Offset, cell: int, data: memoryview
+    ) -> None:
+        serial, position, _ = cell_location(cell)
+        seed = self._store.journal.seed_of(serial)
+        header = None if seed is None else decode_record_header(data, 0, position, seed)
+        if header is None or header.offset != offset:
+            self._store.mark_damaged(offset, cell, None)
+            return
+        name = EntryName(EntryId(header.entry_id), Digest(header.body_digest), header.body_bytes)
+        load.entries[offset] = StoredEntry(name, b"")
 
     def _parse(self, load: _Verification, offset: Offset, cell: int, data: memoryview) -> None:
         is_junk = cell & STATE_MASK == State.JUNK
@@ -184,6 +245,7 @@ class RecordLoader:
         if header.offset != offset:
             self._store.mark_damaged(offset, cell, None)
             return
+        self._scheduler.charge(len(body) // _VERIFIED_BYTES_PER_US)
         # The digest in the header was just verified, so it need not be computed again.
         name = EntryName(EntryId(header.entry_id), Digest(header.body_digest), header.body_bytes)
         load.entries[offset] = StoredEntry(name, bytes(body))

@@ -238,10 +238,12 @@ class ReadHandler(BaseReadHandler):
 
     def copy(self, message: Copy, sender: Address, now: float) -> list[Effect]:
         """Submit a Copy to the scheduler. Any unit of the chain returns the listed offsets."""
-        job = partial(self._copy, message, sender)
+        job = partial(self._copy, message, sender, self.fast_selector)
         return self._context.scheduler.submit(WorkKind.REPAIR, message, sender, job, now)
 
-    def _copy(self, message: Copy, sender: Address, _now: float) -> list[Effect]:
+    def _copy(
+        self, message: Copy, sender: Address, fast: FastSelector | None, now: float
+    ) -> list[Effect]:
         context = self._context
         refused = context.check_epoch(message, sender)
         if refused is not None:
@@ -251,9 +253,17 @@ class ReadHandler(BaseReadHandler):
             return context.refuse(message, Reason.MALFORMED, sender)
         if any(context.unit_state.chain_position_of(offset) is None for offset in offsets):
             return context.refuse(message, Reason.WRONG_UNIT, sender)
+        end = Offset(offsets[-1] + 1)
+        if fast and message.offset == offsets[0] and end <= context.unit_state.closed_until:
+            read = Read(message.request, message.epoch, message.offset, end, ENTRY_BYTES_MAX, 0)
+            if selection := fast.select(read, offsets, end):
+                # With this limit, the reply is one message instead of several parts.
+                whole = replace(read, bytes_max=PART_BYTES_MAX)
+                fallback = partial(self._copy, message, sender, None)
+                return fast.answer(whole, selection, sender, now, fallback)
         found = self._selector.select(
             list(offsets),
-            Offset(offsets[-1] + 1),
+            end,
             ENTRY_BYTES_MAX,
             is_head=False,
             tentative=self._tentative_for_head(offsets, sender),

@@ -25,6 +25,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
+from corfu.config import ENTRY_BYTES_MAX
 from corfu.effects import Effect, Send
 from corfu.messages import Fill
 from corfu.storage_units.handlers.context import UnitContext
@@ -35,6 +36,12 @@ from corfu.types import Offset, RequestId
 
 _IN_FLIGHT_MAX = 16
 """Most offsets being repaired at once; far below the limit on copies, which requests share."""
+
+_IN_FLIGHT_BYTES_MAX = 4 << 20
+"""Most bytes that are requested or not yet durable. Probes wait for the same commits."""
+
+_COMMIT_POLL_S = 0.005
+"""How often that limit is checked again once it is reached."""
 
 _REPLY_TIMEOUT_S = 1.0
 """An offset that is still damaged after this time is left to the next round."""
@@ -52,6 +59,9 @@ class DamageRepairer:
         self._copier = copier
         self._queue: deque[Offset] = deque()
         self._in_flight: dict[Offset, tuple[RequestId, float]] = {}
+        self._unfinished: set[Offset] = set()
+        """The offsets that count towards `_IN_FLIGHT_BYTES_MAX`."""
+        self._resume_at = -math.inf
         self._round = 0
         self._round_started_at = -math.inf
         self._pause_s = _ROUND_S_MIN
@@ -65,8 +75,10 @@ class DamageRepairer:
             return math.inf
         damaged = self._context.store.damage.offsets
         expires = [until for offset, (_, until) in self._in_flight.items() if offset in damaged]
+        if self._queue and len(expires) < len(self._in_flight):
+            return -math.inf
         if self._queue:
-            return min(expires) if len(expires) == _IN_FLIGHT_MAX else -math.inf
+            return min(expires) if len(expires) == _IN_FLIGHT_MAX else self._resume_at
         return min(expires) if expires else self._next_round()
 
     def on_reply(self, request: RequestId) -> None:
@@ -95,9 +107,24 @@ class DamageRepairer:
         if not self._queue and not self._in_flight and now >= self._next_round():
             self._begin_round(now)
         effects: list[Effect] = []
-        while self._queue and len(self._in_flight) < _IN_FLIGHT_MAX:
-            effects += self._repair(self._queue.popleft(), now)
+        is_pending = self._context.store.memory.pending
+        self._unfinished = {
+            at for at in self._unfinished if at in self._in_flight or is_pending(at)
+        }
+        size = sum(map(self._expected_bytes, self._unfinished))
+        while self._queue and len(self._in_flight) < _IN_FLIGHT_MAX and size < _IN_FLIGHT_BYTES_MAX:
+            offset = self._queue.popleft()
+            effects += self._repair(offset, now)
+            if offset in self._in_flight:
+                self._unfinished.add(offset)
+                size += self._expected_bytes(offset)
+        self._resume_at = now + _COMMIT_POLL_S if size >= _IN_FLIGHT_BYTES_MAX else -math.inf
         return effects
+
+    def _expected_bytes(self, offset: Offset) -> int:
+        """Return a bound on the size of an offset's entry, or an estimate if its record is gone."""
+        store = self._context.store
+        return store.length_bound(offset) if store.index.get(offset) else ENTRY_BYTES_MAX // 2
 
     def _is_needed(self) -> bool:
         context = self._context

@@ -6,7 +6,10 @@ with the chain's value by entry id and digest, and replaced if it differs.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from msgspec import Struct
 
 from corfu.effects import Effect, Send
 from corfu.messages import (
@@ -20,14 +23,29 @@ from corfu.messages import (
 from corfu.storage_units.handlers.context import UnitContext
 from corfu.storage_units.handlers.control import INSPECT_OFFSET_US
 from corfu.storage_units.handlers.copies import EntryCopier, WantedEntry
-from corfu.storage_units.storage.index import StoredEntry
+from corfu.storage_units.handlers.fill_plan import RangeBuilder
+from corfu.storage_units.storage.index import EntryName
 from corfu.types import (
     Address,
     Offset,
     Range,
+    RequestId,
     State,
-    UnitId,
 )
+
+_STORE_US = 10
+"""Estimated cost of storing one copied entry, in microseconds."""
+
+_WITHOUT_VALUE = (State.TRIMMED, State.LOST)
+
+
+class _Progress(Struct):
+    """A Rebuild in progress, with the items that are not yet verified."""
+
+    message: Rebuild
+    sender: Address
+    items: Sequence[RebuildItem]
+    copied_bytes: int = 0
 
 
 class RebuildHandler:
@@ -36,18 +54,17 @@ class RebuildHandler:
     def __init__(self, context: UnitContext, copies: EntryCopier) -> None:
         self._context = context
         self._copier = copies
+        self._loading: set[RequestId] = set()
+        """The requests that wait for the disk. Their retransmissions are ignored."""
 
-    def rebuild(
-        self, message: Rebuild, sender: Address, now: float, copied: int = 0
-    ) -> list[Effect]:
-        """Handle a Rebuild, and reply once all its values are durable here.
-
-        `copied` is the number of bytes that were already copied for this message.
-        """
+    def rebuild(self, message: Rebuild, sender: Address, now: float) -> list[Effect]:
+        """Handle a Rebuild, and reply once all its values are durable here."""
         context = self._context
         store, unit_state = context.store, context.unit_state
         if message.epoch != unit_state.sealed or not unit_state.serving:
             return [Send(sender, WrongEpoch(message.request, unit_state.sealed, Offset(0)))]
+        if message.request in self._loading or self._copier.is_copying(message.request, now):
+            return []
         # Where the unit is already in the chain, its values are decided and are never replaced.
         if any(unit_state.chain_position_of(item.offset) is not None for item in message.items):
             return self._refuse(message, Reason.WRONG_UNIT, sender)
@@ -56,46 +73,97 @@ class RebuildHandler:
             return self._refuse(message, Reason.ABOVE_WINDOW, sender)
         if not store.has_junk_room(2 + len(message.items)):
             return self._refuse(message, context.no_room_reason(), sender)
-        if self._copier.is_copying(message.request, now):
-            return []
         context.scheduler.charge(2 * INSPECT_OFFSET_US * len(message.items))
         store.raise_marks(message.trim_mark, message.closed_until)
         # Inserting old offsets into the buffer is slow, so they are indexed once they are verified.
         context.stream_index.buffer.drop_below(message.items[-1].offset + 1 if message.items else 0)
-        unnamed = [item.offset for item in message.items if self._needs_disk_read(item)]
-        if unnamed:
-            return self._load_first(message, unnamed, sender, copied)
-        wanted: dict[UnitId, list[WantedEntry]] = {}
-        for item in message.items:
-            self._apply_item(item, message, wanted)
-        if not wanted:
-            # Verify the final stored values, regardless of how they were obtained.
-            wrong = [item.offset for item in message.items if not self._holds(item)]
-            if wrong:
-                context.log(f"a rebuild left {len(wrong)} offsets wrong, the first {wrong[0]}")
-                return self._refuse(message, Reason.DAMAGED, sender)
+        self._store_junk_and_lost(message)
+        return self._advance(_Progress(message, sender, message.items), {}, now)
+
+    def _store_junk_and_lost(self, message: Rebuild) -> None:
+        """Store the values that need no copy, with one record for each range of junk."""
+        store, items = self._context.store, message.items
+        step = max(1, items[1].offset - items[0].offset) if len(items) > 1 else 1
+        junk = RangeBuilder(step)
+        for item in items:
+            if item.state is State.LOST:
+                store.put_lost([Range(item.offset, Offset(item.offset + 1))])
+            elif item.state is State.JUNK and not self._holds(item, {}):
+                junk.add(item.offset)
+        for run in junk.ranges():
+            store.put_junk(run, step, message.epoch)
+
+    def _advance(
+        self, progress: _Progress, names: Mapping[Offset, EntryName], now: float
+    ) -> list[Effect]:
+        """Verify the remaining items, given the `names` just read, and start the next step."""
+        message, sender = progress.message, progress.sender
+        store, unit_state = self._context.store, self._context.unit_state
+        self._loading.discard(message.request)
+        if message.epoch != unit_state.sealed:
+            return [Send(sender, WrongEpoch(message.request, unit_state.sealed, Offset(0)))]
+        progress.items = [item for item in progress.items if not self._holds(item, names)]
+        if not progress.items:
             self._allow_indexing(message)
-            done = RebuildDone(message.request, unit_state.unit, unit_state.incarnation, copied)
+            done = RebuildDone(
+                message.request, unit_state.unit, unit_state.incarnation, progress.copied_bytes
+            )
             return [Send(sender, done)]
-        assert unit_state.layout is not None
-        addresses = {unit.id: unit.address for unit in unit_state.layout.units}
-        source, values = next(iter(wanted.items()))
-        if source not in addresses:
-            return self._refuse(message, Reason.MALFORMED, sender)
+        missing = [
+            item
+            for item in progress.items
+            if item.offset in names or store.entry_name(item.offset) is not None
+        ]
+        return self._copy(progress, missing, now) if missing else self._load(progress)
+
+    def _load(self, progress: _Progress) -> list[Effect]:
+        """Read and verify the next entries that the folder already has."""
+        loads = self._context.loads
+        if loads.full:
+            return self._refuse(progress.message, Reason.BUSY, progress.sender)
+        self._loading.add(progress.message.request)
+        offsets = [item.offset for item in progress.items]
+        return loads.start_names(offsets, partial(self._advance, progress), headers_only=False)
+
+    def _copy(self, progress: _Progress, missing: list[RebuildItem], now: float) -> list[Effect]:
+        """Copy those of the missing entries that have the same source as the first."""
+        context, message = self._context, progress.message
+        refuse = partial(self._refuse, message, sender=progress.sender)
+        layout = context.unit_state.layout
+        assert layout is not None
+        source = next((unit for unit in layout.units if unit.id == missing[0].source), None)
+        # With two values for one offset, each copy would undo the other.
+        is_distinct = len({item.offset for item in message.items}) == len(message.items)
+        if (
+            source is None
+            or not is_distinct
+            or any(item.state is not State.DATA for item in missing)
+        ):
+            return refuse(Reason.MALFORMED)
+        if self._copier.is_full(now):
+            return refuse(Reason.BUSY)
+        wanted = [
+            WantedEntry(item.offset, item.entry_id, item.digest)
+            for item in missing
+            if item.source == source.id
+        ]
 
         def then(later: float) -> list[Effect]:
-            size = sum(store.length_bound(value.offset) for value in values)
-            return self.rebuild(message, sender, later, copied + size)
+            progress.copied_bytes += sum(context.store.length_bound(each.offset) for each in wanted)
+            context.scheduler.charge(_STORE_US * len(wanted))
+            return self._advance(progress, {}, later)
 
         return self._copier.start(
             message.request,
-            addresses[source],
+            source.address,
             message.epoch,
-            values,
+            wanted,
             then,
             now,
             reserve=False,
             replace=True,
+            no_room=lambda _: refuse(context.no_room_reason()),
+            no_entry=lambda _: refuse(Reason.DAMAGED),
         )
 
     def _allow_indexing(self, message: Rebuild) -> None:
@@ -111,51 +179,11 @@ class RebuildHandler:
         sealed = self._context.unit_state.sealed
         return [Send(sender, Refused(message.request, sealed, Offset(0), reason))]
 
-    def _needs_disk_read(self, item: RebuildItem) -> bool:
-        """Return True if the stored entry's id and digest must first be read from disk."""
-        store = self._context.store
-        held = item.state is State.DATA and store.state(item.offset) is State.DATA
-        return held and store.entry_name(item.offset) is None
-
-    def _load_first(
-        self, message: Rebuild, offsets: list[Offset], sender: Address, copied: int
-    ) -> list[Effect]:
-        if self._context.loads.full:
-            return self._refuse(message, Reason.BUSY, sender)
-
-        def then(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
-            return self.rebuild(message, sender, later, copied)
-
-        return self._context.loads.start(offsets, then)
-
-    def _holds(self, item: RebuildItem) -> bool:
-        """Return True if the unit stores exactly the item's value, or the offset is trimmed."""
+    def _holds(self, item: RebuildItem, names: Mapping[Offset, EntryName]) -> bool:
+        """Return True if the unit is known to store the item's value, or needs no value there."""
         store, offset = self._context.store, item.offset
         state = store.state(offset)
         if state is not State.DATA:
-            return state in (State.TRIMMED, item.state)
-        name = store.entry_name(offset)
+            return state in _WITHOUT_VALUE or state is item.state is State.JUNK
+        name = store.entry_name(offset) or names.get(offset)
         return name is not None and name[:2] == (item.entry_id, item.digest)
-
-    def _apply_item(
-        self, item: RebuildItem, message: Rebuild, wanted: dict[UnitId, list[WantedEntry]]
-    ) -> None:
-        store, offset = self._context.store, item.offset
-        state = store.state(offset)
-        if state in (State.TRIMMED, State.LOST):
-            return
-        offsets = Range(offset, Offset(offset + 1))
-        match item.state:
-            case State.LOST:
-                store.put_lost([offsets])
-            case State.JUNK:
-                if state is not State.JUNK:
-                    store.put_junk(offsets, 1, message.epoch)
-            case State.DATA if item.source is not None:
-                name = store.entry_name(offset) if state is State.DATA else None
-                if name is None or name[:2] != (item.entry_id, item.digest):
-                    value = WantedEntry(offset, item.entry_id, item.digest)
-                    wanted.setdefault(item.source, []).append(value)
-            case _:
-                # No chain holds any other state; the final verification reports it.
-                pass

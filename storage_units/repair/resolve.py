@@ -10,6 +10,7 @@ from corfu.messages import (
     Inspect,
     Inspected,
     InspectedOffset,
+    InspectHeaders,
     Reason,
     Refused,
     Resolution,
@@ -20,7 +21,7 @@ from corfu.messages import (
 from corfu.storage_units.handlers.context import UnitContext
 from corfu.storage_units.handlers.control import INSPECT_OFFSET_US, ControlHandler
 from corfu.storage_units.handlers.copies import EntryCopier, WantedEntry
-from corfu.storage_units.storage.index import JUNK_NAME, StoredEntry
+from corfu.storage_units.storage.index import JUNK_NAME, EntryName
 from corfu.types import (
     OFFSET_MAX,
     Address,
@@ -39,39 +40,63 @@ class ResolveHandler:
         self._copier = copies
 
     def inspect(self, message: Inspect, sender: Address) -> list[Effect]:
-        """Handle an Inspect, in any epoch: report the state of up to 1,024 offsets."""
+        """Handle an Inspect, in any epoch: report the state of up to 1,024 offsets.
+
+        The reply ends early if the names of its entries cannot be read in one load.
+        """
         context = self._context
-        store, unit_state = context.store, context.unit_state
+        store = context.store
         if not message.start < message.end <= OFFSET_MAX:
             return self._refuse_inspect(message, Reason.MALFORMED, sender)
         end = Offset(min(message.end, message.start + HELD_MAX))
-        context.scheduler.charge(INSPECT_OFFSET_US * (end - message.start))
+        offsets = range(max(message.start, context.unit_state.trim_mark), end)
+        context.scheduler.charge(len(offsets))
+        unnamed = [
+            offset
+            for offset in map(Offset, offsets)
+            if store.entry_name(offset) is None and store.state(offset) is State.DATA
+        ]
+        if not unnamed:
+            return self._report(message, end, sender, {})
+        return context.loads.start_names(
+            unnamed,
+            lambda names, _now: self._report(message, end, sender, names),
+            headers_only=isinstance(message, InspectHeaders),
+        )
+
+    def _report(
+        self, message: Inspect, end: Offset, sender: Address, names: Mapping[Offset, EntryName]
+    ) -> list[Effect]:
+        """Reply for the offsets below `end`, or below the first entry whose name is unknown."""
+        context = self._context
+        store, unit_state = context.store, context.unit_state
         listed: list[InspectedOffset] = []
-        unnamed: list[Offset] = []
-        for number in range(message.start, end):
+        for number in range(max(message.start, unit_state.trim_mark), end):
             offset = Offset(number)
             tentative = store.tentative.get(offset)
             if tentative is not None:
                 listed.append(InspectedOffset(offset, State.DATA, *tentative.name, tentative=True))
                 continue
             state = store.state(offset)
-            if state is State.EMPTY or state is State.TRIMMED:
+            if state is State.EMPTY:
                 continue
             if state is State.DAMAGED and self._belongs_to_other_chain(offset):
                 continue
             name = JUNK_NAME
             if state is State.DATA:
-                known = store.entry_name(offset)
+                known = store.entry_name(offset) or names.get(offset)
                 if known is None:
-                    unnamed.append(offset)
-                    continue
+                    end = offset
+                    break
                 name = known
             elif state is State.DAMAGED:
                 name = store.damaged_name(offset) or JUNK_NAME
             doubtful = offset in store.damage.doubtful
             listed.append(InspectedOffset(offset, state, *name, doubtful=doubtful))
-        if unnamed:
-            return self._load_first(message, unnamed, sender)
+        if end == message.start:
+            # The first name has left the cache during the load.
+            return self.inspect(message, sender)
+        context.scheduler.charge(INSPECT_OFFSET_US * (end - message.start))
         inspected = Inspected(
             message.request,
             unit_state.unit,
@@ -94,12 +119,6 @@ class ResolveHandler:
         if store.index.get(offset) or offset in store.damage.offsets:
             return False
         return self._context.unit_state.chain_position_of(offset) is None
-
-    def _load_first(self, message: Inspect, offsets: list[Offset], sender: Address) -> list[Effect]:
-        def then(_: Mapping[Offset, StoredEntry], __: float) -> list[Effect]:
-            return self.inspect(message, sender)
-
-        return self._context.loads.start(offsets, then)
 
     def _refuse_inspect(self, message: Inspect, reason: Reason, sender: Address) -> list[Effect]:
         sealed = self._context.unit_state.sealed

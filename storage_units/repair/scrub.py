@@ -40,6 +40,9 @@ _STEP_BYTES = 256 << 10
 _STEP_RECORDS = 128
 """Limits of one step, which delays requests by one or two milliseconds."""
 
+_STEP_BLOCKS = 2
+"""Most index blocks that one step searches for records to check."""
+
 _RECORD_COST_BYTES = 4096
 """Charged per record in addition to its size: small records cost CPU time, not bandwidth."""
 
@@ -156,11 +159,18 @@ class Scrubber:
             serial = self._indexes.popleft()
             if serial in self._context.store.files.indexed:
                 return self._read_index(serial)
-        while self._blocks:
+        first_block = self._context.unit_state.trim_mark // INDEX_BLOCK_OFFSETS
+        while self._blocks and self._blocks[0] < first_block:
+            self._blocks.popleft()
+        for _ in range(min(_STEP_BLOCKS, len(self._blocks))):
             offsets = self._next_offsets(self._blocks[0])
             if offsets:
                 return self._read_records(offsets)
             self._finish_block()
+        if self._blocks:
+            # A unit that is being rebuilt has any number of blocks with nothing to check.
+            self._schedule_next_step(0, _STEP_RECORDS, now)
+            return []
         return self._end(now)
 
     def _schedule_next_step(self, size: int, records: int, now: float) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from corfu.journal.format import RECORD_HEADER_BYTES
 from corfu.types import Offset
 
 from .index import SERIAL_AT, OffsetIndex, cell_location
@@ -26,7 +27,9 @@ class Extent(Struct):
     records: list[tuple[int, int, Offset]]
 
 
-def extents_of(index: OffsetIndex, offsets: Iterable[Offset]) -> list[Extent]:
+def extents_of(
+    index: OffsetIndex, offsets: Iterable[Offset], *, headers_only: bool = False
+) -> list[Extent]:
     """Return the ranges that hold the records of `offsets`, each of which has one."""
     located: list[tuple[int, int, int, int, Offset]] = []
     for offset in offsets:
@@ -37,7 +40,7 @@ def extents_of(index: OffsetIndex, offsets: Iterable[Offset]) -> list[Extent]:
     located.sort()
     extents: list[Extent] = []
     for serial, position, length, cell, offset in located:
-        end = position + length
+        end = position + (RECORD_HEADER_BYTES if headers_only else length)
         last = extents[-1] if extents else None
         if (
             last is not None

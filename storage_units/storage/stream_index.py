@@ -34,6 +34,9 @@ PageId = tuple[PostingFile, int]
 
 PAGE_TABLE = -1
 
+_FINAL_RANGES_MAX = 8
+"""Most rebuilt ranges of a chain that are indexed before the unit joins it."""
+
 _CACHED_OVERHEAD_BYTES = 300
 
 
@@ -115,7 +118,7 @@ class PostingIndex:
         self.unverified: list[PostingFile] = []
         self.changes = 0
         self._file_bytes = 0
-        self._final: dict[tuple[int, int], range] = {}
+        self._final: dict[tuple[int, int], list[range]] = {}
 
     def open(self, disk: Disk, earlier: Sequence[EarlierIncarnation] = ()) -> None:
         """Find the folder's files. Those of earlier incarnations are valid below their bounds."""
@@ -181,12 +184,16 @@ class PostingIndex:
     def add_final(self, offsets: range) -> None:
         """Allow indexing of offsets that hold their final values, but not in a chain of the unit.
 
-        Only the latest consecutive offsets of each chain are remembered.
+        The batches of a rebuild finish in any order, so several ranges per chain are remembered.
         """
-        known = self._final.get(_chain_of(offsets), offsets)
-        if known.start <= offsets.start <= known.stop:
-            offsets = range(known.start, max(known.stop, offsets.stop), offsets.step)
-        self._final[_chain_of(offsets)] = offsets
+        others: list[range] = []
+        for known in self._final.get(_chain_of(offsets), ()):
+            if known.start <= offsets.stop and offsets.start <= known.stop:
+                start = min(known.start, offsets.start)
+                offsets = range(start, max(known.stop, offsets.stop), offsets.step)
+            else:
+                others.append(known)
+        self._final[_chain_of(offsets)] = [*others, offsets][-_FINAL_RANGES_MAX:]
         self.changes += 1
 
     def gaps(self, start: int, end: int) -> list[range]:
@@ -198,7 +205,10 @@ class PostingIndex:
             for each in state.chain_positions
         ]
         ranges += [
-            each for each in self._final.values() if not state.chain_position_of(Offset(each[-1]))
+            each
+            for final in self._final.values()
+            for each in final
+            if not state.chain_position_of(Offset(each[-1]))
         ]
         gaps = (gap for each in ranges for gap in self._gaps_in(clip(each, start, end)) if gap)
         return sorted(gaps, key=lambda gap: gap.start)

@@ -125,10 +125,10 @@ class MessageGenerator:
         """Generate a message, within the documented limits that its types cannot express."""
         self._unit = self._pick(self._names.units)
         self._replica = self._pick(self._names.replicas)
-        if kind is Inspect:
+        if issubclass(kind, Inspect):
             start = self._rng.randrange(64)
             request = self._value(RequestId, "request")
-            return Inspect(request, Offset(start), Offset(start + self._rng.randrange(1024)))
+            return kind(request, Offset(start), Offset(start + self._rng.randrange(1024)))
         if kind is Durable:
             entries = tuple(
                 (self._value(Offset, "offset"), self._value(EntryId, "entry_id"))

@@ -127,9 +127,7 @@ BUGS = (
     Bug(
         name="scrub-reads-nothing",
         broken="A scrub reads nothing, so corruption remains until a client reads the entry.",
-        edits=(
-            edit(Scrubber, "_step", ("while self._blocks:", "while self._blocks and planted(0):")),
-        ),
+        edits=(edit(Scrubber, "_step", ("and self._blocks[0] < first_block:", "and planted():")),),
         options=_BIT_ROT,
     ),
 )

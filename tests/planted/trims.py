@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.sequencer.leader.repair import Rebuilder
+from corfu.sequencer.leader.rebuild import Rebuilder
 from corfu.sequencer.leader.trim import OffsetCloser, TrimOperation
 from corfu.storage_units.handlers.control import ControlHandler
 from corfu.storage_units.repair.rebuild import RebuildHandler
@@ -92,7 +92,7 @@ BUGS = (
             edit(
                 Rebuilder,
                 "_copy",
-                ("copied = await self._copy_block(task, at, until)", "copied = planted(0)"),
+                ("await self._copy_range(task, start, end)", "planted(end)"),
             ),
         ),
         options=REBUILDS,
@@ -111,14 +111,15 @@ BUGS = (
             ),
             edit(
                 RebuildHandler,
-                "_apply_item",
+                "_holds",
                 (
-                    "name[:2] != (item.entry_id, item.digest):",
-                    "(name[:2] != (item.entry_id, item.digest) and not planted()):",
+                    "name[:2] == (item.entry_id, item.digest)",
+                    "(name[:2] == (item.entry_id, item.digest) or planted())",
                 ),
                 (
-                    "if state is not State.JUNK:",
-                    "if state is not State.JUNK and not planted.when(state is State.DATA):",
+                    "if state is not State.DATA:",
+                    "if planted.when(state is State.DATA and item.state is State.JUNK):\n"
+                    "        return True\n    if state is not State.DATA:",
                 ),
             ),
         ),

@@ -18,8 +18,8 @@ known reasons are:
 from __future__ import annotations
 
 from corfu.client.appends.relay import RelayWriter
+from corfu.sequencer.leader.rebuild import Rebuilder
 from corfu.sequencer.leader.reconfiguration import Reconfigurator
-from corfu.sequencer.leader.repair import Rebuilder
 from corfu.sequencer.leader.term import EpochRunner
 from corfu.sequencer.paxos.acceptor import Acceptor
 from corfu.sequencer.state import machine

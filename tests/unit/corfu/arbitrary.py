@@ -69,10 +69,10 @@ def messages_of(kind: type[Message]) -> st.SearchStrategy[Any]:
     register()
     if kind is AlreadyWritten:
         return st.builds(kind, state=SETTLED)
-    if kind is Inspect:
+    if issubclass(kind, Inspect):
         starts = st.integers(0, OFFSET_MAX - 1024)
         return st.builds(
-            lambda request, start, length: Inspect(request, start, start + length),
+            lambda request, start, length: kind(request, start, start + length),
             st.from_type(get_type_hints(kind)["request"]),
             starts,
             st.integers(0, 1024),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.sequencer.leader.repair import rest_s
+from corfu.sequencer.leader.rebuild import rest_s
 from corfu.sequencer.settings import SequencerSettings
 
 SETTINGS = SequencerSettings(rebuild_share=0.5, rebuild_bytes_s=64e6)

@@ -11,6 +11,7 @@ from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
     FEATURE_HEADS,
+    FEATURE_INSPECT_HEADERS,
     FEATURE_KEYS,
     FEATURE_OPEN,
     FEATURE_PUSH,
@@ -130,6 +131,7 @@ def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
         FEATURE_FAN_OUT
         | FEATURE_FILTERS
         | FEATURE_HEADS
+        | FEATURE_INSPECT_HEADERS
         | FEATURE_OPEN
         | FEATURE_PUSH
         | FEATURE_KEYS

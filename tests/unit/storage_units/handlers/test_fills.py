@@ -341,7 +341,7 @@ def test_retransmitted_list_requests_missing_entries_again() -> None:
     (again,) = bench.effects(message, HEAD)
     assert isinstance(again, Send)
     assert isinstance(again.message, Copy)
-    assert again.message.request != copy_request.message.request
+    assert again.message == copy_request.message
     assert again.message.offsets == (4,)
 
 

@@ -120,7 +120,8 @@ def test_rebuild_replaces_a_superseded_value() -> None:
 def test_rebuild_accepts_only_the_named_entry() -> None:
     bench = joined()
     (copy,) = bench.give(rebuild(data(0, 10)), LEADER)
-    assert answer_copy(bench, copy.message, {0: 11}) == []
+    (refused,) = answer_copy(bench, copy.message, {0: 11})
+    assert refused.message.reason is Reason.DAMAGED
     assert bench.state(0) is State.DAMAGED
 
 
