@@ -128,15 +128,18 @@ class Layout(Struct, frozen=True):
                 return replica
         raise KeyError(id_)
 
-    def chain_units(self, from_offset: Offset) -> tuple[Unit, ...]:
-        """Return the units in the chains of all segments that extend above `from_offset`."""
-        ids = {
-            id_
+    def chains_from(self, from_offset: Offset) -> list[tuple[UnitId, ...]]:
+        """Return the chains of all segments that extend above `from_offset`."""
+        return [
+            chain
             for segment in self.segments
             if segment.end is None or segment.end > from_offset
             for chain in segment.chains
-            for id_ in chain
-        }
+        ]
+
+    def chain_units(self, from_offset: Offset) -> tuple[Unit, ...]:
+        """Return the units in the chains of all segments that extend above `from_offset`."""
+        ids = {id_ for chain in self.chains_from(from_offset) for id_ in chain}
         return tuple(unit for unit in self.units if unit.id in ids)
 
     def units_of(self, start: Offset, end: Offset) -> set[UnitId]:

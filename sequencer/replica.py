@@ -151,6 +151,7 @@ from .state.model import (
 )
 from .state.retention import OffsetAges, retention_of
 from .state.trim_holds import trim_holds_of
+from .state.unsealed import unsealed_units
 from .units.pins import pinned_units
 from .units.planner import NO_OUTAGE, Outage, find_outage
 from .units.tracker import Prober, RegistrationProber, UnitLocator, UnitTracker, known_units
@@ -713,8 +714,11 @@ class ReplicaCore:
         if self._token_handler is None:
             return
         state = self.state
+        unsealed = unsealed_units(state)
         self._token_handler.outage = find_outage(
-            state.active, state.closed_until, lambda unit: self.is_dead(unit, now)
+            state.active,
+            state.closed_until,
+            lambda unit: unit.id not in unsealed and self.is_dead(unit, now),
         )
         handler = self._token_handler
         skipped = () if self.outage.is_total else self.outage.chains

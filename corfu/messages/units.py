@@ -66,7 +66,8 @@ class Sealed(UnitMessage, frozen=True):
 
     The reply reflects every request that was admitted before the seal. `epoch_before` is the unit's
     epoch before the first Seal for this epoch arrived. `blocks` lists what it holds at and above
-    its closed_until. `doubt` means that it may hold more, which it can neither read nor identify.
+    `closed_until`, which is higher than the unit's own mark if the list would be too long.
+    `doubt` means that it may hold more, which it can neither read nor identify.
     `local_tail` is 1 + the highest offset held, and at least the trim mark.
     """
 

@@ -17,13 +17,21 @@ from corfu.layout import Layout, Leader, Unit
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
 from corfu.placement import Move
 from corfu.sequencer.state.machine import successor
-from corfu.sequencer.state.model import ActivateLayout, Noop, ProposeLayout, SealedUnit
+from corfu.sequencer.state.model import (
+    ActivateLayout,
+    ActivateLiveChains,
+    Noop,
+    ProposeLayout,
+    SealedUnit,
+)
+from corfu.sequencer.state.unsealed import units_to_seal, unsealed_units
 from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import probe_of
 from corfu.types import Epoch, Incarnation, Offset, UnitId
 
 from .archive import ask_to_use_archive
 from .context import RetryBackoff, TermContext
+from .down_chains import why_chains_need_seals, with_down_chains
 from .failure_detector import FailureDetector
 from .maintenance import MaintenancePolicy
 from .placement import PlacementRepair, with_move
@@ -65,7 +73,8 @@ class Reconfigurator:
     def survey(self) -> UnitSurvey:
         """Return the current assessment of the units."""
         survey = replace(self._detector.survey(), locations=self._placement.tracker.locations)
-        return self.maintenance.apply(survey)
+        survey = self.maintenance.apply(survey)
+        return with_down_chains(self._context, survey, self._detector.has_lost_state)
 
     @property
     def due_move(self) -> Move | None:
@@ -80,14 +89,14 @@ class Reconfigurator:
         """Create and activate a new epoch; return the seal replies of its units.
 
         Retries until it succeeds. A unit that cannot be sealed is waited for until the failure
-        detector allows dropping it.
+        detector allows dropping it, or its whole chain may stay unsealed.
         """
         context = self._context
         context.log(f"a new epoch is needed: {reason}")
         backoff = RetryBackoff(context)
         while True:
             survey, proposal = self.plan()
-            units = successor(context.state, proposal).chain_units(context.state.closed_until)
+            units = self._units_to_seal(survey, proposal)
             # Propose nothing until all units reply; otherwise each retry would use up an epoch.
             if not await self._retry_for_all(units, self._probe, "reached"):
                 continue
@@ -105,7 +114,7 @@ class Reconfigurator:
                 context.log(f"the new layout was rejected: {outcome.reason}")
                 await backoff.wait()
                 continue
-            sealed = await self._seal_chains(intent.layout)
+            sealed = await self._seal_chains(intent.layout, survey.down)
             if sealed is not None and await self._activate(intent.layout, sealed):
                 self._logged.clear()
                 self._detector.record_activation(survey)
@@ -142,6 +151,11 @@ class Reconfigurator:
         gone = sorted(survey.drop - {unit.id for unit in layout.units})
         without = f", without the units {gone}" if gone else ""
         context.log(f"epoch {layout.epoch} is active, chains {chains or 'none'}{without}")
+        if unsealed := sorted(unsealed_units(context.state)):
+            context.log(
+                f"ALARM: the chains of units {unsealed} are down: reads of their offsets wait, and "
+                f"nothing from offset {context.state.closed_until} on is trimmed or rebuilt"
+            )
 
     async def _probe(self, unit: Unit) -> bool:
         answer = await probe(self._context, unit, self._context.settings.seal_s)
@@ -171,6 +185,8 @@ class Reconfigurator:
             failures += 1
             names = ", ".join(f"{unit.id} at {unit.address}" for unit in missing)
             self._log_once(f"waiting: no epoch can be made before these units are {what}: {names}")
+            if (cause := why_chains_need_seals(context, self.survey())) is not None:
+                self._log_once(f"the other chains cannot get a new epoch: {cause}")
             if failures >= _HAND_OVER_AFTER:
                 self._hand_over(missing)
             if await backoff.wait(until=partial(self._any_unplanned, missing)):
@@ -195,10 +211,13 @@ class Reconfigurator:
                 task.cancel()
 
     def _any_unplanned(self, units: tuple[Unit, ...]) -> bool:
-        """Return True if a layout planned now would leave out one of these units."""
-        layout = successor(self._context.state, self.plan()[1])
-        wanted = layout.chain_units(self._context.state.closed_until)
+        """Return True if a layout planned now would need no seal from one of these units."""
+        wanted = self._units_to_seal(*self.plan())
         return any(unit not in wanted for unit in units)
+
+    def _units_to_seal(self, survey: UnitSurvey, proposal: ProposeLayout) -> tuple[Unit, ...]:
+        state = self._context.state
+        return units_to_seal(successor(state, proposal), state.closed_until, survey.down)
 
     def _hand_over(self, missing: tuple[Unit, ...]) -> None:
         """Step down if another replica can reach a unit that this one cannot."""
@@ -244,8 +263,10 @@ class Reconfigurator:
             self._log_once(f"unit {unit.id} refuses to be sealed: {reply.reason.name}")
         return reply
 
-    async def _seal_chains(self, layout: Layout) -> dict[UnitId, Sealed] | None:
-        """Seal all units of the chains that can still change; None if a new intent is needed."""
+    async def _seal_chains(
+        self, layout: Layout, down: frozenset[UnitId]
+    ) -> dict[UnitId, Sealed] | None:
+        """Seal the live chains that can still change; return None if a new intent is needed."""
         sealed: dict[UnitId, Sealed] = {}
         stale: list[UnitId] = []
 
@@ -259,7 +280,7 @@ class Reconfigurator:
                 return True
             return isinstance(reply, Sealed)
 
-        units = layout.chain_units(self._context.state.closed_until)
+        units = units_to_seal(layout, self._context.state.closed_until, down)
         if not await self._retry_for_all(units, attempt, "sealed"):
             return None
         if stale:
@@ -291,7 +312,9 @@ class Reconfigurator:
         window = min(2 * context.settings.window_offsets_min, WINDOW_OFFSETS_MAX)
         until = Offset(first + window) if layout.open_segment.chains else first
         units = tuple(SealedUnit(a.unit, a.incarnation) for a in sealed.values())
-        outcome = await context.decide(ActivateLayout(layout.epoch, units, until))
+        is_whole = all(unit.id in sealed for unit in layout.chain_units(context.state.closed_until))
+        command = ActivateLayout if is_whole else ActivateLiveChains
+        outcome = await context.decide(command(layout.epoch, units, until))
         if not outcome.accepted:
             context.log(f"the activation was rejected: {outcome.reason}")
         return outcome.accepted

@@ -36,7 +36,7 @@ def seal_problems(
     Args:
         state: The applied state, whose active layout is still the previous one.
         layout: The layout of the pending intent.
-        sealed: The seal replies by unit. They cover all chains that extend above closed_until.
+        sealed: The seal replies by unit. They cover the live chains above closed_until.
     """
     return (
         _epochs_lost(state, sealed)
@@ -117,6 +117,9 @@ def _compare(
     )  # fmt: skip
     for theirs in later.blocks:
         mask = _mask(segment, index, theirs.number, start)
+        if not mask:
+            # The block belongs to another segment, where these units may not share a chain.
+            continue
         own = blocks.get(theirs.number)
         held = int.from_bytes(own.bitmap, "little") if own is not None else 0
         named = _named(own)

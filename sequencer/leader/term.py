@@ -36,6 +36,7 @@ from corfu.sequencer.events import (
 from corfu.sequencer.state.machine import (
     active_goals,
 )
+from corfu.sequencer.state.unsealed import unsealed_units
 from corfu.sequencer.units.planner import changes
 from corfu.sequencer.units.tracker import ProbeReply, UnitKey
 from corfu.types import Address, RequestId, UnitId
@@ -99,7 +100,10 @@ class EpochRunner:
         self.layout = layout
         self._sealed = sealed
         self._sessions = {id_: answer.session for id_, answer in sealed.items()}
-        self.closer = OffsetCloser(context, layout)
+        self._unsealed = unsealed_units(context.state)
+        # Rule `unsealed-returns-in-new-epoch`: only an activation compares the seal replies.
+        self._units = tuple(unit for unit in layout.units if unit.id not in self._unsealed)
+        self.closer = OffsetCloser(context, layout, self._unsealed)
         self._begun_at = context.now()
         self._is_step_due = False
         self._installed_at: dict[UnitKey, float] = {}
@@ -112,7 +116,7 @@ class EpochRunner:
         context = self._context
         try:
             installs = [
-                self._start(self._install(unit), f"install {unit.id}") for unit in self.layout.units
+                self._start(self._install(unit), f"install {unit.id}") for unit in self._units
             ]
             await self._wait_for_installs(installs)
             context.driver.run(context.core.begin_granting(context.now()))
@@ -123,7 +127,7 @@ class EpochRunner:
                 if chain:
                     self._start(sample_held_offsets(context, self.layout, number), "held offsets")
             heads = heads_of(self.layout)
-            for unit in self.layout.units:
+            for unit in self._units:
                 if unit.id in heads:
                     self._start(self._resolve_doubt(unit), f"resolve doubt {unit.id}")
             return await self._watch()
@@ -148,7 +152,7 @@ class EpochRunner:
     async def _wait_for_installs(self, installs: list[asyncio.Task[None]]) -> None:
         needed = {u.id for u in self.layout.chain_units(self._context.state.closed_until)}
         chosen = [
-            task for unit, task in zip(self.layout.units, installs, strict=True)
+            task for unit, task in zip(self._units, installs, strict=True)
             if unit.id in needed
         ]  # fmt: skip
         if chosen:
@@ -191,7 +195,7 @@ class EpochRunner:
     async def _watch(self) -> str:
         """Monitor goals and units until a new epoch is needed, and return the reason."""
         context = self._context
-        units = attached_units(self.layout)
+        units = [unit for unit in attached_units(self.layout) if unit.id not in self._unsealed]
         while True:
             await self._goals.advance()
             self._wakeup.clear()
@@ -215,6 +219,8 @@ class EpochRunner:
         """Return why the chains should change now; None if they should not, or not yet."""
         context = self._context
         survey, proposal = self._reconfigurator.plan()
+        if back := sorted((self._unsealed & survey.answering) - survey.down):
+            return f"units {back} answer again"
         if not changes(context.state, proposal):
             return None
         if (move := self._reconfigurator.due_move) is not None:
@@ -227,6 +233,8 @@ class EpochRunner:
             return f"units {gone} are dead"
         if proposal.abandoned:
             return f"units {list(proposal.abandoned)} are abandoned"
+        if down := sorted(survey.down & opened):
+            return f"the chains of units {down} are down"
         step = maintenance_step(context.state, survey, proposal)
         self._is_step_due = step is not None
         if step is not None and context.now() - self._begun_at >= _STEP_GAP_S:
@@ -388,10 +396,10 @@ class LeaderTerm:
         self._outage_chains = outage.chains
         if outage.chains:
             self._context.log(
-                f"ALARM: the units {list(outage.missing)} do not answer, and no epoch can be made "
-                f"without them: {len(outage.chains)} of {outage.chain_count} chains take no appends"
+                f"ALARM: the units {list(outage.missing)} do not answer: "
+                f"{len(outage.chains)} of {outage.chain_count} chains take no appends"
             )
-        else:
+        elif not unsealed_units(self._context.state):
             self._context.log("all chains take appends again")
 
     def _current_plan_inputs(self) -> tuple[object, ...]:

@@ -39,6 +39,9 @@ from .trim_limit import current_holds, limit_rejection, wait_for_limit
 _STEP_OFFSETS = 1 << 18
 """Maximum offsets closed per command, so that closed_until advances during long ranges too."""
 
+_REFILL_OFFSETS = 1 << 16
+"""While a chain is unsealed, each epoch fills the holes of this many offsets below its T."""
+
 _HOLE_AGE_S_MAX = 8.0
 """Limit on the extra time that slow writers get, so that no report can stop the closing."""
 
@@ -46,14 +49,24 @@ _HOLE_AGE_S_MAX = 8.0
 class OffsetCloser:
     """Advances closed_until in one epoch: first up to T, then over offsets granted a while ago."""
 
-    def __init__(self, context: TermContext, layout: Layout) -> None:
+    def __init__(self, context: TermContext, layout: Layout, unsealed: frozenset[UnitId]) -> None:
+        """With `unsealed` units, it only fills the holes of the other chains, for their readers."""
         self._context = context
         self._layout = layout
+        self._unsealed = unsealed
+        # Earlier epochs have filled the older holes, and a reader fills any that they have left.
+        self._filled_until = Offset(
+            max(0, layout.first_offset - _REFILL_OFFSETS) if unsealed else 0
+        )
         self._tails: deque[tuple[float, Offset]] = deque()
         """Samples of the tail, each with the time from which the offsets below it are closed."""
         self._old_tail = layout.first_offset
         self._wanted = layout.first_offset
         self._wake = asyncio.Event()
+
+    @property
+    def _reached(self) -> Offset:
+        return max(self._context.state.closed_until, self._filled_until)
 
     def close_now(self, until: Offset) -> None:
         """Close the offsets below `until` (at most the tail) without waiting for them to age."""
@@ -65,7 +78,7 @@ class OffsetCloser:
         while True:
             self._wake.clear()
             target = self._target()
-            if target > self._context.state.closed_until:
+            if target > self._reached:
                 await self._close(target)
             else:
                 await self._wake.wait()
@@ -79,7 +92,7 @@ class OffsetCloser:
         context = self._context
         while True:
             await context.driver.sleep_coalesced(context.settings.hole_sweep_s)
-            if self._target() > context.state.closed_until:
+            if self._target() > self._reached:
                 self._wake.set()
 
     def _target(self) -> Offset:
@@ -101,16 +114,22 @@ class OffsetCloser:
 
     async def _close(self, target: Offset) -> None:
         context = self._context
-        closed = context.state.closed_until
+        closed = self._reached
         until = min(target, Offset(closed + _STEP_OFFSETS))
         fills = [
             self._fill(segment, index, part)
             for segment in self._layout.segments
             for index, chain in enumerate(segment.chains)
             # The offsets of an abandoned chain are LOST, and so already decided.
-            if chain and (part := overlap(segment, Range(closed, until))).start < part.end
+            if chain
+            and self._unsealed.isdisjoint(chain)
+            and (part := overlap(segment, Range(closed, until))).start < part.end
         ]
         await asyncio.gather(*fills)
+        if self._unsealed:
+            # Rule `unsealed-stays-open`.
+            self._filled_until = until
+            return
         outcome = await context.decide(CloseUntil(self._layout.epoch, until))
         if not outcome.accepted:
             context.log(f"closed_until stays at {context.state.closed_until}: {outcome.reason}")

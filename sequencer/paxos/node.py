@@ -307,6 +307,10 @@ class PaxosNode:
         """Return True if this replica leads, and `replica` recently acknowledged it as a voter."""
         return self.leads and self._term.is_followed_by(replica, now, within_s)
 
+    def has_promise_of(self, replica: ReplicaId) -> bool:
+        """Return True if this replica leads, and `replica` is known to have promised its ballot."""
+        return self.leads and self._term.has_promise_of(replica)
+
     def follower_lags(self) -> dict[ReplicaId, float]:
         """Return the seconds by which followers lag behind this leader; empty unless it leads."""
         return self._term.follower_lags() if self.leads else {}

@@ -198,6 +198,10 @@ class PaxosTerm:
         """Return True if a replica recently acknowledged a heartbeat, which only voters do."""
         return now - self._acked_at.get(replica, _NEVER) < within_s
 
+    def has_promise_of(self, replica: ReplicaId) -> bool:
+        """Return True if a replica has promised this ballot, which ended its earlier terms."""
+        return replica == self._context.id or replica in self._acked_at
+
     def follower_lags(self) -> dict[ReplicaId, float]:
         """Return for how many seconds each lagging follower has reported that it lacks a slot."""
         return {

@@ -21,6 +21,7 @@ from corfu.types import OFFSET_MAX, Epoch, GoalId, Incarnation, Offset, Range, R
 from .model import (
     ACCEPTED,
     ActivateLayout,
+    ActivateLiveChains,
     AddGoal,
     ApplyResult,
     CloseUntil,
@@ -43,6 +44,7 @@ from .model import (
     past_layouts,
     rejected,
 )
+from .unsealed import units_to_seal
 
 # Membership: the set of replicas and their addresses change only through Paxos commands.
 #
@@ -313,7 +315,10 @@ def activate(state: ReplicaState, command: ActivateLayout) -> tuple[ReplicaState
     # Every write passes through all units of its chain, so one sealed unit prevents writes of older
     # epochs from completing there. All units are sealed, so that each can serve the new epoch.
     # Below closed_until nothing can change, and no seal is needed.
-    for unit in layout.chain_units(state.closed_until):
+    down: frozenset[UnitId] = frozenset()
+    if isinstance(command, ActivateLiveChains):
+        down = frozenset(u.id for u in layout.units if (u.id, u.incarnation) not in sealed)
+    for unit in units_to_seal(layout, state.closed_until, down):
         if (unit.id, unit.incarnation) not in sealed:
             return rejected(state, f"unit {unit.id} is not sealed")
     if not _first_window_allowed(layout, command.window_until):

@@ -344,6 +344,13 @@ class ActivateLayout(Struct, frozen=True):
     window_until: Offset
 
 
+class ActivateLiveChains(ActivateLayout, frozen=True):
+    """An `ActivateLayout` that may leave whole chains of closed segments unsealed.
+
+    It needs `ClusterFeature.CHAINS`. The proposer must follow rule `unsealed-gets-no-tokens`.
+    """
+
+
 class CloseUntil(Struct, frozen=True):
     """Command recording that all offsets below `until` are decided on their chains in `epoch`."""
 
@@ -498,6 +505,7 @@ KINDS: dict[int, type[Command]] = {
     64: OpenDrops,
     65: RemoveTable,
     66: OpenChains,
+    67: ActivateLiveChains,
     90: LoseOffsets,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

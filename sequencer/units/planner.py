@@ -67,6 +67,7 @@ class UnitSurvey(Struct, frozen=True):
         leaving: Units that hand over their chains for maintenance.
         returning: Detached units that may rejoin their chains.
         expired: Detached units that are no longer waited for.
+        down: The dead units of the chains that the next epoch leaves unsealed.
     """
 
     dead: frozenset[UnitId]
@@ -79,6 +80,7 @@ class UnitSurvey(Struct, frozen=True):
     leaving: frozenset[UnitId] = frozenset()
     returning: frozenset[UnitId] = frozenset()
     expired: frozenset[UnitId] = frozenset()
+    down: frozenset[UnitId] = frozenset()
 
 
 # The chains of the next open segment, from T on: the surviving units of the old chains, plus
@@ -102,7 +104,7 @@ class OpenChainPlanner:
         self._state = state
         self._survey = survey
         self._below = below
-        self._opened = [list(chain) for chain in below[-1]]
+        self._opened = [list(c) for c in below[-1] if not (c and survey.down.issuperset(c))]
         self._abandoned = frozenset(abandoned_units(state, survey.answering))
         kept = {id_ for chains in below for chain in chains for id_ in chain}
         # An abandoned unit may return as a new incarnation at any time. It must not rejoin the
@@ -755,9 +757,9 @@ def _range(start: Offset, end: Offset) -> str:
 
 # Outages: chains that accept no appends because some chain has lost all its units.
 #
-# A chain that loses a unit normally continues without it in a new epoch. A new epoch needs a seal
-# from every chain that can still change. While one chain has no live unit to seal, no chain can be
-# reconfigured, so any chain with a missing unit cannot complete writes.
+# A chain that loses a unit normally continues without it in a new epoch. A chain without a live
+# unit prevents new epochs, unless they may leave it unsealed (`state/unsealed.py`). Until one does,
+# any chain with a missing unit cannot complete writes.
 
 
 class Outage(Struct, frozen=True):
@@ -797,14 +799,11 @@ NO_OUTAGE = Outage()
 
 
 def find_outage(layout: Layout, closed_until: Offset, is_dead: Callable[[Unit], bool]) -> Outage:
-    """Return the current outage; `NO_OUTAGE` as long as a new epoch can be created."""
+    """Return the current outage; `NO_OUTAGE` if every chain that can change has a live unit."""
     units = layout.chain_units(closed_until)
     dead = frozenset(unit.id for unit in units if is_dead(unit))
     if not dead or not any(
-        chain and dead.issuperset(chain)
-        for segment in layout.segments
-        if segment.end is None or segment.end > closed_until
-        for chain in segment.chains
+        chain and dead.issuperset(chain) for chain in layout.chains_from(closed_until)
     ):
         return NO_OUTAGE
     chains = layout.open_segment.chains

@@ -631,7 +631,10 @@ def known_units(state: ReplicaState) -> tuple[Unit, ...]:
 
 def probe_of(unit: Unit, state: ReplicaState, request: RequestId) -> Probe:
     """Return a probe for a unit, carrying the offset marks of `state`."""
-    marks = state.trim_mark, state.closed_until, state.reserved_until
+    # Rule `unsealed-keeps-window`: with an older layout, the unit would accept fills of new offsets
+    # that belong to another chain.
+    is_sealed = state.sealed_epoch(unit.id, unit.incarnation) == state.active.epoch
+    marks = state.trim_mark, state.closed_until, state.reserved_until if is_sealed else Offset(0)
     if generation := generation_of(state.last_epoch):
         return GenerationProbe(request, unit.id, unit.incarnation, *marks, generation)
     return Probe(request, unit.id, unit.incarnation, *marks)

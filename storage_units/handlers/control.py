@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corfu.config import BLOCK_OFFSETS
 from corfu.effects import Effect, Send
 from corfu.generations import generation_of, is_other_generation
 from corfu.layout import Layout, problems
@@ -36,7 +37,14 @@ from corfu.types import (
 from .context import UnitContext
 
 _BLOCKS_MAX = 6000
-"""Maximum blocks that fit in a Sealed reply: about 6 M offsets above closed_until."""
+"""Maximum blocks that fit in a Sealed reply."""
+
+_LISTED_BLOCKS_MAX = 128
+"""A Sealed reply lists the values of only this many blocks below that of the local tail.
+
+While another chain is down, closed_until stays behind, and a full list would soon take longer than
+the failure timeout. A folder that was rolled back lacks the newest values, so those reveal it.
+"""
 
 INSPECT_OFFSET_US = 4
 """Estimated cost of inspecting one offset, in microseconds."""
@@ -145,6 +153,8 @@ class ControlHandler:
         # (`UnitState.serving`).
         store.raise_marks(message.trim_mark, message.closed_until)
         store.put_lost(message.lost)
+        recent = (store.local_tail // BLOCK_OFFSETS - _LISTED_BLOCKS_MAX) * BLOCK_OFFSETS
+        listed_from = Offset(max(unit_state.closed_until, recent))
         sealed = Sealed(
             message.request,
             unit_state.sealed,
@@ -154,8 +164,8 @@ class ControlHandler:
             unit_state.epoch_before,
             store.local_tail,
             unit_state.trim_mark,
-            unit_state.closed_until,
-            store.blocks(_BLOCKS_MAX),
+            listed_from,
+            store.blocks(listed_from, _BLOCKS_MAX),
             store.damage.unknown,
         )
         return [Send(sender, sealed)]

@@ -436,15 +436,15 @@ class Store:
 
     # Reporting to the leader.
 
-    def blocks(self, blocks_max: int) -> tuple[Block, ...]:
-        """Return a summary of the intact values from `closed_until` on, in ascending blocks."""
+    def blocks(self, values_from: Offset, blocks_max: int) -> tuple[Block, ...]:
+        """Return the intact values from an offset on, and all unclosed doubt, in sorted blocks."""
         start = max(self.unit_state.closed_until, self.unit_state.trim_mark)
         held: dict[int, tuple[bytearray, int, list[Offset]]] = {}
 
         def block_of(number: int) -> tuple[bytearray, int, list[Offset]]:
             return held.setdefault(number, (bytearray(BLOCK_OFFSETS // 8), 0, []))
 
-        for offset, cell in self.index.items(start):
+        for offset, cell in self.index.items(max(start, values_from)):
             if cell & STATE_MASK in (State.DAMAGED, TENTATIVE):
                 continue
             lost = self.unit_state.is_lost(offset)

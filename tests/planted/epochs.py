@@ -175,8 +175,8 @@ BUGS = (
                 Reconfigurator,
                 "_seal_chains",
                 (
-                    "units = layout.chain_units(self._context.state.closed_until)",
-                    "units = planted(layout.chain_units(self._context.state.closed_until)[:1])",
+                    "units_to_seal(layout, self._context.state.closed_until, down)",
+                    "planted(units_to_seal(layout, self._context.state.closed_until, down)[:1])",
                 ),
             ),
         ),

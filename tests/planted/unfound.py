@@ -60,7 +60,7 @@ UNFOUND = (
                 Reconfigurator,
                 "_seal_chains",
                 (
-                    "units = layout.chain_units(self._context.state.closed_until)",
+                    "units = units_to_seal(layout, self._context.state.closed_until, down)",
                     "units = planted(())",
                 ),
             ),

@@ -10,8 +10,10 @@ from corfu.client.log_client import LogClient
 from corfu.errors import NotAppendedError, UnavailableError
 from corfu.layout import Segment
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage, find_outage
+from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import Offset, Range, UnitId
+from tests.sim.cluster import FIRST_USE
 from tests.unit.corfu.client_world import make_layout
 from tests.unit.sequencer.leader.term_harness import (
     client,
@@ -20,6 +22,7 @@ from tests.unit.sequencer.leader.term_harness import (
     in_world,
     leader,
     logged,
+    run_world,
     until,
 )
 
@@ -92,7 +95,9 @@ def test_appends_go_on_over_the_other_chain_and_a_gap_is_closed_when_units_are_b
         appended = await asyncio.gather(*(call(log.append(bytes(5000))) for _ in range(20)))
         assert {position.offset % 2 for position in appended} == {0, 1}
 
-    in_world(steps, chains=2)
+    # An upgraded cluster, which may not yet leave the chain out of a new epoch.
+    options = Options(chains=2, units_per_chain=2, window_offsets_min=32, sequencer=FIRST_USE)
+    run_world(World(1, options), steps)
 
 
 def test_appends_without_any_chain_are_certainly_not_in_the_log() -> None:
