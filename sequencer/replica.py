@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import math
 import random
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, get_args
 
 from corfu.addresses import is_unspecified
+from corfu.cluster_features import ClusterFeature
 from corfu.effects import Effect
 from corfu.generations import generation_of
 from corfu.journal.planner import Journal
@@ -92,6 +94,7 @@ from corfu.types import (
     Epoch,
     Incarnation,
     Offset,
+    Range,
     ReplicaId,
     RequestId,
     Slot,
@@ -167,6 +170,9 @@ A follower's view counts only together with the leader's, and it probes again as
 stops being idle.
 """
 
+_UNGRANTED_MAX = 64
+"""The most unused windows that are remembered, so that a chain's recovery loses fewer offsets."""
+
 _Query = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
 
 _INSPECTION_US = 500
@@ -208,6 +214,8 @@ class ReplicaCore:
         self._token_handler: TokenHandler | None = None
         self._skipped_from: dict[tuple[Epoch, int], Offset] = {}
         """For each chain of the outage, by epoch and index: the tail when its skipping began."""
+        self._ungranted: deque[Range] = deque(maxlen=_UNGRANTED_MAX)
+        """The unused rest of the windows that this replica has ended with an unsealed chain."""
         self._must_step_down = False
         self._issued_before = 0
         """The number of tokens issued in earlier epochs."""
@@ -369,6 +377,7 @@ class ReplicaCore:
             "pulsar_gateways": len(self._gateway_reports.pulsar.live(now)),
             **self._gateway_reports.certificates.counts(now),
             **self._gateway_reports.logins.counts(now),
+            "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.CHAINS)),
             "has_archive": int(self.directory.has_archive),
             "has_mirrors": int(has_mirrors(self.directory)),
             "retention_s": retention.time_s,
@@ -499,6 +508,8 @@ class ReplicaCore:
         self._update_outage(now)
         if old is not None:
             self._issued_before += old.issued
+            if unsealed_units(self.state):
+                self._ungranted.append(Range(old.next, active.first_offset))
             for request, sender in old.waiting():
                 self._answer(self._token_handler.handle(request, sender, now, paused=False))
         for waiter in self._leader_waiters.take():
@@ -941,6 +952,7 @@ class ReplicaCore:
             tail = handler.next
         chains = range(len(layout.open_segment.chains))
         granted = tuple(self._skipped_from.get((layout.epoch, chain), tail) for chain in chains)
+        granted += tuple(at for r in self._ungranted if r.start >= state.closed_until for at in r)
         reply = LogBounds(message.request, self.leads, layout, state.trim_mark, state.lost, granted)
         self._out.send(sender, reply, ordered=False)
 

@@ -28,6 +28,7 @@ from corfu.messages import (
     Cell,
     CellsAre,
     DirectoryIs,
+    EnableFeatures,
     FindStreams,
     GetCells,
     GetDirectory,
@@ -277,6 +278,12 @@ class DirectoryClient:
             message = ShapeStreams(self._cluster.endpoint.new_request(), part)
             doing = f"shape stream {part[0].name!r}"
             self._apply_shapes(await self.expect(ShapesAre, message, deadline, doing))
+
+    async def enable_features(self, deadline: float) -> None:
+        """Enable the features of an upgrade that no first use enables. This needs every replica."""
+        await self.require_support(ClusterFeature.CHAINS)
+        message = EnableFeatures(self._cluster.endpoint.new_request())
+        await self.expect(DirectoryIs, message, deadline, "enable the new features")
 
     async def open_removal(self, deadline: float) -> None:
         """Enable `remove_streams`. The first call in a cluster may need every replica."""

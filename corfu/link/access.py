@@ -112,6 +112,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.GetStreamToken: "appending",
     messages.GetStreamTokenIf: "appending",
     messages.LockRows: "locking rows",
+    messages.EnableFeatures: "enabling features",
     messages.DropTable: "dropping a table",
     messages.CreateGuarded: "creating a guarded stream or table",
     messages.RelayAppendIf: "appending",

@@ -53,6 +53,14 @@ class DirectoryIs(SequencerMessage, frozen=True):
     is_open: bool
 
 
+@numbered(116, Role.ADMIN)
+class EnableFeatures(SequencerMessage, frozen=True):
+    """To the leader: enable the features that no request uses, and so no first use enables.
+
+    The reply is `DirectoryIs`, or `Rejected(BUSY)` until every replica has confirmed its support.
+    """
+
+
 @numbered(132, Role.ADMIN)
 class GetImage(SequencerMessage, frozen=True):
     """To a replica: fetch part of its snapshot image as of `slot`, starting at byte `at`.

@@ -133,7 +133,8 @@ class LogBounds(SequencerMessage, frozen=True):
     """Reply to `GetLogBounds`, and to a `DeclareLoss` that has taken effect.
 
     `granted_until` has a bound on the granted offsets for each chain of the open segment. It counts
-    only if the replica `leads`.
+    only if the replica `leads`. The bounds of the `ungranted` ranges follow, which older tools
+    ignore.
     """
 
     leads: bool
@@ -141,6 +142,12 @@ class LogBounds(SequencerMessage, frozen=True):
     trim_mark: Offset
     lost: tuple[Range, ...]
     granted_until: tuple[Offset, ...]
+
+    @property
+    def ungranted(self) -> tuple[Range, ...]:
+        """Unclosed ranges of earlier epochs that were reserved, but certainly never granted."""
+        bounds = self.granted_until[len(self.layout.open_segment.chains) :]
+        return tuple(map(Range, bounds[::2], bounds[1::2]))
 
 
 class ChainLoss(Struct, frozen=True):

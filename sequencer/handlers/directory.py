@@ -18,6 +18,7 @@ from corfu.messages import (
     SHAPES_PER_COMMAND_MAX,
     CellsAre,
     CreateKey,
+    EnableFeatures,
     FindLogins,
     FindStreams,
     GetCells,
@@ -89,6 +90,7 @@ class DirectoryHandler:
         self._changing: set[RequestId] = set()
         self.features = features
         self.handlers: dict[type[Message], Handler] = {
+            EnableFeatures: self._on_enable_features,
             FindStreams: self._on_find_streams,
             ListStreams: self._on_list_streams,
             ShapeStreams: self._on_shape_streams,
@@ -232,6 +234,12 @@ class DirectoryHandler:
         self.confirm(proceed, now)
 
     # Streams.
+
+    def _on_enable_features(self, message: EnableFeatures, sender: Address, now: float) -> None:
+        if not self.admits(message, sender):
+            return
+        if self.require(ClusterFeature.CHAINS, message, sender, now):
+            self.features.send_version(message, sender, now)
 
     def _on_find_streams(self, message: FindStreams, sender: Address, now: float) -> None:
         names, directory = message.names, self._core.directory

@@ -58,7 +58,7 @@ class FeatureHandler:
         self._poll_at = 0.0
         self._polled_as_leader = False
         self.handlers: dict[type[Message], Handler] = {
-            GetDirectory: self._on_get_directory,
+            GetDirectory: self.send_version,
             DirectoryIs: self._on_directory_is,
         }
 
@@ -116,7 +116,8 @@ class FeatureHandler:
         joining = {goal.replica.incarnation: goal.replica.address for goal in goals if goal.replica}
         return joining | {e.incarnation: core.paxos.address_of(e) for e in core.state.replicas}
 
-    def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
+    def send_version(self, message: Message, sender: Address, _now: float) -> None:
+        """Answer a request with this replica's version."""
         core = self._core
         own = core.identity.incarnation
         reply = DirectoryIs(message.request, own, NEWEST_VERSION, core.directory.is_open)

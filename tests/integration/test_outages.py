@@ -35,13 +35,17 @@ async def test_appends_continue_and_status_gives_advice_while_a_chain_is_down(
             assert f"corfu chain abandon {gone.program.id}" in said.stdout.decode()
             after = await asyncio.gather(*(log.append(b"%d" % number) for number in range(4, 9)))
             after += [await log.append(b"%d" % number) for number in range(9, 12)]
-        assert all(position.offset % 2 == before[0].offset % 2 for position in after)
+            replica = cluster.process("sequencer", 1)
+            await replica.kill()
+            await cluster.restart(replica)
+            after.append(await log.append(b"12", timeout=60))
+            assert [int((await log.read(each)).data) for each in after] == list(range(4, 13))
         read = await attempt(cluster, "read", "--from", str(before[0].offset), "--timeout", "2")
         assert (read.returncode, read.stdout) == (3, b"0\n")
         assert f"offset {before[1].offset}" in read.stderr.decode()
         await cluster.restart(gone)
         whole = await attempt(cluster, "read")
-        assert sorted(map(int, whole.stdout.split())) == list(range(12))
+        assert sorted(map(int, whole.stdout.split())) == list(range(13))
 
 
 async def test_read_without_a_majority_prints_what_units_hold(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.errors import AppendError, UnavailableError
+from corfu.errors import AppendError, OldReplicaError, UnavailableError
 from corfu.goals import Goal, GoalKind
 from corfu.messages import Fill, Refused
 from corfu.sequencer.state.unsealed import unsealed_units
@@ -13,7 +13,7 @@ from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import GoalId
-from tests.sim.cluster import cluster_test
+from tests.sim.cluster import FIRST_USE, cluster_test, report_version
 from tests.unit.sequencer.leader.term_harness import logged, until
 
 TWO_CHAINS = {"chains": 2, "units_per_chain": 2, "network": RELIABLE_NETWORK, "snapshot_slots": 50}
@@ -201,3 +201,39 @@ async def test_abandonment_loses_no_offset_of_later_epochs(world):
     assert (await set_goal(log.directory._cluster, goal, 8.0)).accepted
     await until(lambda: state(world).closed_until > last.offset, 5)
     assert await records(log, first) == [b"x", b"y"]
+
+
+@pytest.mark.more
+@cluster_test(**TWO_CHAINS, sequencer=FIRST_USE)
+async def test_upgraded_cluster_waits_until_the_operator_enables_the_feature(world):
+    log = await started(world)
+    old = world.leader
+    report_version(old, 9)
+    with pytest.raises(OldReplicaError):
+        await log.directory.enable_features(world.within())
+    for host in world.units[2:]:
+        host.kill()
+    await asyncio.sleep(2)
+    old.kill()
+    await asyncio.sleep(1)
+    old.start()
+    await until(lambda: logged(world.leader, "run corfu sequencer upgrade"), 35)
+    await (await world.directory()).enable_features(world.within())
+    await log.append(b"x", timeout=3)
+    await assert_recovers(world, log, [b"x"])
+
+
+@pytest.mark.more
+@pytest.mark.rule("unsealed-stays-open")
+@cluster_test(**TWO_CHAINS)
+async def test_table_read_waits_for_the_chain_that_may_hold_the_last_write(world):
+    table = (await started(world)).table("users")
+    for value in "12":
+        await table.put("ada", value)
+    await without_second_chain(world)
+    reading = asyncio.ensure_future((await world.log()).table("users").get("ada"))
+    await asyncio.sleep(2)
+    assert not reading.done()
+    for host in world.units[2:]:
+        host.start()
+    assert await reading == b"2"

@@ -150,6 +150,7 @@ class ChainRecovery:
             plan.kept += intact.bit_count()
             # Rule `doubt-becomes-lost`.
             granted = (1 << _count_below(offsets[:count], end)) - 1
+            granted &= ~_bits_of(offsets[:count], bounds.ungranted)
             for run in _runs(offsets, wanted & granted & ~intact):
                 plan.add_lost(run)
             offsets = offsets[count:]

@@ -1,4 +1,4 @@
-"""`corfu sequencer`: show the replicas, transfer leadership, and replace a replica."""
+"""`corfu sequencer`: show the replicas, transfer leadership, replace a replica, and upgrade."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ import os
 import click
 
 from corfu.addresses import parse_reachable
+from corfu.cluster_features import NEWEST_VERSION
 from corfu.errors import UsageError
 from corfu.goals import Goal, GoalKind
 from corfu.health import Health
+from corfu.keys import Role
 from corfu.layout import Replica
 from corfu.messages import StatusIs
 from corfu.tools.cli.clients.admin_client import ask_replicas, cluster_health
@@ -21,8 +23,14 @@ from corfu.tools.cli.clients.sequencer_client import (
     transfer_plan,
 )
 from corfu.tools.cli.common.arguments import ParsedType
-from corfu.tools.cli.common.common_options import CommonOptions, common_options, dry_run_option
+from corfu.tools.cli.common.common_options import (
+    CommonOptions,
+    common_options,
+    dry_run_option,
+    request_deadline,
+)
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import require_role
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import plain_table, short, table_console
 from corfu.types import Address, GoalId, ReplicaId
@@ -44,6 +52,7 @@ Examples:
   corfu sequencer status                     show the leader and each replica's progress
   corfu sequencer transfer 2                 make replica 2 the leader
   corfu sequencer replace 3 10.0.0.4:9700    replace replica 3 with the one at that address
+  corfu sequencer upgrade                    enable the features of a new release
 """
 )
 def sequencer() -> None:
@@ -225,3 +234,24 @@ def transfer(replica: int, opts: CommonOptions) -> None:
         click.echo(f"plan: {transfer_plan(before, replica)}")
     else:
         click.echo(f"replica {replica} leads, epoch {epoch}; the previous leader was {before}")
+
+
+@sequencer.command(
+    epilog="""\
+\b
+Examples:
+  corfu sequencer upgrade
+  corfu status                 has a note until this is done
+
+Run this command after you have upgraded all replicas, and while all of them run. It enables the
+changes to failover and repair that older replicas cannot follow, such as failover while a chain is
+down. It cannot be undone: older replicas can no longer start. A new cluster does not need it.
+""",
+)
+@common_options
+def upgrade(opts: CommonOptions) -> None:
+    """Enable the features of this release after upgrading all replicas."""
+    require_role(Role.ADMIN, "enabling features")
+    opts.run(lambda log: log.directory.enable_features(request_deadline(log)))
+    text = f"the features of version {NEWEST_VERSION} are enabled"
+    opts.report({"feature_version": NEWEST_VERSION}, text)

@@ -15,6 +15,7 @@ from corfu.layout import Layout, Leader, Replica, problems
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.model import (
     ActivateLayout,
+    ActivateLiveChains,
     AddGoal,
     CloseUntil,
     DeclareLost,
@@ -303,6 +304,19 @@ def test_activation_without_a_seal_of_each_unit_that_can_change_is_rejected() ->
     bad(state, ActivateLayout(Epoch(1), sealed[1:], Offset(10)), "unit 1 is not sealed")
     other = (SealedUnit(UnitId(1), incarnation(77)), *sealed[1:])
     bad(state, ActivateLayout(Epoch(1), other, Offset(10)), "unit 1 is not sealed")
+
+
+@pytest.mark.rule("sealed-before-active")
+def test_only_a_whole_chain_outside_the_open_segment_may_stay_unsealed() -> None:
+    def seals(*ids: int) -> tuple[SealedUnit, ...]:
+        return tuple(SealedUnit(UnitId(n), unit(n).incarnation) for n in ids)
+
+    state = activated(fresh(((1, 2), (3, 4))))
+    state = good(state, proposal(state, open_chains=chains((1, 2))))
+    bad(state, ActivateLayout(Epoch(2), seals(1, 2), Offset(200)), "unit 3 is not sealed")
+    bad(state, ActivateLiveChains(Epoch(2), seals(1, 2, 3), Offset(200)), "unit 4 is not sealed")
+    bad(state, ActivateLiveChains(Epoch(2), seals(3, 4), Offset(200)), "unit 1 is not sealed")
+    good(state, ActivateLiveChains(Epoch(2), seals(1, 2), Offset(200)))
 
 
 def test_activation_needs_no_seal_of_units_that_stand_below_closed_until_only() -> None:
