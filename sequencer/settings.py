@@ -77,6 +77,9 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     stop_grace_s: float = 600.0
     """How long a unit that stopped cleanly keeps its place before a spare copies its entries."""
 
+    return_grace_s: float = 20.0
+    """How long a large rebuild waits for the failed unit to return, while two copies remain."""
+
     change_gap_s: float = 10.0
     """Minimum age of an epoch before a non-urgent change, such as a join or a merge."""
 
@@ -204,6 +207,8 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("member_dead_s must be in [0.1, 3600]")
         if not self.placement_delay_s > 0:
             raise ValueError("placement_delay_s must be above 0")
+        if not self.return_grace_s >= 0:
+            raise ValueError("return_grace_s must be at least 0")
         if not self.stop_grace_s >= 0:
             raise ValueError("stop_grace_s must be at least 0")
         if not (self.sample_s > 0 and self.slow_disk_s > 0):

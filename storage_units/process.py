@@ -17,7 +17,14 @@ from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalError
 from corfu.keys import ClusterKey
 from corfu.layout import Layout, Unit
-from corfu.messages import AnnounceStop, GetKeyUses, ReadRun, RecoverUnit, SetKeyRules
+from corfu.messages import (
+    AnnounceStop,
+    GetKeyUses,
+    ReadRun,
+    RecoverUnit,
+    SealedIncarnation,
+    SetKeyRules,
+)
 from corfu.ports import (
     Allocate,
     Datagrams,
@@ -49,6 +56,7 @@ from .storage.identity import (
     read_identity,
     write_identity,
 )
+from .storage.incarnations import forget_incarnations, incarnations_operations
 from .storage.index_writer import IndexWriter
 from .storage.offline import OfflineStore
 from .storage.posting_file import POSTINGS_PREFIX
@@ -328,6 +336,7 @@ class UnitProcess:
         self.driver.send(sender, self._power_loss.reply(message))
         if self._power_loss.may_resume:
             self._stop_tasks()
+            forget_incarnations(self._disk)
             write_identity(self._disk, replace(self.identity, clean=True), self._version)
             self._log("the chain is recovered: this unit serves again, with its intact entries")
             self._registrar = self._spawn(self._restart(), "restart")
@@ -554,20 +563,33 @@ class UnitProcess:
         self.key_manager.close()
         self._stop_housekeeping()
         await self._drain()
+        await self._record_incarnation()
         # Replacing the identity file is atomic, and from then on the bound survives any crash. A
         # folder that was used in this boot must not be mistaken for one from an earlier boot.
         boot_id = identity.boot_id if identity.sync is SyncMode.ALWAYS else self._boot_id
         renewed = identity.with_new_incarnation(self._new_incarnation(), bound)
         self._identity = replace(renewed, boot_id=boot_id)
-        written: asyncio.Future[OSError | None] = self._loop.create_future()
-        self._worker.background(
-            identity_operations(self._identity, self._version), written.set_result
-        )
-        error = await written
+        error = await self._write(identity_operations(self._identity, self._version))
         if error is not None:
             raise error
         if self._on_new_incarnation is not None:
             self._on_new_incarnation()
+
+    async def _record_incarnation(self) -> None:
+        """Record whether the incarnation that ends has kept all its writes."""
+        if not self.serves:
+            forget_incarnations(self._disk)
+            return
+        unit_state = self.core.store.unit_state
+        ended = SealedIncarnation(unit_state.incarnation, unit_state.sealed)
+        error = await self._write(incarnations_operations((*unit_state.intact_incarnations, ended)))
+        if error is not None:
+            self._log(f"the list of incarnations is not written, so all is verified again: {error}")
+
+    async def _write(self, operations: Sequence[DiskOperation]) -> OSError | None:
+        written: asyncio.Future[OSError | None] = self._loop.create_future()
+        self._worker.background(operations, written.set_result)
+        return await written
 
     def _layout(self) -> Layout | None:
         return None if self._core is None else self._core.store.unit_state.layout

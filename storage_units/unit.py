@@ -42,6 +42,7 @@ from corfu.messages import (
     GenerationTrimTo,
     GetFeatures,
     GetKeyUses,
+    GetRetained,
     Inspect,
     InspectHeaders,
     Install,
@@ -88,6 +89,7 @@ from .handlers.last_match import read_last
 from .handlers.loads import RecordLoader
 from .handlers.notices import NoticeHandler
 from .handlers.reads import FilteredReadHandler, ReadHandler
+from .handlers.retained import report_retained
 from .handlers.token_queries import TokenQuerier
 from .handlers.writes import WriteHandler
 from .pings import SuccessorMonitor
@@ -285,7 +287,7 @@ class StorageUnit:
 
         Rule `rules-come-first`: a leader needs only these to begin an epoch and send the key rules.
         """
-        allowed = (Probe, Seal, UseArchive, Ping, Pong, SetKeyRules, GetKeyUses)
+        allowed = (Probe, Seal, UseArchive, Ping, Pong, SetKeyRules, GetKeyUses, GetRetained)
         # A recovery runs while there is no leader, and needs the cluster key.
         self._handlers = {
             kind: handler
@@ -470,6 +472,7 @@ class StorageUnit:
             InspectHeaders: self._inspect,
             FindEmpty: partial(find_empty, self._context),
             Rebuild: self._rebuild,
+            GetRetained: partial(report_retained, self._context, self._session),
             RecoverUnit: self._recovery.recover,
             ReadRun: self._read_run,
             **dict.fromkeys(control, self._handle_control),

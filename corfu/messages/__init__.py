@@ -8,6 +8,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `sequencer`: requests to the sequencer.
 - `names`: lookup of servers' host names.
 - `maintenance`: maintenance and clean stops of storage units.
+- `retained`: the entries that a returning unit still has.
 - `paxos`: messages between sequencer replicas.
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
   metadata and access keys.
@@ -38,6 +39,7 @@ from corfu.messages.open_tokens import *
 from corfu.messages.paxos import *
 from corfu.messages.pulsar import *
 from corfu.messages.recovery import *
+from corfu.messages.retained import *
 from corfu.messages.sequencer import *
 from corfu.messages.slow_clients import *
 from corfu.messages.tenants import *

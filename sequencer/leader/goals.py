@@ -39,6 +39,7 @@ from corfu.sequencer.state.model import AddGoal, EndGoal, ReplaceReplica
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, preview_goal, steps_left
 from corfu.types import Address, RequestId
 
+from .abandonment import stored_entry_refusal, waiting_unit_refusal
 from .context import TermContext
 from .credentials import KeyDistributor
 
@@ -135,6 +136,8 @@ class GoalHandler:
             return GoalIs(request.request, True, "", left, known)
         if goal.kind is GoalKind.REPLACE_REPLICA:
             preview = await self._replacer.preview_goal(goal)
+        elif goal.kind is GoalKind.ABANDON_CHAIN:
+            preview = await self._preview_abandonment(goal)
         else:
             preview = preview_goal(context.state, self._survey(), goal, self._leader())
         if preview.refusal is not None or request.dry_run:
@@ -145,6 +148,17 @@ class GoalHandler:
         context.log(f"an operator asks for the {goal}")
         record = goal_record(context.state, goal.id)
         return GoalIs(request.request, True, "", preview.steps, record)
+
+    async def _preview_abandonment(self, goal: Goal) -> GoalPreview:
+        context = self._context
+        while not (survey := self._survey()).knows_retained:
+            await context.driver.sleep(_POLL_S)
+        preview = preview_goal(context.state, survey, goal, self._leader())
+        if preview.refusal is not None:
+            return preview
+        refusal = waiting_unit_refusal(context, goal.units)
+        refusal = refusal or await stored_entry_refusal(context, preview.lost)
+        return preview if refusal is None else GoalPreview(refusal, ())
 
     def _preview_reply(self, request: SetGoal, preview: GoalPreview) -> GoalIs:
         accepted = preview.refusal is None

@@ -17,9 +17,10 @@ from corfu.layout import Unit
 from corfu.maintenance import attached_units, detached_units
 from corfu.placement import Chain
 from corfu.sequencer.events import MaintenanceChanged
+from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import active_goals
 from corfu.sequencer.state.model import ProposeLayout, ReplicaState
-from corfu.sequencer.units.detached import held_chains, retained_ranges
+from corfu.sequencer.units.detached import held_chains, returning_spares
 from corfu.sequencer.units.planner import UnitSurvey, plan, rebuilds
 from corfu.types import UnitId
 
@@ -197,19 +198,22 @@ def _has_last_copy(state: ReplicaState, survey: UnitSurvey, unit: Unit) -> bool:
 def maintenance_step(
     state: ReplicaState, survey: UnitSurvey, proposal: ProposeLayout
 ) -> str | None:
-    """Describe the step of a maintenance that a changed layout takes; None if it takes none."""
+    """Describe the step of a hand-over or a return that a changed layout takes, if any."""
     layout = state.active
     opened = {id_ for chain in layout.open_segment.chains for id_ in chain}
     kept = {id_ for chains in proposal.chains_below for chain in chains for id_ in chain}
     tasks = rebuilds(state)
     copied = {task.unit for task in tasks} if all(t.reached >= t.end for t in tasks) else set()
     joining = {id_ for chain in proposal.open_chains for id_ in chain} - opened
+    returning = {unit.id for unit in returning_spares(state, survey.spares, survey.retained)}
     steps = {
+        "have the last copy of entries": {copy.unit for copy in copies_of(proposal)},
+        "return with their entries": returning & joining,
         "hand over for maintenance": survey.leaving & opened,
         "are detached for maintenance": survey.leaving - kept,
         "return from maintenance": survey.returning,
         "did not return from maintenance": survey.expired,
-        "have caught up": {unit.id for unit in copied if retained_ranges(state, unit)},
+        "have caught up": {unit.id for unit in copied} & survey.returned,
         "join during a maintenance": joining if detached_units(layout) else set(),
     }
     return next((f"units {sorted(ids)} {step}" for step, ids in steps.items() if ids), None)

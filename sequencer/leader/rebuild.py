@@ -17,8 +17,7 @@ from corfu.config import BLOCK_OFFSETS
 from corfu.layout import Layout
 from corfu.messages import Reason, Rebuild, RebuildDone, Refused
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.model import RecordRebuilt
-from corfu.sequencer.units.detached import unrecorded_ranges
+from corfu.sequencer.state.model import RecordRebuilt, ReplicaState
 from corfu.sequencer.units.planner import RebuildTask, rebuilds
 from corfu.types import Offset, UnitId
 
@@ -54,6 +53,13 @@ def rest_s(settings: SequencerSettings, worked_s: float, copied_bytes: int) -> f
     # delay restoring redundancy, by minutes when there are many small entries.
     share_s = min(worked_s / settings.rebuild_share - worked_s, _REST_S_MAX + bytes_s)
     return max(share_s, bytes_s - worked_s, 0.0)
+
+
+def _missing_until(state: ReplicaState, task: RebuildTask, start: Offset, end: Offset) -> Offset:
+    """Return the first offset of a range from which the unit retains entries, or else its end."""
+    place = (task.unit.id, task.chains, task.chain)
+    starts = (done.start for done in state.rebuilt if (done.unit, done.chains, done.chain) == place)
+    return min((at for at in starts if start < at < end), default=end)
 
 
 class _Pipeline:
@@ -102,9 +108,12 @@ class Rebuilder:
     """Runs the rebuilds of one epoch, one at a time and rate-limited."""
 
     def __init__(
-        self, context: TermContext, layout: Layout, is_paused: Callable[[], bool] = lambda: False
+        self,
+        context: TermContext,
+        layout: Layout,
+        is_paused: Callable[[RebuildTask], bool] = lambda _: False,
     ) -> None:
-        """`is_paused` is True during a hand-over, when a substitute looks like a replacement."""
+        """`is_paused` is True while a rebuild may turn out to be unnecessary."""
         self._is_paused = is_paused
         self._context = context
         self._layout = layout
@@ -118,9 +127,6 @@ class Rebuilder:
         """Rebuild until nothing is left to copy. Cancelled when the epoch ends."""
         context = self._context
         backoff = RetryBackoff(context)
-        for command in unrecorded_ranges(context.state):
-            # If the epoch has ended, the next one records the range.
-            await context.decide(command)
         # The set of rebuilds changes only with the layout, which starts a new `Rebuilder`.
         while todo := [each for each in rebuilds(context.state) if each.reached < each.end]:
             moved, closed = False, context.state.closed_until
@@ -136,10 +142,11 @@ class Rebuilder:
             if moved:
                 backoff.reset()
             else:
-                await backoff.wait(until=partial(self._closed_more, closed))
+                paused = list(filter(self._is_paused, todo))
+                await backoff.wait(until=partial(self._may_continue, closed, paused))
 
-    def _closed_more(self, closed: Offset) -> bool:
-        return self._context.state.closed_until > closed
+    def _may_continue(self, closed: Offset, paused: list[RebuildTask]) -> bool:
+        return self._context.state.closed_until > closed or not all(map(self._is_paused, paused))
 
     def _reached(self, task: RebuildTask) -> Offset:
         place = (task.unit, task.start, task.chain)
@@ -157,7 +164,8 @@ class Rebuilder:
         mark = context.state.trim_mark
         # Rule `trimmed-costs-nothing`: all trimmed offsets are one empty batch.
         end = min(task.end, mark if start < mark else Offset(start + _RECORD_OFFSETS))
-        if self._is_paused():
+        end = _missing_until(context.state, task, start, end)
+        if self._is_paused(task):
             return False
         if context.state.closed_until < end:
             return False
@@ -187,7 +195,7 @@ class Rebuilder:
         at = start
         size = 0
         try:
-            while at < end and size < _RECORD_BYTES:
+            while at < end and size < _RECORD_BYTES and not self._is_paused(task):
                 if not listed:
                     listed += await self._lister.list_batches(task, at, end)
                 await pipeline.wait(self._window - 1)

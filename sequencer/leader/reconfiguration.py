@@ -16,6 +16,7 @@ from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.layout import Layout, Leader, Unit
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
 from corfu.placement import Move
+from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import successor
 from corfu.sequencer.state.model import (
     ActivateLayout,
@@ -35,6 +36,8 @@ from .down_chains import why_chains_need_seals, with_down_chains
 from .failure_detector import FailureDetector
 from .maintenance import MaintenancePolicy
 from .placement import PlacementRepair, with_move
+from .retained import RetainedTracker
+from .return_grace import ReturnGrace
 from .seal_check import LOST_OWN_STATE, seal_problems
 
 _PLAN_POLL_S = 0.02
@@ -50,11 +53,17 @@ class Reconfigurator:
     """Creates the epochs of one leader term, one after another."""
 
     def __init__(
-        self, context: TermContext, detector: FailureDetector, placement: PlacementRepair
+        self,
+        context: TermContext,
+        detector: FailureDetector,
+        placement: PlacementRepair,
+        retained: RetainedTracker,
     ) -> None:
         self._placement = placement
         self._context = context
         self._detector = detector
+        self.retained = retained
+        self.return_grace = ReturnGrace(context, retained)
         self.maintenance = MaintenancePolicy(context, detector.has_lost_state)
         self._logged: set[str] = set()
 
@@ -73,7 +82,7 @@ class Reconfigurator:
     def survey(self) -> UnitSurvey:
         """Return the current assessment of the units."""
         survey = replace(self._detector.survey(), locations=self._placement.tracker.locations)
-        survey = self.maintenance.apply(survey)
+        survey = self.maintenance.apply(self.retained.apply(survey))
         return with_down_chains(self._context, survey, self._detector.has_lost_state)
 
     @property
@@ -105,7 +114,8 @@ class Reconfigurator:
                 continue
             # Probing took time, and abandoning a unit is irreversible. Check again, since a unit
             # that replies by now must not be abandoned.
-            if self.plan()[1].abandoned != proposal.abandoned:
+            latest = self.plan()[1]
+            if (latest.abandoned, copies_of(latest)) != (proposal.abandoned, copies_of(proposal)):
                 continue
             # A unit's host name may have been resolved only now.
             outcome = await context.decide(self._with_current_addresses(proposal))
@@ -114,9 +124,13 @@ class Reconfigurator:
                 context.log(f"the new layout was rejected: {outcome.reason}")
                 await backoff.wait()
                 continue
+            before = context.state.active
             sealed = await self._seal_chains(intent.layout, survey.down)
             if sealed is not None and await self._activate(intent.layout, sealed):
                 self._logged.clear()
+                # The cause of a hand-over may have ended while this epoch was being created.
+                self.maintenance.leaving |= survey.leaving
+                self.return_grace.record_drops(before, survey.drop)
                 self._detector.record_activation(survey)
                 listed = (unit.id for unit in intent.layout.units)
                 released = survey.answering.difference(listed, survey.dead, context.state.drained)

@@ -37,7 +37,7 @@ from corfu.sequencer.state.machine import (
     active_goals,
 )
 from corfu.sequencer.state.unsealed import unsealed_units
-from corfu.sequencer.units.planner import changes
+from corfu.sequencer.units.planner import RebuildTask, changes
 from corfu.sequencer.units.tracker import ProbeReply, UnitKey
 from corfu.types import Address, RequestId, UnitId
 
@@ -54,6 +54,7 @@ from .placement import PlacementRepair
 from .rebuild import Rebuilder
 from .reconfiguration import Reconfigurator, install
 from .repair import DoubtResolver
+from .retained import RetainedTracker
 from .retention import RetentionManager
 from .slow_disks import SlowDiskMonitor
 from .trim import OffsetCloser, TrimOperation, heads_of
@@ -122,7 +123,7 @@ class EpochRunner:
             context.driver.run(context.core.begin_granting(context.now()))
             self._start(self.closer.run(), "close")
             self._start(self.closer.watch(), "look what to close")
-            self._start(Rebuilder(context, self.layout, self._is_handing_over).run(), "rebuild")
+            self._start(Rebuilder(context, self.layout, self._is_rebuild_paused).run(), "rebuild")
             for number, chain in enumerate(self.layout.open_segment.chains):
                 if chain:
                     self._start(sample_held_offsets(context, self.layout, number), "held offsets")
@@ -143,6 +144,14 @@ class EpochRunner:
 
     def _is_handing_over(self) -> bool:
         return bool(self._reconfigurator.maintenance.leaving)
+
+    def _is_rebuild_paused(self, task: RebuildTask) -> bool:
+        # During a hand-over, a substitute looks like a replacement.
+        return (
+            self._is_handing_over()
+            or self._reconfigurator.retained.refresh()
+            or self._reconfigurator.return_grace.delays(task)
+        )
 
     def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = self._context.spawn(coroutine, name)
@@ -235,6 +244,9 @@ class EpochRunner:
             return f"units {list(proposal.abandoned)} are abandoned"
         if down := sorted(survey.down & opened):
             return f"the chains of units {down} are down"
+        if not survey.leaving and self._reconfigurator.retained.refresh():
+            # The place of a returning unit depends on what it retains.
+            return None
         step = maintenance_step(context.state, survey, proposal)
         self._is_step_due = step is not None
         if step is not None and context.now() - self._begun_at >= _STEP_GAP_S:
@@ -294,7 +306,8 @@ class LeaderTerm:
         detector = FailureDetector(
             context, lambda spare: keys.may_join(spare) and archive.may_join(spare)
         )
-        self._reconfigurator = Reconfigurator(context, detector, placement)
+        self._retained = RetainedTracker(context, self._wakeup.set)
+        self._reconfigurator = Reconfigurator(context, detector, placement, self._retained)
         self._goals = GoalHandler(context, self._reconfigurator.survey, keys)
         self._maintenance = MaintenanceRequests(
             context, self._reconfigurator.maintenance, self._reconfigurator.survey
@@ -347,6 +360,7 @@ class LeaderTerm:
         self._retention_manager.close()
         self._archive.close()
         self._maintenance.close()
+        self._retained.close()
         self._group_scanner.close()
         self._context.core.placement_bytes_needed = {}
 

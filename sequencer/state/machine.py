@@ -18,6 +18,7 @@ from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.layout import Layout, Replica, Segment, Unit, merged, problems
 from corfu.types import OFFSET_MAX, Epoch, GoalId, Incarnation, Offset, Range, ReplicaId, UnitId
 
+from .copies import copy_problems, with_copies
 from .model import (
     ACCEPTED,
     ActivateLayout,
@@ -160,6 +161,7 @@ def propose(state: ReplicaState, command: ProposeLayout) -> tuple[ReplicaState, 
     layout = successor(state, command)
     reason = _first(
         _below_problems(state, command),
+        copy_problems(state, command),
         problems(layout),
         _unit_problems(state, command),
         _open_problems(state, command),
@@ -182,6 +184,7 @@ def successor(state: ReplicaState, command: ProposeLayout) -> Layout:
         # would move data. The open segment closes at T, not at the tail, since tokens up to T may
         # have been granted.
         segments.append(Segment(old.start, first if old.end is None else old.end, chains))
+    segments = with_copies(segments, command)
     segments.append(Segment(first, None, command.open_chains))
     return Layout(
         cluster=state.cluster,

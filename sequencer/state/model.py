@@ -137,7 +137,7 @@ class ReplicaState(Struct, frozen=True):
         rebuilt: The progress of rebuilds, for chains that the unit has not yet joined.
         wanted_chains: The desired number of chains in the open segment.
         wanted_replicas: The desired number of units per chain.
-        history: The most recent earlier layouts, in ascending order, kept for operators.
+        history: The most recent earlier layouts, in ascending order.
         goals: The operators' active goals, and those that ended most recently.
         drained: Units that must not be used, in any incarnation. A unit that has left returns
             automatically as a new incarnation, and must not be picked again.
@@ -325,6 +325,16 @@ class ProposeLayout(Struct, frozen=True):
     conflicted: tuple[UnitId, ...]
 
 
+class ProposeWithCopies(ProposeLayout, frozen=True):
+    """A `ProposeLayout` that also appends units to the chains of closed ranges that they hold.
+
+    A copy may cover only a part of a segment, and its chain may be one that this command abandons.
+    It needs `ClusterFeature.CHAINS`.
+    """
+
+    copies: tuple[Rebuilt, ...]
+
+
 class SealedUnit(Struct, frozen=True):
     """A unit that acknowledged the seal of an epoch."""
 
@@ -506,6 +516,7 @@ KINDS: dict[int, type[Command]] = {
     65: RemoveTable,
     66: OpenChains,
     67: ActivateLiveChains,
+    70: ProposeWithCopies,
     90: LoseOffsets,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

@@ -21,11 +21,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.layout import Layout, Leader, Segment, Unit
 from corfu.maintenance import detached_units
+from corfu.messages import OffsetRun
 from corfu.placement import Chain, Overlap, UnitLocation, location_of, overlap_of
+from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import (
     abandoned_units,
     active_goals,
@@ -41,14 +44,17 @@ from corfu.sequencer.state.model import (
     CloseUntil,
     EndGoal,
     ProposeLayout,
+    Rebuilt,
     RecordRebuilt,
     ReplicaState,
     SealedUnit,
 )
 from corfu.types import Offset, Range, UnitId
 
-from .detached import held_chains, substitutes, with_returned
+from .detached import held_chains, returning_spares, substitutes, with_returned
+from .last_copies import lost_runs, with_last_copies
 from .lineages import connected_units, distinct_open_chains, open_chain_indexes
+from .retained import final_ranges
 
 # The input of a plan: the health of the units, as the leader sees it.
 
@@ -67,6 +73,10 @@ class UnitSurvey(Struct, frozen=True):
         leaving: Units that hand over their chains for maintenance.
         returning: Detached units that may rejoin their chains.
         expired: Detached units that are no longer waited for.
+        retained: The final values that units and spares have from chains that they have left.
+        returned: The units that have reported such values, also if they serve them again.
+        knows_retained: Whether every running unit has had time to report those.
+        may_add_copies: Whether all replicas can apply `ProposeWithCopies`.
         down: The dead units of the chains that the next epoch leaves unsealed.
     """
 
@@ -80,6 +90,10 @@ class UnitSurvey(Struct, frozen=True):
     leaving: frozenset[UnitId] = frozenset()
     returning: frozenset[UnitId] = frozenset()
     expired: frozenset[UnitId] = frozenset()
+    retained: tuple[Rebuilt, ...] = ()
+    returned: frozenset[UnitId] = frozenset()
+    knows_retained: bool = True
+    may_add_copies: bool = True
     down: frozenset[UnitId] = frozenset()
 
 
@@ -135,6 +149,7 @@ class OpenChainPlanner:
         state = self._state
         self._gather_old_holders()
         self._return_detached()
+        self._return_failed()
         self._fill()
         self._open_new(state.wanted_chains - len(self._opened) - self._dead_lineages())
         self._fill_from_closed_segments()
@@ -174,6 +189,20 @@ class OpenChainPlanner:
         units = [u for u in detached_units(state.active) if u.id in self._survey.returning]
         self._opened = with_returned(state, self._opened, units)
         self._unused_spares[:0] = sorted({unit.id for unit in units}.difference(*self._opened))
+
+    def _return_failed(self) -> None:
+        """Put spares back into the chains whose entries they retain, unless a goal needs them."""
+        state, survey = self._state, self._survey
+        free = (u for u in survey.spares if u.id in self._joined and u.id not in self._named)
+        named = {id_ for goal in active_goals(state, *GoalKind) for id_ in goal.units}
+        for unit in returning_spares(state, free, survey.retained):
+            known = replace(state, rebuilt=state.rebuilt + survey.retained)
+            opened = with_returned(known, self._opened, [unit])
+            displaced = {unit.id}.union(*self._opened).difference(*opened)
+            if displaced.isdisjoint({unit.id, *named, *survey.returning}):
+                self._opened = opened
+                self._unused_spares.remove(unit.id)
+                self._unused_spares += sorted(displaced & self._joined)
 
     def _join(self, lineage: list[UnitId], rest: list[UnitId]) -> list[UnitId]:
         """Append holders of old entries to a short chain; return the units that joined."""
@@ -311,6 +340,20 @@ class RebuildTask(Struct, frozen=True):
 
 def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayout:
     """Return the next layout to propose."""
+    proposal = _plan_chains(state, survey, leader)
+    if not (survey.dead or proposal.abandoned):
+        return proposal
+    running = (survey.answering - survey.dead) | {unit.id for unit in survey.spares}
+    extended = with_last_copies(state, proposal, survey.retained, dead=survey.dead, running=running)
+    is_possible = survey.may_add_copies or not copies_of(extended)
+    if proposal.abandoned and not (is_possible and survey.knows_retained):
+        # Rule `last-copy-serves`: the abandonment waits, as it does for units that answer.
+        waiting = replace(survey, answering=survey.answering.union(proposal.abandoned))
+        return _plan_chains(state, waiting, leader)
+    return extended if is_possible else proposal
+
+
+def _plan_chains(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayout:
     active = state.active
     abandoned = abandoned_units(state, survey.answering)
     below = tuple(
@@ -371,7 +414,7 @@ def changes(state: ReplicaState, proposal: ProposeLayout) -> bool:
     """Return True if a proposal differs from the active layout in its chains or units."""
     active = state.active
     before = (tuple(segment.chains for segment in active.segments), active.open_segment.chains)
-    if (proposal.chains_below, proposal.open_chains) != before:
+    if (proposal.chains_below, proposal.open_chains) != before or copies_of(proposal):
         return True
     keys = {(unit.id, unit.incarnation) for unit in active.units}
     return {(unit.id, unit.incarnation) for unit in proposal.units} != keys
@@ -527,10 +570,11 @@ _EPOCHS_MAX = 24
 
 
 class GoalPreview(Struct, frozen=True):
-    """The predicted outcome of a goal: a reason for refusing it, and its steps as text."""
+    """The predicted outcome of a goal: a reason for refusing it, its steps, and what it loses."""
 
     refusal: str | None
     steps: tuple[str, ...]
+    lost: tuple[OffsetRun, ...] = ()
 
 
 def preview_goal(
@@ -540,14 +584,35 @@ def preview_goal(
     with_goal, outcome = apply(state, AddGoal(goal))
     if not outcome.accepted:
         return GoalPreview(outcome.reason, ())
-    refusal = _units_refusal(state, survey, goal)
+    refusal = _units_refusal(with_goal, survey, goal)
     if refusal is not None:
         return GoalPreview(refusal, ())
     end, steps = _simulate(with_goal, survey, leader)
     record = goal_record(end, goal.id)
     if record is None or record.status is not GoalStatus.DONE:
         return GoalPreview(_why_stuck(state, survey, end, goal), steps)
-    return GoalPreview(None, (*steps, *_final_steps(state, goal)))
+    lost = tuple(lost_runs(state, end.active)) if goal.kind is GoalKind.ABANDON_CHAIN else ()
+    absent = _absent_copies(state, survey, goal, lost)
+    return GoalPreview(None, (*steps, *absent, *_final_steps(state, goal)), lost)
+
+
+def _absent_copies(
+    state: ReplicaState, survey: UnitSurvey, goal: Goal, lost: Sequence[OffsetRun]
+) -> list[str]:
+    """Describe the units that do not answer, but whose folders may have entries of `lost`."""
+    present = survey.answering.union(goal.units, (unit.id for unit in survey.spares))
+    former = {unit.id: unit for layout in state.history for unit in layout.units} if lost else {}
+    return [
+        f"unit {id_} does not answer, but had some of these entries: if its folder still exists, "
+        "start it first"
+        for id_ in sorted(former.keys() - present)
+        if any(
+            (held.chains, held.chain) == (run.step, run.start % run.step)
+            and max(held.start, run.start) < min(held.end, run.end)
+            for held in final_ranges(state, former[id_])
+            for run in lost
+        )
+    ]
 
 
 def steps_left(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> tuple[str, ...]:
@@ -595,23 +660,14 @@ def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str
     for id_ in goal.units:
         if id_ in survey.answering:
             return f"unit {id_} answers: nothing to abandon"
-    # A new epoch must seal each open chain, so no unit can join until these units are abandoned.
-    unsealable_units = {
-        id_
-        for segment in state.active.segments
-        if segment.end is None or segment.end > state.closed_until
-        for chain in segment.chains
-        if {*chain} <= {*goal.units}
-        for id_ in chain
-    }
-    for segment in state.active.segments:
-        for index, chain in enumerate(segment.chains):
-            if {*chain} <= unsealable_units or not {*chain} <= {*goal.units}:
-                continue
-            for unit in state.active.units:
-                key = (unit.id, unit.incarnation)
-                if unit.id not in goal.units and is_rebuilt(state, key, segment, index):
-                    return f"unit {unit.id} has all entries of chain {_name(chain)}, and joins it"
+    if survey.may_add_copies:
+        return None
+    upgraded = replace(survey, may_add_copies=True, knows_retained=True)
+    for copy in copies_of(plan(state, upgraded, state.active.leader)):
+        return (
+            f"unit {copy.unit} has {_range(copy.start, copy.end)}, which only an upgraded cluster "
+            "can keep: run corfu sequencer upgrade, or save them with corfu recover salvage"
+        )
     return None
 
 
@@ -621,6 +677,7 @@ def _simulate(
     """Simulate epochs and rebuilds until nothing changes; return the state and the steps."""
     steps: list[str] = []
     state = _end_reached(state)
+    survey = replace(survey, knows_retained=True)
     for _ in range(_EPOCHS_MAX):
         state, copied = _rebuild_all(state, survey)
         steps += copied
@@ -638,6 +695,10 @@ def _simulate(
         state, outcome = apply(state, ActivateLayout(layout.epoch, sealed, until))
         if not outcome.accepted:
             break
+        steps += [
+            f"unit {copy.unit} serves its copy of {_range(copy.start, copy.end)}"
+            for copy in copies_of(proposal)
+        ]
         steps += _describe_changes(before, state)
         state = _end_reached(state)
     return state, tuple(steps)
@@ -678,25 +739,16 @@ def _describe_changes(before: ReplicaState, after: ReplicaState) -> list[str]:
     if old.open_segment.chains != new.open_segment.chains:
         chains = " ".join(map(_name, new.open_segment.chains)) or "no chain"
         steps.append(f"new entries go to {chains} instead of {_open(old)}")
-    for segment in old.segments:
-        end = new.first_offset if segment.end is None else segment.end
-        for chain in _gone_chains(segment, new):
-            mark = max(segment.start, after.trim_mark)
-            if mark < end:
-                steps.append(f"LOST: all entries of chain {_name(chain)} at {_range(mark, end)}")
+    for run in lost_runs(before, new):
+        segment = old.segment_of(run.start)
+        start = max(segment.start, new.segment_of(run.start).start, before.trim_mark)
+        chain = segment.chain_of(run.start)
+        steps.append(f"LOST: all entries of chain {_name(chain)} at {_range(start, run.end)}")
     listed = {unit.id for unit in new.units}
     steps += [f"unit {unit.id} leaves" for unit in old.units if unit.id not in listed]
     if len(new.segments) < len(old.segments):
         steps.append("old segments with equal chains are merged")
     return steps
-
-
-def _gone_chains(segment: Segment, new: Layout) -> list[Chain]:
-    """Return the chains of a segment that are empty in the new layout."""
-    there = new.segment_of(segment.start)
-    if len(there.chains) != len(segment.chains) or there.end is None:
-        return []
-    return [old for old, now in zip(segment.chains, there.chains, strict=True) if old and not now]
 
 
 def _why_stuck(state: ReplicaState, survey: UnitSurvey, end: ReplicaState, goal: Goal) -> str:

@@ -140,6 +140,11 @@ class UnitTracker:
         first, last = self._registrations.get((unit.id, unit.incarnation), (0.0, 0.0))
         return last - first
 
+    def is_waiting(self, unit: Unit, since: float) -> bool:
+        """Return True if a unit keeps registering, also after `since`, but answers no probe."""
+        first, last = self._registrations.get((unit.id, unit.incarnation), (0.0, 0.0))
+        return last > max(first, since)
+
     def record_latency(self, unit: UnitId, seconds: float) -> None:
         """Record how long a unit took to reply."""
         self._latency_s[unit] = max(seconds, _LATENCY_DECAY * self._latency_s.get(unit, 0.0))

@@ -28,7 +28,7 @@ from corfu.storage_units.storage.index import (
     cell_location,
     entry_digest,
 )
-from corfu.storage_units.storage.index_file import JunkRun, index_name, is_valid_index
+from corfu.storage_units.storage.index_file import JunkRun, index_name, index_writer, is_valid_index
 from corfu.storage_units.storage.journal_files import FileContents
 from corfu.timers import Timers
 from corfu.types import Address, Offset, RequestId, State
@@ -205,7 +205,7 @@ class Scrubber:
             return
         if data is None:
             self._context.log(f"{index_name(serial)} is missing: it is written again")
-        elif not is_valid_index(data, serial, unit_state.unit, unit_state.incarnation):
+        elif not is_valid_index(data, serial, unit_state.unit, index_writer(data)):
             self._context.log(
                 f"{index_name(serial)} is damaged: bytes 0 to {len(data)} fail their digest; "
                 "it is written again"

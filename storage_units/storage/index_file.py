@@ -3,8 +3,8 @@
 An index file is a header, columns of values, and one digest of the whole file, all little-endian.
 Offsets are ascending, so that whole blocks of the in-memory index can be loaded at once.
 
-Rule `index-is-a-shortcut`: if the file is missing, damaged, or of another format or incarnation,
-the journal file is read instead.
+Rule `index-is-a-shortcut`: if the file is missing, damaged, or of another format, the journal file
+is read instead. A file of an intact earlier incarnation is valid below that incarnation's bound.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from __future__ import annotations
 import struct
 import sys
 from array import array
+from bisect import bisect_left
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from corfu.types import Digest, EntryId, Incarnation, Offset, UnitId
@@ -53,6 +55,13 @@ class FileIndex(Struct):
     cells: array[int] = field(default_factory=lambda: array("Q"))
     names: dict[Offset, EntryName] = field(default_factory=dict)
     runs: list[JunkRun] = field(default_factory=list)
+
+    def truncate(self, bound: Offset) -> None:
+        """Remove the records at and above `bound`."""
+        count = bisect_left(self.offsets, bound)
+        del self.offsets[count:], self.cells[count:]
+        self.names = {offset: name for offset, name in self.names.items() if offset < bound}
+        self.runs = [replace(r, end=min(r.end, bound)) for r in self.runs if r.start < bound]
 
 
 def index_name(serial: int) -> str:
@@ -103,6 +112,11 @@ def is_intact(data: bytes) -> bool:
         return False
     body = memoryview(data)[: -_DIGEST.size]
     return bool(_DIGEST.unpack_from(data, len(body))[0] == xxh3_64_intdigest(body))
+
+
+def index_writer(data: bytes) -> Incarnation:
+    """Return the incarnation that an index file names as its writer, without verifying the file."""
+    return Incarnation(_HEADER.unpack(data[: _HEADER.size].ljust(_HEADER.size))[4])
 
 
 def is_valid_index(data: bytes, serial: int, unit: UnitId, incarnation: Incarnation) -> bool:

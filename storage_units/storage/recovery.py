@@ -38,6 +38,7 @@ from corfu.types import (
 from . import memory
 from .damage import DamageTracker
 from .identity import UnitIdentity
+from .incarnations import index_bounds, read_incarnations
 from .index import (
     INDEX_BLOCK_OFFSETS,
     SERIAL_AT,
@@ -48,7 +49,7 @@ from .index import (
     cell_location,
     pack_cell,
 )
-from .index_file import JunkRun, decode_index, index_name, index_serial, is_intact
+from .index_file import JunkRun, decode_index, index_name, index_serial, index_writer, is_intact
 from .journal_files import FileContents
 from .records import FLAG_TENTATIVE, OFFSET_KINDS, RecordKind, clip_range, range_of
 from .state import UnitState
@@ -128,6 +129,8 @@ class Replayer:
         self._disk = disk
         self._identity = identity
         self._unit_state = new_unit_state(identity)
+        self._unit_state.intact_incarnations = read_incarnations(disk, identity)
+        self._index_bounds = index_bounds(identity, self._unit_state.intact_incarnations)
         self._native = native
         self._index: OffsetIndex = (native or memory).OffsetIndex()
         self._damage = DamageTracker()
@@ -146,14 +149,16 @@ class Replayer:
         except OSError:
             # The index file is missing or unreadable, so replay the journal file.
             return False
-        identity = self._identity
-        index = decode_index(data, serial, identity.unit, identity.incarnation)
-        if index is None:
-            # An intact index file that does not decode is from an earlier incarnation: obsolete,
-            # but not damaged.
+        writer = index_writer(data)
+        index = decode_index(data, serial, self._identity.unit, writer)
+        if index is None or writer not in self._index_bounds:
+            # An intact index file is from an incarnation that may have lost writes: obsolete, but
+            # not damaged.
             if not is_intact(data):
                 self._damage.log(f"{name} is damaged: {journal_name(serial)} is read instead")
             return False
+        if writer != self._identity.incarnation:
+            index.truncate(self._index_bounds[writer])
         self._unit_state.closed_until = max(self._unit_state.closed_until, index.closed_until)
         for run in index.runs:
             self._index_junk(run)

@@ -12,6 +12,7 @@ from msgspec import Struct, field
 from corfu import schema
 from corfu.journal.format import JournalRecord
 from corfu.layout import Layout, Segment, Unit
+from corfu.messages import SealedIncarnation
 from corfu.types import (
     Address,
     ClusterId,
@@ -143,6 +144,8 @@ class UnitState(Struct):
     served: bool = False
     """Whether an epoch newer than `recovered_epoch` has been sealed and installed."""
     chain_positions: tuple[ChainPosition, ...] = ()
+    intact_incarnations: tuple[SealedIncarnation, ...] = ()
+    """The earlier incarnations of this folder that lost no write, oldest first."""
     uses_archive: bool = False
     """Whether the offsets below the trim mark may be archived. Set before each process's seal."""
 

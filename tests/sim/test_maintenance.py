@@ -1,7 +1,6 @@
 """Maintenance and clean stops in simulated clusters: pauses, copies, expiry and failures."""
 
 import asyncio
-import contextlib
 from dataclasses import replace
 
 import pytest
@@ -10,11 +9,10 @@ from msgspec import structs
 from corfu.errors import UnavailableError
 from corfu.generations import next_generation_epoch
 from corfu.goals import Goal, GoalKind
-from corfu.maintenance import detached_units
 from corfu.messages import ChainLoss, Rebuild
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.chain_loss import lose_offsets
-from corfu.sequencer.units.detached import retained_ranges
+from corfu.sequencer.units.retained import final_ranges
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.cli.clients.maintenance_client import (
     MaintenanceRefusedError,
@@ -22,104 +20,14 @@ from corfu.tools.cli.clients.maintenance_client import (
     get_maintenance,
     start_maintenance,
 )
-from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.draw import draw_without_streams, with_maintenance
-from corfu.tools.lab.sim.recovery import missing_redundancy, newest_state
+from corfu.tools.lab.sim.recovery import newest_state
 from corfu.tools.lab.sim.seed import simulate
 from corfu.types import SyncMode
-from tests.sim.cluster import ClusterScenario
-from tests.sim.harness import as_test
+from tests.sim.unit_outages import OLD_BYTES, OLD_RECORDS, scenario
 from tests.size import sized
 
 pytestmark = [pytest.mark.sized, pytest.mark.more, pytest.mark.timeout(300)]
-
-OLD_RECORDS, OLD_RECORD = 40, b"o" * 5000
-OLD_BYTES = OLD_RECORDS * len(OLD_RECORD)
-
-
-class Scenario(ClusterScenario):
-    """A cluster with old records, a client and an operator."""
-
-    async def prepare(self):
-        self.writer = await self.log()
-        self.records = {}
-        for _ in range(OLD_RECORDS):
-            await self.append(OLD_RECORD)
-        self.operator, _ = self.admin()
-        await self.operator.open(5)
-        await asyncio.sleep(2)
-
-    async def append(self, data=b"new"):
-        self.records[await self.writer.append(data, timeout=20)] = data
-
-    @property
-    def layout(self):
-        return newest_state(self).active
-
-    @property
-    def chains(self):
-        return [segment.chains[0] for segment in self.layout.segments]
-
-    @property
-    def detached(self):
-        return [unit.id for unit in detached_units(self.layout)]
-
-    @property
-    def copied(self):
-        return sum(h.process.core.rebuild_copied_bytes for h in self.replicas if h.running)
-
-    async def until(self, condition, seconds=30):
-        deadline = self.within(seconds)
-        while not condition():
-            assert self.loop.time() < deadline
-            await asyncio.sleep(0.01)
-
-    async def recovered(self, seconds=30):
-        await self.until(lambda: missing_redundancy(self) is None, seconds)
-        await self.check_records()
-
-    async def check_records(self):
-        reader = await self.log()
-        assert {each.position: each.data async for each in reader.scan()} == self.records
-
-    @contextlib.asynccontextmanager
-    async def appending(self, gap_s=0.02):
-        """Append all the time, and check that no append takes 100 ms."""
-        pauses, goes_on = [], True
-
-        async def append():
-            while goes_on:
-                began = self.loop.time()
-                await self.append()
-                pauses.append((self.loop.time() - began, began))
-                await asyncio.sleep(gap_s)
-
-        task = asyncio.ensure_future(append())
-        yield
-        await asyncio.sleep(0.3)
-        goes_on = False
-        await task
-        assert max(pauses)[0] < 0.1, max(pauses)
-
-
-def scenario(**options):
-    options = {
-        "units_per_chain": 3,
-        "spares": 1,
-        "latency": DiskLatency(stall_probability=0, sync_s_max=0.002),
-        "change_gap_s": 1.0,
-        "snapshot_slots": 1000,
-        **options,
-    }
-
-    def run(test_body):
-        async def whole(world):
-            await world.prepare()
-            await test_body(world)
-
-        Scenario(**options).play(whole)
-
-    return as_test(run)
 
 
 @pytest.mark.rule("substitute-copies-nothing")
@@ -322,8 +230,8 @@ def test_simulate_with_planned_work_breaks_no_rule(seed):
 async def test_disaster_recovery_voids_what_a_detached_unit_is_known_to_hold(world):
     await world.units[0].stop()
     state, layout = newest_state(world), world.layout
-    assert retained_ranges(state, layout.unit(1))
+    assert final_ranges(state, layout.unit(1))
     forced = structs.replace(layout, epoch=next_generation_epoch(layout.epoch))
-    assert not retained_ranges(structs.replace(state, active=forced), layout.unit(1))
+    assert not final_ranges(structs.replace(state, active=forced), layout.unit(1))
     loss = ChainLoss(epoch=layout.epoch, runs=(), resuming=(1, 2, 3, 4), serving=())
-    assert not retained_ranges(lose_offsets(state, loss)[0], layout.unit(1))
+    assert not final_ranges(lose_offsets(state, loss)[0], layout.unit(1))

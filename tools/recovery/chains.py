@@ -36,6 +36,7 @@ from .servers import (
     Servers,
     chain_offsets,
     check_missing,
+    ids_text,
     run_of,
 )
 
@@ -54,6 +55,7 @@ class ChainPlan:
         kept: The number of offsets that have an intact value.
         copies: Offsets to copy, each with their source and their target.
         lost: The offsets that may have been acknowledged, and of which no unit has a value.
+        holders: The units outside those chains that store values at `lost` offsets.
     """
 
     epoch: Epoch
@@ -63,6 +65,7 @@ class ChainPlan:
     kept: int = 0
     copies: list[tuple[range, ReachedUnit, ReachedUnit]] = field(default_factory=list)
     lost: list[OffsetRun] = field(default_factory=list)
+    holders: set[UnitId] = field(default_factory=set)
 
     @property
     def loss(self) -> ChainLoss:
@@ -104,7 +107,28 @@ class ChainRecovery:
                 await self._examine(plan, list(waiting.values()), offsets, bounds)
         if record_loss(layout, bounds.lost, plan.loss) is None:
             raise RecoveryError(f"{TOO_SCATTERED}: keep the folders, and use corfu recover salvage")
+        if plan.lost:
+            await self._find_holders(plan, reached)
         return plan
+
+    async def _find_holders(self, plan: ChainPlan, reached: list[ReachedUnit]) -> None:
+        """Find the detached units and the spares that still have some of the lost offsets."""
+        statuses = await self._servers.ask_each(self._replicas, GetStatus, StatusIs)
+        spares = [
+            unit.address
+            for status in statuses.values()
+            for unit in status.units
+            if all(unit.unit != listed.id for listed in status.layout.units)
+        ]
+        for unit in (*reached, *await self._servers.survey(spares)):
+            id_ = unit.report.unit
+            for run in () if id_ in plan.resuming else plan.lost:
+                offsets = run.offsets
+                while offsets and id_ not in plan.holders:
+                    reply = await self._servers.read(unit, offsets, with_values=False)
+                    if any(reply.held):
+                        plan.holders.add(id_)
+                    offsets = offsets[reply.count :]
 
     async def _find_leader(self) -> tuple[Address, LogBounds]:
         servers = self._servers
@@ -156,8 +180,15 @@ class ChainRecovery:
             offsets = offsets[count:]
 
     async def carry_out(self, plan: ChainPlan, without: Iterable[int] = ()) -> None:
-        """Recover the chains. `without` must name the plan's missing units."""
-        check_missing(sorted(plan.missing), without, "may hold entries that would become LOST")
+        """Recover the chains. `without` must name the plan's missing units and holders."""
+        accepted = set(without)
+        check_missing(sorted(plan.missing), accepted, "may hold entries that would become LOST")
+        if holders := sorted(plan.holders - accepted):
+            options = " ".join(f"--without {id_}" for id_ in holders)
+            raise RecoveryError(
+                f"units {ids_text(holders)} have left the chain, but store offsets that would "
+                f"become LOST: save them with corfu recover salvage. To give them up, add {options}"
+            )
         for offsets, source, target in plan.copies:
             await self._copy(offsets, source, target)
         self._progress("recording the loss")

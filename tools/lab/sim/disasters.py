@@ -280,7 +280,7 @@ class Disasters:
                 for run in plan.lost
             ]
             if plan.resuming:
-                await recovery.carry_out(plan)
+                await recovery.carry_out(plan, plan.holders)
             return plan
 
         await self._with_interruptions(recover)

@@ -1,0 +1,67 @@
+"""Planning of the copies that serve a closed range once its chain has no live unit. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+
+from msgspec.structs import astuple, replace
+
+from corfu.layout import Layout, Unit, overlap
+from corfu.messages import OffsetRun
+from corfu.sequencer.state.model import ProposeLayout, ProposeWithCopies, Rebuilt, ReplicaState
+from corfu.types import Offset, Range, UnitId
+
+from .retained import joined, parts_in
+
+
+def with_last_copies(
+    state: ReplicaState,
+    proposal: ProposeLayout,
+    retained: Iterable[Rebuilt],
+    *,
+    dead: frozenset[UnitId],
+    running: Collection[UnitId],
+) -> ProposeLayout:
+    """Add the units that have entries of a dead or abandoned chain: rule `last-copy-serves`.
+
+    An abandoned chain also takes units that are not running, as its entries would be LOST.
+    """
+    segments = state.active.segments
+    planned = dict(zip(segments, proposal.chains_below, strict=True))
+    known = (*state.registered, *state.active.units, *proposal.units)
+    units: dict[UnitId, Unit] = {each.id: each for each in known}
+    places: dict[tuple[UnitId, int], int] = {}
+    copies: list[Rebuilt] = []
+    for held in joined((*state.rebuilt, *retained)):
+        unit = units.get(held.unit)
+        if unit is None or unit.incarnation != held.incarnation or unit.id in proposal.abandoned:
+            continue
+        for segment, part in parts_in(segments, held):
+            chain = planned[segment][held.chain]
+            is_needed = not chain or (dead.issuperset(chain) and unit.id in running)
+            if not is_needed or part.end <= state.trim_mark:
+                continue
+            # A unit cannot be in two chains of a segment.
+            is_free = all(unit.id not in each for each in planned[segment])
+            if is_free and places.setdefault((unit.id, segment.start), held.chain) == held.chain:
+                copies.append(part)
+    if not copies:
+        return proposal
+    ids = {unit.id for unit in proposal.units} | {copy.unit for copy in copies}
+    proposal = replace(proposal, units=tuple(units[id_] for id_ in sorted(ids)))
+    return ProposeWithCopies(*(*astuple(proposal), tuple(copies)))
+
+
+def lost_runs(state: ReplicaState, new: Layout) -> Iterator[OffsetRun]:
+    """Yield the untrimmed offsets that have a chain in the active layout, but none in `new`."""
+    for now in new.segments:
+        if now.end is None:
+            continue
+        step = len(now.chains)
+        for old in state.active.segments:
+            start, end = overlap(old, Range(max(now.start, state.trim_mark), now.end))
+            for index, chain in enumerate(old.chains):
+                if start < end and chain and not now.chains[index]:
+                    first = Offset(start + (index - start) % step)
+                    if first < end:
+                        yield OffsetRun(first, end, step)

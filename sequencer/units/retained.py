@@ -1,0 +1,132 @@
+"""The entries that units retain from chains that they have left. No I/O.
+
+The history of layouts shows where an incarnation held final values, whether it then failed or was
+detached for maintenance. `leader/retained.py` asks the unit which of them its folder still has.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from corfu.generations import generation_of
+from corfu.layout import Layout, Segment, Unit, overlap
+from corfu.maintenance import detached_units
+from corfu.sequencer.state.machine import join_ranges
+from corfu.sequencer.state.model import Rebuilt, ReplicaState
+from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, SyncMode
+
+
+def served_ranges(layout: Layout, unit: Unit) -> list[Rebuilt]:
+    """Return the ranges of the chains that a unit is in."""
+    key = (unit.id, unit.incarnation)
+    return [
+        Rebuilt(*key, segment.start, segment.end or OFFSET_MAX, len(segment.chains), index)
+        for segment in layout.segments
+        for index, chain in enumerate(segment.chains)
+        if unit.id in chain and layout.unit(unit.id).incarnation == unit.incarnation
+    ]
+
+
+def final_ranges(
+    state: ReplicaState, unit: Unit, sealed: Mapping[Incarnation, Epoch] | None = None
+) -> list[Rebuilt]:
+    """Return the ranges in which every value that a unit's folder has is final.
+
+    `sealed` has the folder's incarnations, each with its last sealed epoch. With None, the result
+    is the most that any folder of this unit can have.
+    """
+    found: list[Rebuilt] = []
+    for before, after, closed_until in _ended_epochs(state):
+        then = next((each for each in before.units if each.id == unit.id), None)
+        # Rule `retained-by-this-folder`.
+        if then is None or (sealed is not None and sealed.get(then.incarnation, 0) < before.epoch):
+            continue
+        # A unit that stays attached may resume after a power loss as the same incarnation.
+        if before.sync is SyncMode.OS and served_ranges(after, then):
+            continue
+        # Rule `retained-below-closed`.
+        found += [
+            replace(held, incarnation=unit.incarnation, end=min(held.end, closed_until))
+            for held in served_ranges(before, then)
+            if held.start < closed_until
+        ]
+    return joined(found)
+
+
+def _ended_epochs(state: ReplicaState) -> Iterator[tuple[Layout, Layout, Offset]]:
+    """Yield each past layout, its successor, and a lower bound of closed_until between them.
+
+    Layouts from before a forced recovery prove nothing.
+    """
+    bounds = {(gone.unit, gone.incarnation): gone.bound for gone in state.left}
+    closed_until = Offset(0)
+    for before, after in pairwise((*state.history, state.active)):
+        if generation_of(before.epoch) != generation_of(state.active.epoch):
+            continue
+        left = {(unit.id, unit.incarnation) for unit in before.units}
+        left -= {(unit.id, unit.incarnation) for unit in after.units}
+        known = [bounds.get(key) or closed_until for key in left]
+        known += [held.end for held in _detached_between(before, after)]
+        closed_until = max([closed_until, *(end for end in known if end <= state.closed_until)])
+        yield before, after, closed_until
+
+
+def _detached_between(before: Layout, after: Layout) -> list[Rebuilt]:
+    """Rule `detached-once-closed`: these ranges were all below closed_until."""
+    return [held for unit in detached_units(after) for held in served_ranges(before, unit)]
+
+
+def ranges_at_detachment(state: ReplicaState, unit: Unit) -> list[Rebuilt]:
+    """Return the final ranges that are known without a reply: those that a unit handed over."""
+    return [
+        held
+        for held in _all_detachments(state.history, state.active)
+        if (held.unit, held.incarnation) == (unit.id, unit.incarnation)
+        and held.end <= state.closed_until
+    ]
+
+
+# Each plan needs this many times, and token requests wait while the leader plans.
+@lru_cache(maxsize=4)
+def _all_detachments(history: tuple[Layout, ...], active: Layout) -> tuple[Rebuilt, ...]:
+    return tuple(
+        held
+        for before, after in pairwise((*history, active))
+        if generation_of(before.epoch) == generation_of(active.epoch)
+        for held in _detached_between(before, after)
+    )
+
+
+def joined(ranges: Iterable[Rebuilt]) -> list[Rebuilt]:
+    """Return the union of the ranges of each unit and chain."""
+    places: dict[Rebuilt, list[Range]] = defaultdict(list)
+    for held in ranges:
+        places[replace(held, start=0, end=0)].append(Range(held.start, held.end))
+    return [
+        replace(place, start=start, end=end)
+        for place, parts in places.items()
+        for start, end in join_ranges(parts)
+    ]
+
+
+def parts_in(segments: Iterable[Segment], held: Rebuilt) -> Iterator[tuple[Segment, Rebuilt]]:
+    """Yield each segment that stores a part of a range, with that part. LOST parts are omitted."""
+    for segment in segments:
+        start, end = overlap(segment, Range(held.start, held.end))
+        if start < end and len(segment.chains) == held.chains and segment.chains[held.chain]:
+            yield segment, replace(held, start=start, end=end)
+
+
+def unserved(segments: Sequence[Segment], ranges: Iterable[Rebuilt]) -> list[Rebuilt]:
+    """Return the parts of these ranges whose chain does not have their unit."""
+    return joined(
+        part
+        for held in ranges
+        for segment, part in parts_in(segments, held)
+        if held.unit not in segment.chains[held.chain]
+    )
