@@ -36,15 +36,16 @@ async def stored_entry_refusal(context: TermContext, lost: Sequence[OffsetRun]) 
     Such an entry is not known to be final, or the plan would use it. Its unit has lost power, runs
     an older release, or left before the oldest layout of the history.
     """
-    tracker = context.core.tracker
     for unit in known_units(context.state):
-        reply = tracker.last_reply(unit)
-        if reply is None or context.now() - reply.heard_at > context.settings.unit_silent_s:
-            continue
         for run in lost:
-            if (refusal := await _inspect(context, unit, run)) is not None:
+            if _answers_probes(context, unit) and (refusal := await _inspect(context, unit, run)):
                 return refusal
     return None
+
+
+def _answers_probes(context: TermContext, unit: Unit) -> bool:
+    reply = context.core.tracker.last_reply(unit)
+    return reply is not None and context.now() - reply.heard_at < context.settings.unit_silent_s
 
 
 async def _inspect(context: TermContext, unit: Unit, run: OffsetRun) -> str | None:
@@ -55,6 +56,8 @@ async def _inspect(context: TermContext, unit: Unit, run: OffsetRun) -> str | No
         message = Inspect(context.driver.new_request(), at, end)
         reply = await context.ask(context.locate(unit).address, message, context.settings.seal_s)
         if not isinstance(reply, Inspected):
+            if not _answers_probes(context, unit):
+                break
             return f"unit {unit.id} has not reported whether it has these entries: try again"
         known = [each for each in reply.offsets if each.offset in run.offsets]
         for each in known:

@@ -30,11 +30,13 @@ def with_last_copies(
     planned = dict(zip(segments, proposal.chains_below, strict=True))
     known = (*state.registered, *state.active.units, *proposal.units)
     units: dict[UnitId, Unit] = {each.id: each for each in known}
+    reformatted = {unit.id for unit in state.registered} & {unit.id for unit in state.active.units}
+    gone = reformatted.union(proposal.abandoned)
     places: dict[tuple[UnitId, int], int] = {}
     copies: list[Rebuilt] = []
     for held in joined((*state.rebuilt, *retained)):
         unit = units.get(held.unit)
-        if unit is None or unit.incarnation != held.incarnation or unit.id in proposal.abandoned:
+        if unit is None or unit.incarnation != held.incarnation or unit.id in gone:
             continue
         for segment, part in parts_in(segments, held):
             chain = planned[segment][held.chain]
@@ -58,8 +60,9 @@ def lost_runs(state: ReplicaState, new: Layout) -> Iterator[OffsetRun]:
         if now.end is None:
             continue
         step = len(now.chains)
+        granted = Range(max(now.start, state.trim_mark), min(now.end, state.reserved_until))
         for old in state.active.segments:
-            start, end = overlap(old, Range(max(now.start, state.trim_mark), now.end))
+            start, end = overlap(old, granted)
             for index, chain in enumerate(old.chains):
                 if start < end and chain and not now.chains[index]:
                     first = Offset(start + (index - start) % step)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from corfu.goals import GoalKind
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
@@ -126,15 +127,18 @@ def test_goal_that_cannot_be_reached_or_would_do_harm_is_refused(
     assert reason in said
 
 
-def test_abandon_of_a_chain_that_another_unit_holds_whole_by_now_is_refused() -> None:
+def test_abandon_of_a_chain_that_another_unit_holds_whole_by_now_keeps_that_copy() -> None:
     state = step(begun(((1, 2),), 7), survey(dead=(2,), spares=(7,)))
     state = good(state, CloseUntil(state.active.epoch, Offset(100)))
     place = (UnitId(7), unit(7).incarnation, Offset(0), Offset(100))
     dead = survey(dead=(1,), keep=(1,))
     assert refusal(state, dead, GoalKind.ABANDON_CHAIN, 1) is None
     state = good(state, RecordRebuilt(state.active.epoch, *place, 1, 0))
-    said = refusal(state, dead, GoalKind.ABANDON_CHAIN, 1)
-    assert said == "unit 7 has all entries of chain 1, and joins it"
+    found = steps(state, dead, GoalKind.ABANDON_CHAIN, 1)
+    assert found[0] == "unit 7 serves its copy of offsets 0 to 99"
+    assert not any("LOST" in each for each in found)
+    said = refusal(state, replace(dead, may_add_copies=False), GoalKind.ABANDON_CHAIN, 1)
+    assert "unit 7 has offsets 0 to 99" in said
 
 
 def test_steps_left_shrink_as_a_goal_goes_on() -> None:

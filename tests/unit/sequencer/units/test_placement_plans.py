@@ -73,7 +73,8 @@ def test_open_chain_can_be_abandoned_although_a_rebuilt_unit_waits_to_join_its_o
     gone = survey(dead=(1, 2, 6), keep=(1, 2, 6))
     preview = preview_goal(state, gone, goal(9, GoalKind.ABANDON_CHAIN, 1, 2, 6), LEADER)
     assert preview.refusal is None
-    assert "LOST: all entries of chain 6 at offsets 0 to 99" in preview.steps
+    assert "unit 3 serves its copy of offsets 0 to 99" in preview.steps
+    assert "LOST: all entries of chain 6 at offsets 0 to 99" not in preview.steps
 
 
 def test_exchange_waits_while_a_head_is_in_doubt():
