@@ -41,9 +41,12 @@ def departures(past: Sequence[Layout], gone: Collection[UnitId]) -> tuple[Depart
 
 def _was_abandoned(before: Layout, after: Layout, id_: UnitId) -> bool:
     return any(
-        id_ in chain and not after.segment_of(segment.start).chains[number]
+        id_ in chain and not now.chains[number]
+        for now in after.segments
+        if now.end is not None
         for segment in before.segments
-        if segment.start < after.first_offset
+        if len(segment.chains) == len(now.chains)
+        and max(segment.start, now.start) < min(segment.end or now.end, now.end)
         for number, chain in enumerate(segment.chains)
     )
 

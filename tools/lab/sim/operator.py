@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Callable, Coroutine
 
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from corfu.errors import UnavailableError
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.layout import Layout
-from corfu.messages import GoalIs, Transfer, Transferring
+from corfu.messages import EnableFeatures, GoalIs, Transfer, Transferring
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.state.model import ReplicaState
@@ -192,15 +193,35 @@ class Operator:
         goal = self._goal(GoalKind.ABANDON_CHAIN, *units)
         while True:
             await self._cancel_goals_of(frozenset(units))
-            reply = await self._set_goal(goal)
+            reply = await self._submit_abandonment(goal)
             if reply is not None and reply.accepted and reply.record is not None:
                 record = await self._wait_for_goal(reply.record.goal.id)
                 if record is GoalStatus.DONE:
                     return
+                self._finish_upgrade()
             elif reply is not None and "is not in any chain" in reply.reason:
                 # An earlier attempt succeeded, but its reply was lost.
                 return
             await asyncio.sleep(0.5)
+
+    async def _submit_abandonment(self, goal: Goal) -> GoalIs | None:
+        """Submit an abandonment, and follow the advice of the refusals that protect a copy."""
+        stopped = []
+        while (reply := await self._set_goal(goal)) is not None:
+            if "corfu sequencer upgrade" in reply.reason:
+                self._finish_upgrade()
+            if (named := re.match(r"unit (\d+) stores entries", reply.reason)) is None:
+                break
+            stopped.append(self._world.units[int(named[1]) - 1])
+            stopped[-1].kill()
+        for host in stopped:
+            host.start()
+        return reply
+
+    def _finish_upgrade(self) -> None:
+        endpoint = self._cluster.endpoint
+        for replica in self._state().replicas:
+            endpoint.send(replica.address, EnableFeatures(endpoint.new_request()))
 
     async def _replace_replica(self) -> None:
         world, state = self._world, self._state()
