@@ -39,7 +39,7 @@ from .context import UnitContext
 _BLOCKS_MAX = 6000
 """Maximum blocks that fit in a Sealed reply."""
 
-_LISTED_BLOCKS_MAX = 128
+_LISTED_BLOCKS_MAX = 32
 """A Sealed reply lists the values of only this many blocks below that of the local tail.
 
 While another chain is down, closed_until stays behind, and a full list would soon take longer than

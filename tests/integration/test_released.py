@@ -23,7 +23,7 @@ from tests.integration.gateways import (
     read_shards,
     without_the_users_aws_settings,  # noqa: F401
 )
-from tests.integration.releases import RELEASED, old_environment, unpacked
+from tests.integration.releases import RELEASED, old_environment, on_free_ports, unpacked
 from tests.integration.running import (
     DEADLINE_S,
     dev,
@@ -47,6 +47,12 @@ def test_cluster_folder_opens_intact_and_accepts_appends(tmp_path):
     assert run_dev(folder, "--", "corfu", "read") == LINES
     more = 'echo more | corfu append >/dev/null && corfu read && corfu status | grep -c "^healthy"'
     assert run_dev(folder, "--", "sh", "-c", more) == f"{LINES}more\n1\n"
+
+
+def test_folder_with_an_unsealed_chain_opens_with_the_entries_of_both_chains(tmp_path):
+    """The second chain was killed after four appends, and the other servers after four more."""
+    folder = on_free_ports(unpacked("fd97dff0", tmp_path) / "cluster")
+    assert run_dev(folder, "--", "corfu", "read").split() == list("01234567")
 
 
 WITH_DIRECTORY = """

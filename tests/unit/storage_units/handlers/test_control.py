@@ -267,3 +267,12 @@ def test_probe_waits_for_the_commit_queue(bench: Bench) -> None:
     (send,) = bench.effects(bench.probe_message(), LEADER)
     assert isinstance(send, Send)
     assert send.ordered
+
+
+@pytest.mark.rule("seal-lists-newest")
+def test_seal_far_above_closed_until_lists_only_the_newest_blocks(bench: Bench) -> None:
+    for number, offset in enumerate((3, 70 * 1024, 100 * 1024), 1):
+        bench.give(replace(write(offset, number), window_end=offset + 1))
+    sealed = bench.reply(bench.seal_message(4), LEADER)
+    assert [block.number for block in sealed.blocks] == [70, 100]
+    assert sealed.closed_until == 68 * 1024
