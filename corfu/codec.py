@@ -616,6 +616,12 @@ def decode_untrusted(datagram: bytes) -> Decoded:
     return Decoded(frames, "")
 
 
+def peek_request(frame: bytes) -> tuple[int, RequestId]:
+    """Return the kind and the request id of a frame that this process has encoded."""
+    _, _, kind, *_, client, sequence, _, _ = _HEAD.unpack_from(frame)
+    return kind, RequestId(client, sequence)
+
+
 def encode(message: Message) -> Encoded:
     """Encode a message.
 

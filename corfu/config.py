@@ -52,7 +52,7 @@ class LinkSettings(Struct, frozen=True, kw_only=True):
     """Settings for requests over UDP. See RFC 6298 (timers) and RFC 8085 (UDP usage)."""
 
     datagram_bytes_max: int = 1200
-    """The largest UDP payload to send. 1,200 works on every path. Raise it only for a known MTU."""
+    """The largest UDP payload to send. A path that drops such datagrams gets smaller ones."""
 
     retransmit_s_initial: float = 0.1
     """The retransmission timeout until the first round trip to a peer has been measured."""

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
+from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.maintenance import RELEASED_COUNTER, detached_units
 from corfu.messages import (
     REPLICA_LAG_COUNTER,
@@ -423,6 +424,16 @@ def with_socket_buffers(health: Health, counts: Mapping[Address, Mapping[str, in
         "/etc/sysctl.d, and restart the servers one at a time"
     )
     return replace(health, remarks=(*health.remarks, remark))
+
+
+def with_reduced_paths(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
+    """Add a remark if servers have had to reduce the size of their datagrams to some peer."""
+    servers = ", ".join(str(at) for at, each in counts.items() if each.get(REDUCED_PATHS_COUNTER))
+    remark = (
+        f"the network drops large datagrams from {servers}, so smaller ones are used, which is "
+        "slower: check the MTU of the paths that these servers name in their logs"
+    )
+    return replace(health, remarks=(*health.remarks, remark)) if servers else health
 
 
 def is_up(unit: UnitStatus) -> bool:

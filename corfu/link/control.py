@@ -35,12 +35,16 @@ DIAGNOSTIC_PROBE = 254
 """The `kind` of a plaintext probe that asks why a handshake gets no reply."""
 
 VALIDATION_PROBE = 255
-"""The `kind` of an address validation probe. Echoing its serial proves that it was received."""
+"""The `kind` of an address validation probe. Echoing its serial proves that it was received.
+
+A path probe has this kind too, and the size of its datagram as its offset.
+"""
 
 _PROBE = struct.Struct(">BI")
 PROBE_BYTES = _PROBE.size
 _ACK = struct.Struct(">BBIHHH")
 ACK_BYTES_MIN = _ACK.size
+PADDING_BYTES_MAX = 8192
 
 
 class FragmentProbe(NamedTuple):
@@ -92,6 +96,12 @@ def encode_ack(ack: FragmentAck) -> bytes:
     assert ack.bits >> ack.covered == 0
     head = _ACK.pack(ack.kind, ack.state, ack.serial, ack.base, ack.covered, ack.trigger)
     return head + ack.bits.to_bytes((ack.covered + 7) // 8, "little")
+
+
+def encode_padding(size: int) -> bytes:
+    """Return an ack's payload of `size` bytes that all versions ignore, because its serial is 0."""
+    assert ACK_BYTES_MIN <= size <= PADDING_BYTES_MAX
+    return encode_ack(FragmentAck(VALIDATION_PROBE, UNKNOWN, 0, 0, 8 * (size - _ACK.size), 0, 0))
 
 
 def decode_ack(payload: bytes | memoryview) -> FragmentAck:

@@ -17,7 +17,7 @@ from corfu import codec
 from corfu.codec import HEADER_BYTES, NO_CLUSTER, Encoded, Frame
 from corfu.config import LinkSettings
 from corfu.errors import WireError
-from corfu.keys import KeyName
+from corfu.keys import KeyName, Role
 from corfu.link.access import Denial, DenialReason, denial
 from corfu.link.address_validation import UNVALIDATED_BYTES_MAX, AddressValidator
 from corfu.link.control import (
@@ -39,10 +39,13 @@ from corfu.link.counters import LinkCounters
 from corfu.link.foreign_clusters import ForeignPeers
 from corfu.link.keepalive import Keepalives
 from corfu.link.outbox import FrameOutbox
+from corfu.link.path_mtu import PathProber
+from corfu.link.path_sizes import PathSizes
 from corfu.link.reassembly import Reassembly, ReassemblyKey
 from corfu.link.reply_routes import ROUTED_REPLIES, ReplyRoutes, source_digest
 from corfu.link.sender import Sender
 from corfu.messages import KINDS, REPLIES, Message, ReadDelayed
+from corfu.messages.kinds import ROLES
 from corfu.types import Address, ClusterId, Incarnation, RequestId
 
 _DISCOVERY_KINDS = codec.OPEN_KINDS | {FRAGMENT_ACK, FRAGMENT_PROBE, REFUSAL}
@@ -71,6 +74,7 @@ class Link:
         foreign_peers: Processes of other clusters from which frames have arrived.
         denials: Access denials from servers, kept until `take_denials` is called.
         reply_routes: The addresses of clients behind NAT.
+        paths: The prober of datagram sizes, which the driver schedules.
     """
 
     def __init__(
@@ -80,6 +84,7 @@ class Link:
         session: Incarnation,
         settings: LinkSettings,
         rng: random.Random,
+        overhead_bytes: int = 0,
     ) -> None:
         """Create a link.
 
@@ -90,6 +95,7 @@ class Link:
             settings: Size limits, window sizes and timeouts.
             rng: The source of jitter and of the address validation secret. In a server it must be
                 unpredictable.
+            overhead_bytes: What encryption adds to a datagram, beyond the size in `settings`.
         """
         self.counters = LinkCounters()
         self.foreign_peers = ForeignPeers()
@@ -99,7 +105,9 @@ class Link:
         self._cluster = cluster
         self._session = session
         self._sequence = 0
-        self._outbox = FrameOutbox(cluster, settings.datagram_bytes_max, self.counters)
+        sizes = PathSizes(settings.datagram_bytes_max, overhead_bytes)
+        self._outbox = FrameOutbox(cluster, sizes, self.counters)
+        self.paths = PathProber(self._outbox, self._admit_path_probe)
         self.outgoing: Callable[[], list[tuple[bytes, Address]]] = self._outbox.take
         """Returns the datagrams to send, and removes them from the outbox."""
         self._sender = Sender(settings, rng, self._outbox, self.counters)
@@ -261,6 +269,8 @@ class Link:
     def deadline(self) -> float | None:
         """The time at which `tick` must next be called, or None if no timer is set."""
         deadline = self._keepalives.deadline
+        if self.paths.deadline < deadline:
+            deadline = self.paths.deadline
         sender_deadline = self._sender.timers.deadline
         if sender_deadline is not None and sender_deadline < deadline:
             deadline = sender_deadline
@@ -272,6 +282,8 @@ class Link:
         """Run the timers that are due. Return the expired requests, which are no longer pending."""
         self._reassembly.expire(now)
         self._send_keepalives(now)
+        if self.paths.deadline <= now:
+            self.paths.tick(now)
         expired = self._sender.tick(now)
         if expired:
             self._keepalives.on_timeout(now)
@@ -336,6 +348,19 @@ class Link:
             self.counters.drops["body"] += 1
             return None
 
+    def _admit_path_probe(self, to: Address, prefix: bytes, now: float) -> RequestId | None:
+        """Return a request id with the access key of a sent datagram; None forbids the probe."""
+        kind, request = codec.peek_request(prefix)
+        message = KINDS.get(kind if kind < LINK_KINDS_MIN else prefix[HEADER_BYTES])
+        if message is not None and message not in REPLIES:
+            if kind != FRAGMENT_ACK:
+                return RequestId(self._session, 0)
+            if ROLES[message] is Role.SERVER:
+                # A Forward has its client's request id, but its sender is a server.
+                request = RequestId(self._session, 0)
+        # Short replies to a forged address can add up to a large datagram.
+        return request if self._validator.is_validated(to, now) else None
+
     def _send_keepalives(self, now: float) -> None:
         for to in self._keepalives.take_due(now):
             probe = FragmentProbe(KEEPALIVE_PROBE, 1)
@@ -369,6 +394,8 @@ class Link:
                     self._keepalives.on_ack(sender, frame.offset, now, has_route=has_route)
                     if self._keepalives.needs_routes:
                         self._send_keepalives(now)
+                elif ack.kind == VALIDATION_PROBE and frame.offset:
+                    self.paths.on_ack(sender, ack.serial, frame.offset, now)
                 elif ack.kind == VALIDATION_PROBE:
                     for reply in self._validator.on_response(sender, ack.serial, now):
                         self._sender.send(sender, reply, now)

@@ -9,8 +9,18 @@ from msgspec import Struct
 
 from corfu.codec import HEADER_BYTES, NO_CLUSTER, Encoded, Frame, encode_frame, encode_whole
 from corfu.keys import KeyName
-from corfu.link.control import FRAGMENT_PROBE, ROUTE_SEQUENCE, FragmentProbe, encode_probe
+from corfu.link.control import (
+    FRAGMENT_ACK,
+    FRAGMENT_PROBE,
+    PADDING_BYTES_MAX,
+    ROUTE_SEQUENCE,
+    VALIDATION_PROBE,
+    FragmentProbe,
+    encode_padding,
+    encode_probe,
+)
 from corfu.link.counters import LinkCounters
+from corfu.link.path_sizes import PathSizes
 from corfu.link.transfer import fragment_frame, fragments_of
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, RequestId
 
@@ -50,20 +60,20 @@ class FrameOutbox:
 
     __slots__ = (
         "_counters",
-        "_datagram_bytes_max",
         "_frames",
+        "_path_probes",
         "_sent_burst_bytes",
         "_sent_bursts",
         "challenged",
         "cluster",
         "key_of_request",
+        "sizes",
     )
 
-    def __init__(
-        self, cluster: ClusterId | None, datagram_bytes_max: int, counters: LinkCounters
-    ) -> None:
+    def __init__(self, cluster: ClusterId | None, sizes: PathSizes, counters: LinkCounters) -> None:
         self.cluster = cluster or NO_CLUSTER
-        self._datagram_bytes_max = datagram_bytes_max
+        self.sizes = sizes
+        self._path_probes: list[tuple[bytes, Address]] = []
         self._counters = counters
         self._frames: dict[Address, list[bytes]] = {}
         self._sent_bursts: dict[MessageKey, _SentBurst] = {}
@@ -72,12 +82,13 @@ class FrameOutbox:
         self.challenged: set[Address] = set()
         """The addresses for which an address validation probe is already queued."""
 
-    def burst(self, wire: Encoded) -> list[bytes]:
+    def burst(self, to: Address, wire: Encoded) -> list[bytes]:
         """Encode a message as one frame, or as a burst of fragments."""
         size = wire.size
-        if HEADER_BYTES + size <= self._datagram_bytes_max:
+        limit = self.sizes.limit(to) if self.sizes.reduced else self.sizes.configured
+        if HEADER_BYTES + size <= limit:
             return [encode_whole(wire, self.cluster)]
-        layout = fragments_of(size, self._datagram_bytes_max)
+        layout = fragments_of(size, limit)
         body = memoryview(wire.body)
         cluster = self.cluster
         return [fragment_frame(wire, body, cluster, 0, n, layout) for n in range(layout[0])]
@@ -131,16 +142,36 @@ class FrameOutbox:
 
     def put_control(self, to: Address, kind: int, header: Frame, payload: bytes) -> None:
         """Queue a control frame with the flags, request id, epoch and offset of `header`."""
+        self.put(to, self._control_frame(kind, header, payload))
+
+    def _control_frame(self, kind: int, header: Frame, payload: bytes) -> bytes:
         head = (kind, header.flags, 0, 1, len(payload), self.cluster)
-        frame = Frame(*head, header.request, header.epoch, header.offset, payload)
-        self.put(to, encode_frame(frame))
+        return encode_frame(Frame(*head, header.request, header.epoch, header.offset, payload))
 
     def put_probe(self, to: Address, probe: FragmentProbe, trigger: RequestId) -> None:
         """Queue a probe that refers to no transfer, under the access key of `trigger`, if any."""
-        header = _NO_TRANSFER
-        if (name := self.key_of_request(trigger)) is not None:
-            header = header._replace(request=RequestId(Incarnation(name.ljust(16, b"\0")), 0))
-        self.put_control(to, FRAGMENT_PROBE, header, encode_probe(probe))
+        self.put_control(to, FRAGMENT_PROBE, self._probe_header(trigger), encode_probe(probe))
+
+    def put_path_probe(self, to: Address, serial: int, size: int, trigger: RequestId) -> None:
+        """Like `put_probe`, but in a datagram of its own that is padded to `size` bytes."""
+        header = self._probe_header(trigger)._replace(offset=Offset(size))
+        probe = encode_probe(FragmentProbe(VALIDATION_PROBE, serial))
+        frames = [self._control_frame(FRAGMENT_PROBE, header, probe)]
+        left = size - len(frames[0])
+        for count in range(-(-left // PADDING_BYTES_MAX), 0, -1):
+            padding = encode_padding(left // count - HEADER_BYTES)
+            frames.append(self._control_frame(FRAGMENT_ACK, header, padding))
+            left -= len(frames[-1])
+        assert left == 0
+        self._counters.frames_out += len(frames)
+        self._counters.bytes_out += size
+        self._path_probes.append((b"".join(frames), to))
+
+    def _probe_header(self, trigger: RequestId) -> Frame:
+        name = self.key_of_request(trigger)
+        if name is None:
+            return _NO_TRANSFER
+        return _NO_TRANSFER._replace(request=RequestId(Incarnation(name.ljust(16, b"\0")), 0))
 
     def put_route_request(self, to: Address, probe: FragmentProbe, client: Incarnation) -> None:
         """Queue a keepalive that also requests a reply route for a client incarnation."""
@@ -150,29 +181,39 @@ class FrameOutbox:
     @property
     def is_empty(self) -> bool:
         """True if no frame is queued."""
-        return not self._frames
+        return not (self._frames or self._path_probes)
 
     def take(self) -> list[tuple[bytes, Address]]:
         """Empty the outbox, and return its frames packed into datagrams, in order for each peer."""
-        if not self._frames:
+        if not (self._frames or self._path_probes):
             return []
         self.challenged.clear()
         queued, self._frames = self._frames, {}
         datagrams: list[tuple[bytes, Address]] = []
         counters = self._counters
+        sizes = self.sizes
         for to, frames in queued.items():
+            largest = sizes.large_sent[to][0] if to in sizes.large_sent else sizes.base
             counters.frames_out += len(frames)
-            for datagram in frames if len(frames) == 1 else self._packed(frames):
-                counters.bytes_out += len(datagram)
+            for datagram in frames if len(frames) == 1 else self._packed(to, frames):
+                size = len(datagram)
+                counters.bytes_out += size
+                if size > largest:
+                    largest = size
+                    sizes.record(to, size, datagram)
                 datagrams.append((datagram, to))
+        if self._path_probes:
+            datagrams += self._path_probes
+            self._path_probes = []
         counters.datagrams_out += len(datagrams)
         return datagrams
 
-    def _packed(self, frames: list[bytes]) -> Iterator[bytes]:
+    def _packed(self, to: Address, frames: list[bytes]) -> Iterator[bytes]:
+        limit = self.sizes.limit(to) if self.sizes.reduced else self.sizes.configured
         group: list[bytes] = []
         size = 0
         for frame in frames:
-            if group and size + len(frame) > self._datagram_bytes_max:
+            if group and size + len(frame) > limit:
                 yield group[0] if len(group) == 1 else b"".join(group)
                 group, size = [], 0
             group.append(frame)

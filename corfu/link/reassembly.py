@@ -69,6 +69,11 @@ class _PartialBody:
         self.reordered = False
         """True if fragments arrived out of order, so that missing ones may still be in flight."""
 
+    def is_replaced_by(self, frame: Frame) -> bool:
+        """Return True if the sender has begun to repeat the body with another datagram size."""
+        is_first = frame.fragment == 0 and not frame.flags
+        return is_first and frame.total == len(self.buffer) and frame.fragments != self.fragments
+
     def add(self, frame: Frame) -> bool | None:
         """Store a fragment. Return False for a duplicate, and None if it is inconsistent."""
         length, total, final = len(frame.payload), len(self.buffer), self.fragments - 1
@@ -85,6 +90,8 @@ class _PartialBody:
             position = frame.fragment * length
         else:
             if chunk and length != total - final * chunk:
+                return None
+            if self.last_length not in (0, length):
                 return None
             self.last_length = length
             position = total - length
@@ -152,6 +159,9 @@ class Reassembly:
         if partial is None:
             partial = self._begin(key, frame)
         is_new = partial.add(frame)
+        if is_new is None and partial.is_replaced_by(frame):
+            self._remove(key)
+            return self.add(frame, sender, now)
         if is_new is None:
             self._counters.drops["fragment"] += 1
             if partial.missing == partial.fragments:

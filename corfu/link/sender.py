@@ -92,7 +92,7 @@ class Sender:
 
     def send(self, to: Address, wire: Encoded, now: float, *, burst: bool = False) -> None:
         """Send a message once; see `Link.send`."""
-        frames = self._outbox.burst(wire) if burst or wire.size <= BURST_BYTES_MAX else []
+        frames = self._outbox.burst(to, wire) if burst or wire.size <= BURST_BYTES_MAX else []
         if len(frames) == 1:
             self._outbox.put_burst(to, wire, frames)
             return
@@ -122,7 +122,7 @@ class Sender:
         park_s = message.wait_ms / 1000 if isinstance(message, Read) else 0.0
         peer = self.peer(to, now)
         large = wire.size > BURST_BYTES_MAX and not self._takes_long_burst(message, peer)
-        frames = [] if large else self._outbox.burst(wire)
+        frames = [] if large else self._outbox.burst(to, wire)
         pending = self._pending[request] = PendingRequest(to, wire, budget_s, park_s, frames)
         pending.expires = now + budget_s
         peer.earn_retry()
@@ -287,9 +287,12 @@ class Sender:
         if peer.is_behind(pending.send_number, now) and not pending.delayed:
             self.timers.set(pending, min(pending.expires, now + peer.interval(0)))
             return
-        if pending.frames and pending.wire.size > BURST_BYTES_MAX:
-            # Repeating a long burst would overflow the same buffer again.
-            peer.long_bursts.failed()
+        is_long = pending.wire.size > BURST_BYTES_MAX
+        limit = self._outbox.sizes.limit(pending.to)
+        if pending.frames and (is_long or len(pending.frames[0]) > limit):
+            # Repeating this burst would overflow the same buffer, or exceed the path's size again.
+            if is_long:
+                peer.long_bursts.failed()
             peer.release(pending.size, answered=False)
             pending.frames, pending.size, pending.send_number = [], 0, 0
             self._begin_request_transfer(pending, now)
@@ -366,7 +369,7 @@ class Sender:
             key.to,
             wire,
             flags=FLAG_TRANSFER | self._attempts,
-            datagram_bytes_max=self._settings.datagram_bytes_max,
+            datagram_bytes_max=self._outbox.sizes.limit(key.to),
             budget_s=budget_s,
             pending=pending,
         )
@@ -388,6 +391,15 @@ class Sender:
         if transfer.pending is None:
             self.quota.remove(transfer.to, wire)
 
+    def _restart_transfer(self, transfer: BodyTransfer, peer: Peer, now: float) -> None:
+        """Replace a transfer by a new attempt with the path's current datagram size."""
+        self._end_transfer(transfer, peer, answered=False)
+        if transfer.pending is None:
+            self.send(transfer.to, transfer.wire, now)
+        else:
+            self._begin_request_transfer(transfer.pending, now)
+        self._send_queued(peer, now)
+
     def _on_transfer_timer(self, transfer: BodyTransfer, peer: Peer, now: float) -> None:
         """Expire a transfer, resend its lost fragments or probe the receiver, whichever is due."""
         blocked = transfer.queued and not transfer.in_flight
@@ -403,6 +415,9 @@ class Sender:
                 self.timers.set(pending, now)
             self._end_transfer(transfer, peer, answered=False)
             self._send_queued(peer, now)
+            return
+        if transfer.frame_bytes_max > self._outbox.sizes.limit(transfer.to):
+            self._restart_transfer(transfer, peer, now)
             return
         if now >= transfer.loss_check_at:
             self._requeue_lost(transfer, transfer.detect_losses(now), peer, now)

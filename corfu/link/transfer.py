@@ -183,6 +183,11 @@ class BodyTransfer(Scheduled):
         self._sent = self._resent = self._outstanding = self._acked = 0
 
     @property
+    def frame_bytes_max(self) -> int:
+        """The length of its longest frame."""
+        return self._size(0)
+
+    @property
     def next_size(self) -> int:
         """The length of the next frame to send, or 0 if no fragment is waiting to be sent."""
         unsent = self._unsent

@@ -24,6 +24,7 @@ from corfu.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
 from corfu.link.foreign_clusters import ForeignPeer
+from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.messages import (
     REPLIES,
     Count,
@@ -64,6 +65,7 @@ from corfu.runtime.cores import (
 from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
+from corfu.runtime.loggers import LOG
 from corfu.runtime.resolver import Resolver, Servers, system_resolver
 from corfu.runtime.sockets import granted_bytes
 from corfu.types import Address, RequestId
@@ -281,6 +283,11 @@ class Driver:
         """Start listening, and schedule the pending work of the core and its journal."""
         assert not self._started
         self._started = True
+        paths = self.link.paths
+        paths.on_change = self._on_path_size
+        if self._fast_path is not None:
+            self._fast_path.set_base_size(paths.sizes.base)
+            paths.take_large_sent = self._fast_path.take_large_sent
         if self._fast_path is None:
             self._datagrams.listen(self._on_datagram)
         elif isinstance(self._datagrams, DirectDatagrams):
@@ -718,6 +725,19 @@ class Driver:
                     "--cluster, or was given an address of the other cluster"
                 )
 
+    def _on_path_size(self, to: Address, size: int | None) -> None:
+        if self._fast_path is not None:
+            self._fast_path.set_path_size(to, size)
+        sizes = self.link.paths.sizes
+        wire_bytes = sizes.limit(to) + sizes.overhead_bytes
+        if size is None:
+            (self._log or LOG.info)(f"datagrams to {to} may have {wire_bytes:,} bytes again")
+        else:
+            (self._log or LOG.warning)(
+                f"the path to {to} drops large datagrams, so they are limited to {wire_bytes:,} "
+                "bytes: check the MTU along that path"
+            )
+
     def _report_denials(self) -> None:
         """Fail a client's denied requests. A server keeps retrying and logs the denial instead."""
         now = self._loop.time()
@@ -812,6 +832,7 @@ class Driver:
         drops: Counter[str] = totals.pop("drops")
         totals |= {f"dropped_{reason}": count for reason, count in sorted(drops.items())}
         totals["sends_dropped"] = self.sends_dropped
+        totals[REDUCED_PATHS_COUNTER] = len(self.link.paths.sizes.reduced)
         totals[VERSION_COUNTER_PREFIX + self._version] = 1
         totals["loop_delay_us"] = round(1e6 * self._loop_delay.recent_s(self._loop.time()))
         totals["compiled"] = int(self._fast_path is not None)
@@ -974,6 +995,11 @@ class Driver:
 
     def _arm_timer(self) -> None:
         """Set the timer for the earliest deadline of the link and the core."""
+        paths = self.link.paths
+        if not paths.is_scheduled and (
+            paths.sizes.large_sent or (self._fast_path and self._fast_path.has_large_sent)
+        ):
+            paths.schedule(self._loop.time())
         deadline = self.link.deadline
         if deadline is not None and deadline < self._link_resumes_at:
             deadline = self._link_resumes_at

@@ -99,7 +99,10 @@ def open_endpoint(
             settings.datagram_bytes_max - CIPHER_OVERHEAD_BYTES,
         )
         structs.force_setattr(settings, "datagram_bytes_max", payload_bytes)
-    link = Link(cluster=cluster, session=session, settings=settings, rng=rng)
+    overhead = 0 if key is None else CIPHER_OVERHEAD_BYTES
+    link = Link(
+        cluster=cluster, session=session, settings=settings, rng=rng, overhead_bytes=overhead
+    )
     handshaker = None if key is None else _create_handshaker(key, link, entropy, native)
     driver = Driver(
         core=None if core is None else core(link),

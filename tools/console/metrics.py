@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from corfu.backlog.statistics import RecordLag
 from corfu.escaping import escape_label
 from corfu.health import is_detached, is_retired, is_up
+from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.clients.group_starts import PassedStart
 from corfu.tools.cli.clients.queue_client import QueueStatus
@@ -55,7 +56,8 @@ _COUNTERS = {
 }
 """Metric name and help text of each server counter."""
 
-_INDEX_GAUGES = {
+_GAUGES = {
+    REDUCED_PATHS_COUNTER: "Peers whose path from a server drops large datagrams.",
     "index_bytes": "Size of a unit's index by stream and key on disk.",
     "index_memory_bytes": "Cached pages and buffered postings of a unit's index.",
     "unindexed_offsets": "Closed offsets of a unit that filtered reads must scan.",
@@ -342,7 +344,7 @@ def _load_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
                     if each.counts and key in each.counts
                 ],
             )
-            for key, text in _INDEX_GAUGES.items()
+            for key, text in _GAUGES.items()
         ),
         (
             "corfu_overloaded",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -123,22 +122,16 @@ async def test_mtu_black_hole_does_not_affect_datagrams_of_the_default_length(
     figures.add(clients.history)
 
 
-async def test_mtu_black_hole_causes_timeouts_and_loses_nothing(
+async def test_mtu_black_hole_is_detected_and_all_appends_succeed(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
-    """With too large a datagram size, long datagrams are silently dropped.
-
-    Short entries succeed. Long ones time out with an unknown outcome. Everything works again once
-    the path is repaired.
-    """
+    """With too large a datagram size, long datagrams are dropped until the size is reduced."""
     async with local_cluster(tmp_path / "log", chains=1) as cluster:
         async with Clients(cluster, working=False) as clients:
             assert await clients.append(length=LARGE_BYTES) is not None
             network.swallow_longer_than(NARROW_BYTES)
             assert await clients.append(length=100) is not None
-            began = time.monotonic()
-            assert await clients.append(3.0, length=LARGE_BYTES) is None
-            assert time.monotonic() - began < 3.0 + DEADLINE_S
+            assert await clients.append(60.0, length=LARGE_BYTES) is not None
             assert await clients.append(length=100) is not None
             (swallowed,) = network.hits
             assert swallowed
@@ -147,5 +140,5 @@ async def test_mtu_black_hole_causes_timeouts_and_loses_nothing(
             await whole(cluster)
         await judge(cluster, clients.history)
     outcomes = [each.outcome for each in clients.history if isinstance(each, Append)]
-    assert outcomes.count(Outcome.APPENDED) == len(outcomes) - 1
+    assert outcomes.count(Outcome.APPENDED) == len(outcomes)
     figures.add(clients.history, datagrams_swallowed=swallowed)

@@ -23,6 +23,7 @@ from corfu.health import (
     silent_state,
     with_disk_usage,
     with_overload,
+    with_reduced_paths,
     with_refused,
     with_slow,
     with_socket_buffers,
@@ -161,6 +162,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
     health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
+    health = with_reduced_paths(health, counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
     gateways = await read_gateways(client, health, counts)

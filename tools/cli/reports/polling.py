@@ -20,6 +20,7 @@ from corfu.health import (
     is_up,
     with_disk_usage,
     with_overload,
+    with_reduced_paths,
     with_refused,
     with_socket_buffers,
 )
@@ -322,6 +323,7 @@ async def _take_snapshot(
     counts = {each.address: each.counts or {} for each in found}
     health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
+    health = with_reduced_paths(health, counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = await client.with_trim_holds(health, counts)
     archive = await read_archive(client, health, counts)

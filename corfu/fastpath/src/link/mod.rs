@@ -8,6 +8,7 @@ pub mod gaps;
 pub mod gather;
 pub mod handler;
 pub mod outbox;
+pub mod path_sizes;
 pub mod peer;
 pub mod proven;
 pub mod reassembly;

@@ -7,6 +7,7 @@ use crate::link::data_messages::BURST_BYTES_MAX;
 use crate::link::frame::{self, HEADER_BYTES, Head};
 use crate::link::gaps::Gaps;
 use crate::link::gather::{GatherBuffer, Piece};
+use crate::link::path_sizes::PathSizes;
 use crate::link::proven::ProvenAddresses;
 use crate::link::reply_routes::ReplyRoutes;
 use crate::link::sessions::Envelope;
@@ -81,7 +82,8 @@ pub struct Outbox {
     pub proven: ProvenAddresses,
     /// The addresses of clients behind NAT.
     pub reply_routes: ReplyRoutes,
-    datagram_bytes_max: usize,
+    /// The datagram size for each peer.
+    pub sizes: PathSizes,
     queued: Vec<Datagram>,
     retained: VecDeque<RetainedBurst>,
     retained_bytes: usize,
@@ -99,11 +101,23 @@ impl Outbox {
             bytes: 0,
             proven: ProvenAddresses::default(),
             reply_routes: ReplyRoutes::default(),
-            datagram_bytes_max,
+            sizes: PathSizes::new(datagram_bytes_max),
             queued: Vec::new(),
             retained: VecDeque::new(),
             retained_bytes: 0,
         }
+    }
+
+    /// Reduces the size of datagrams to a peer, or with None restores the configured size.
+    pub fn set_path_size(&mut self, to: SocketAddr, size: Option<usize>) {
+        assert!(size.is_none_or(|size| size > HEADER_BYTES));
+        match size {
+            Some(size) => self.sizes.reduced.insert(to, size),
+            None => self.sizes.reduced.remove(&to),
+        };
+        // The fragment numbers of these bursts refer to the previous size.
+        self.retained.retain(|burst| burst.to != to);
+        self.retained_bytes = self.retained.iter().map(|burst| burst.body.len()).sum();
     }
 
     /// Queues a message, fragmented if it exceeds one datagram. Only the kind, request id, epoch
@@ -130,11 +144,12 @@ impl Outbox {
             fragments: 1,
             ..*head
         };
-        if HEADER_BYTES + total <= self.datagram_bytes_max {
+        let limit = self.sizes.limit(to);
+        if HEADER_BYTES + total <= limit {
             self.put(to, &head, parts, total);
             return;
         }
-        head.fragments = total.div_ceil(self.datagram_bytes_max - HEADER_BYTES) as u16;
+        head.fragments = total.div_ceil(limit - HEADER_BYTES) as u16;
         self.put_fragments(to, head, pieces.clone(), |_| true);
         // On loopback only a full socket buffer causes loss, and a long burst is then resent as a
         // transfer. Retaining it would only delay the reuse of its memory.
@@ -175,6 +190,9 @@ impl Outbox {
     pub fn take(&mut self) -> Vec<Datagram> {
         self.datagrams += self.queued.len() as u64;
         self.bytes += self.size() as u64;
+        for datagram in &self.queued {
+            self.sizes.record(datagram.to, &datagram.data);
+        }
         std::mem::take(&mut self.queued)
     }
 
@@ -196,7 +214,7 @@ impl Outbox {
         body: impl Iterator<Item = Piece<'a>>,
         is_wanted: impl Fn(u16) -> bool,
     ) -> usize {
-        let chunk = self.datagram_bytes_max - HEADER_BYTES;
+        let chunk = self.sizes.limit(to) - HEADER_BYTES;
         let (mut fragment, mut size) = (0, 0);
         let mut put = |slices: &[Piece<'a>], length| {
             if is_wanted(fragment) {
@@ -232,7 +250,7 @@ impl Outbox {
         self.frames += 1;
         let last = self.queued.iter_mut().rev().take(LOOK_BACK).find(|datagram| datagram.to == to);
         match last {
-            Some(last) if last.data.len() + HEADER_BYTES + length <= self.datagram_bytes_max => {
+            Some(last) if last.data.len() + HEADER_BYTES + length <= self.sizes.limit(to) => {
                 frame::put(&mut last.data, head, parts);
             }
             _ => {

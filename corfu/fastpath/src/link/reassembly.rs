@@ -74,6 +74,13 @@ impl Partial {
         self.total + self.received.len() + PARTIAL_BYTES_MIN
     }
 
+    /// Returns true if the sender has begun to repeat the body with another datagram size.
+    fn is_replaced_by(&self, head: &Head) -> bool {
+        head.fragment == 0
+            && head.total as usize == self.total
+            && usize::from(head.fragments) != self.received.len()
+    }
+
     /// Stores a fragment. Returns false if it is inconsistent with the others.
     fn take(&mut self, frame: &Frame<'_>) -> bool {
         let (length, total) = (frame.payload.len(), self.total);
@@ -85,6 +92,9 @@ impl Partial {
         let chunk = if index < last { length } else { self.chunk };
         let rest = if index < last { self.last } else { length };
         if length == 0 || (index < last && self.chunk != 0 && self.chunk != length) {
+            return false;
+        }
+        if self.last != 0 && self.last != rest {
             return false;
         }
         if chunk != 0 {
@@ -160,6 +170,7 @@ impl Reassembler {
     pub fn add(&mut self, frame: &Frame<'_>, sender: SocketAddr, now: f64) -> Option<Vec<u8>> {
         let key = Key::new(&frame.head, sender);
         let mut partial = match self.remove(&key) {
+            Some(partial) if partial.is_replaced_by(&frame.head) => Partial::new(&frame.head),
             Some(partial) => partial,
             // Do not report gaps for late fragments of a completed burst. A retransmission of the
             // whole burst starts with fragment 0.

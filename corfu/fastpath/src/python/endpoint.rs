@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
-use pyo3::types::{PyBytes, PyList};
+use pyo3::types::{PyBytes, PyDict, PyList};
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::cipher::DatagramCipher;
@@ -120,6 +120,34 @@ impl Endpoint {
         let address = address.map(address::from_python).transpose()?.flatten();
         self.endpoint.outbox.reply_routes.set(client, address);
         Ok(())
+    }
+
+    /// Sets the size above which a datagram is large.
+    fn set_base_size(&mut self, size: usize) {
+        self.endpoint.outbox.sizes.base = size;
+    }
+
+    /// Reduces the size of datagrams to a peer, or with None restores the configured size.
+    fn set_path_size(&mut self, address: &Bound<'_, PyAny>, size: Option<usize>) -> PyResult<()> {
+        let Some(address) = address::from_python(address)? else { return Ok(()) };
+        caught(|| self.endpoint.outbox.set_path_size(address, size))
+    }
+
+    /// True if `take_large_sent` would return anything.
+    #[getter]
+    fn has_large_sent(&self) -> bool {
+        !self.endpoint.outbox.sizes.large_sent.is_empty()
+    }
+
+    /// Returns and forgets the size and prefix of the largest large datagram to each peer.
+    fn take_large_sent<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
+        let py = slf.py();
+        let sent = std::mem::take(&mut slf.borrow_mut().endpoint.outbox.sizes.large_sent);
+        let found = PyDict::new(py);
+        for (to, (size, prefix)) in sent {
+            found.set_item(address::to_python(py, to)?, (size, PyBytes::new(py, &prefix)))?;
+        }
+        Ok(found)
     }
 
     /// Sets the handler. It may also be None, or a function that returns a handler or None and is

@@ -1,0 +1,193 @@
+"""Detection of paths that silently drop large datagrams, after RFC 8899.
+
+Replies, forwards and pushes are not acknowledged, so their sender sees no loss. A link therefore
+probes each peer to which it has sent large datagrams, with a datagram as large as the largest. If
+that probe is lost, it is repeated along with smaller ones. The size is reduced only if the smaller
+ones keep arriving and the large one never does, which ordinary loss rarely causes. A reduced path
+is soon probed with the configured size again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from itertools import islice
+
+from msgspec import Struct
+
+from corfu.link.outbox import FrameOutbox
+from corfu.link.path_sizes import PATHS_MAX, LargeSent
+from corfu.types import Address, RequestId
+
+REDUCED_PATHS_COUNTER = "reduced_paths"
+"""Counter of a server: the peers to which it sends smaller datagrams than configured."""
+
+CONFIRM_S = 1.0
+"""Delay between a large datagram and its path's probe. Short-lived clients send no probe."""
+
+ROUND_S = 0.1
+"""Interval between the rounds of a search."""
+
+LOSSES_MAX = 6
+"""Rounds in which only smaller probes are acknowledged before a size is given up.
+
+With 20 % loss in each direction, fewer than one search in 3,000 gets there.
+"""
+
+SILENT_S_MAX = 3.0
+"""A search ends without a result after this long without an acknowledgement."""
+
+RAISE_S_MIN = 2.0
+RAISE_S_MAX = 60.0
+"""Bounds of the doubling interval at which a reduced path is probed with the configured size."""
+
+_STARTS_MAX = 16
+"""Searches of each kind that start in one round. With more peers, each is probed less often."""
+
+
+class _Search(Struct):
+    """The probes of one path. `request` selects their access key."""
+
+    serial: int
+    request: RequestId
+    target: int
+    heard_at: float
+    next_at: float
+    largest_acked: int = 0
+    losses: int = 0
+    is_round_acked: bool = False
+
+
+class _RaiseTimer(Struct):
+    """The next search of a reduced path."""
+
+    request: RequestId
+    interval_s: float
+    due: float
+
+
+class PathProber:
+    """Probes paths, and sets their datagram sizes in the outbox.
+
+    Attributes:
+        deadline: The time at which `tick` is due.
+        is_scheduled: False if `schedule` must be called after a large datagram has been sent.
+        take_large_sent: Returns and forgets the large datagrams that the fast path has sent.
+        on_change: Called with a peer and its new limit, which is None for the configured size.
+    """
+
+    def __init__(
+        self, outbox: FrameOutbox, admit: Callable[[Address, bytes, float], RequestId | None]
+    ) -> None:
+        """Create an idle prober.
+
+        Args:
+            outbox: The outbox that sends the probes and has the sizes.
+            admit: Gets a peer, the prefix of a datagram to it and the time. Returns the request id
+                whose access key a probe needs, or None if the peer must not be probed.
+        """
+        self.sizes = outbox.sizes
+        self.deadline = math.inf
+        self.is_scheduled = False
+        self.take_large_sent: Callable[[], LargeSent] = dict
+        self.on_change: Callable[[Address, int | None], None] = lambda _to, _size: None
+        self._outbox = outbox
+        self._admit = admit
+        self._confirm_at = math.inf
+        self._serial = 0
+        self._unconfirmed: LargeSent = {}
+        self._searches: dict[Address, _Search] = {}
+        self._raise_timers: dict[Address, _RaiseTimer] = {}
+
+    def schedule(self, now: float) -> None:
+        """Schedule the probes of the paths that get large datagrams from now until then."""
+        self.is_scheduled = True
+        self._confirm_at = now + CONFIRM_S
+        self.deadline = min(self.deadline, self._confirm_at)
+
+    def tick(self, now: float) -> None:
+        """Run one round: continue the searches, and start those that are due."""
+        if now >= self._confirm_at:
+            self._collect_large_sent()
+        for to, search in list(self._searches.items()):
+            self._continue(to, search, now)
+        due = ((to, timer) for to, timer in self._raise_timers.items() if timer.due <= now)
+        for to, timer in islice(due, _STARTS_MAX):
+            if to not in self._searches:
+                timer.due = math.inf
+                self._start(to, timer.request, self.sizes.configured, now)
+        for to in list(islice(self._unconfirmed, _STARTS_MAX)):
+            self._confirm(to, *self._unconfirmed.pop(to), now)
+        raise_at = min((timer.due for timer in self._raise_timers.values()), default=math.inf)
+        next_at = now if self._searches or self._unconfirmed else min(raise_at, self._confirm_at)
+        self.deadline = max(now + ROUND_S, next_at)
+
+    def on_ack(self, sender: Address, serial: int, size: int, now: float) -> None:
+        """Handle the acknowledgement of a probe of `size` bytes."""
+        search = self._searches.get(sender)
+        if search is None or search.serial != serial:
+            return
+        if size == search.target:
+            del self._searches[sender]
+            if size > self.sizes.limit(sender):
+                self._restore(sender)
+        elif size < search.target and size in self.sizes.usable:
+            search.largest_acked = max(search.largest_acked, size)
+            search.is_round_acked = True
+            search.heard_at = search.next_at = now
+
+    def _collect_large_sent(self) -> None:
+        for to, (size, prefix) in self.take_large_sent().items():
+            self.sizes.record(to, size, prefix)
+        for to, sent in self.sizes.large_sent.items():
+            if len(self._unconfirmed) < PATHS_MAX:
+                self._unconfirmed[to] = max(sent, self._unconfirmed.get(to, sent))
+        self.sizes.large_sent.clear()
+        self.is_scheduled = False
+        self._confirm_at = math.inf
+
+    def _confirm(self, to: Address, size: int, prefix: bytes, now: float) -> None:
+        target = min(size, self.sizes.limit(to))
+        is_needed = target > self.sizes.base and to not in self._searches
+        if is_needed and (request := self._admit(to, prefix, now)) is not None:
+            self._start(to, request, target, now)
+
+    def _start(self, to: Address, request: RequestId, target: int, now: float) -> None:
+        self._serial = self._serial % 0xFFFF_FFFF + 1
+        self._searches[to] = _Search(self._serial, request, target, now, now)
+        self._outbox.put_path_probe(to, self._serial, target, request)
+
+    def _continue(self, to: Address, search: _Search, now: float) -> None:
+        search.losses += search.is_round_acked
+        search.is_round_acked = False
+        silent_s = now - search.heard_at
+        if search.losses >= LOSSES_MAX:
+            del self._searches[to]
+            self._reduce(to, search, now)
+        elif silent_s >= SILENT_S_MAX:
+            # The peer has stopped or is cut off. If it returns, its path is probed anew.
+            del self._searches[to]
+            self._restore(to)
+        elif now >= search.next_at:
+            search.next_at = now + silent_s
+            # In ascending order, no two probes are combined by segmentation offload.
+            smaller = (size for size in self.sizes.usable if size < search.target)
+            for size in (*smaller, search.target):
+                self._outbox.put_path_probe(to, search.serial, size, search.request)
+
+    def _reduce(self, to: Address, search: _Search, now: float) -> None:
+        size = search.largest_acked
+        assert self.sizes.base <= size < self.sizes.configured
+        if size == self.sizes.limit(to):
+            timer = self._raise_timers[to]
+            timer.interval_s = min(2 * timer.interval_s, RAISE_S_MAX)
+            timer.due = now + timer.interval_s
+        elif to in self._raise_timers or len(self._raise_timers) < PATHS_MAX:
+            self._raise_timers[to] = _RaiseTimer(search.request, RAISE_S_MIN, now + RAISE_S_MIN)
+            self.sizes.reduced[to] = size
+            self.on_change(to, size)
+
+    def _restore(self, to: Address) -> None:
+        if self._raise_timers.pop(to, None) is not None:
+            del self.sizes.reduced[to]
+            self.on_change(to, None)
