@@ -164,6 +164,10 @@ class PendingEffects:
         """Send a message; if `ordered`, only once all earlier journal records are durable."""
         self._effects.append(Send(to, message, ordered))
 
+    def extend(self, effects: list[Effect]) -> None:
+        """Add effects that another component has returned."""
+        self._effects += effects
+
     def persist(self) -> None:
         """Request a commit of the records appended to the journal."""
         self._effects.append(Persist())

@@ -84,6 +84,7 @@ from corfu.messages import (
     WriteMarksAre,
     members_of,
 )
+from corfu.network_health import fault_counters
 from corfu.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
 from corfu.ports import DiskOperation
 from corfu.scheduler import REPLICA_INSPECTIONS, Scheduler, WorkKind, WorkLimits
@@ -126,6 +127,7 @@ from .handlers.grants import GrantTimes, MedianWriteLatency, WriteReports
 from .handlers.groups import ConsumerGroupHandler
 from .handlers.guarded import GuardedHandler
 from .handlers.maintenance import MaintenanceHandler
+from .handlers.network import NetworkHandler
 from .handlers.open_tokens import OpenGrant
 from .handlers.relay import RelayHandler
 from .handlers.slow_clients import SlowClients
@@ -259,7 +261,13 @@ class ReplicaCore:
         )
         self.ages = OffsetAges(self.directory, now)
         self._add_timers()
-        self.group_handler = ConsumerGroupHandler(self, self._out, settings)
+        self._add_handlers()
+
+    def _add_handlers(self) -> None:
+        self.network_handler = NetworkHandler(
+            self.identity.incarnation, self._out, self._paxos.new_request, self.timers
+        )
+        self.group_handler = ConsumerGroupHandler(self, self._out, self._settings)
         self.archive_handler = ArchiveHandler(self, self._out, self.directory_handler)
         self.backup_handler = BackupHandler(self._out)
         self.maintenance_handler = MaintenanceHandler(self, self._out, self.tracker)
@@ -305,6 +313,7 @@ class ReplicaCore:
             **self.group_handler.handlers,
             **self.archive_handler.handlers,
             **self.maintenance_handler.handlers,
+            **self.network_handler.handlers,
             **self.tenant_handler.handlers,
             **self._gateway_reports.handlers,
             **GuardedHandler(
@@ -394,6 +403,7 @@ class ReplicaCore:
             },
             **self.disk_check.counts(now),
             **self.slow_disk_counts,
+            **fault_counters(self.network_handler.faults(now)),
             **self.maintenance_handler.counts(now),
             COPIED_COUNTER: self.rebuild_copied_bytes,
             REPAIR_COUNTER: int(self._settings.repair_placement),
@@ -524,9 +534,9 @@ class ReplicaCore:
         """Record, for operators, why this term created an epoch."""
         self.epoch_times.record_reason(epoch, reason)
 
-    def hand_over(self, now: float) -> list[Effect]:
-        """Ask the most up-to-date follower to take over. This term continues until it does."""
-        self._paxos.hand_over(None, now)
+    def hand_over(self, now: float, to: ReplicaId | None = None) -> list[Effect]:
+        """Ask `to`, or the most up-to-date follower, to take over. The term lasts until it does."""
+        self._paxos.hand_over(to, now)
         return self._out.drain()
 
     def step_down(self, now: float, rest_s: float) -> list[Effect]:

@@ -93,7 +93,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     """How long a unit's fsyncs must stay far slower than its peers' before it is degraded."""
 
     replace_slow_units: bool = True
-    """Whether the leader drains a degraded unit if there is a spare."""
+    """Whether the leader replaces units with slow disks, and avoids servers that lose packets."""
 
     rebuild_bytes_s: float = 64e6
     """Maximum bytes per second that a rebuild copies. 0 lifts this limit and `rebuild_share`."""

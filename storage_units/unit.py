@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from corfu.effects import Effect, Notify, Persist, Send
 from corfu.journal.planner import Journal
+from corfu.link_meter import LinkMeter
 from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
@@ -48,6 +49,7 @@ from corfu.messages import (
     Install,
     Measure,
     Measured,
+    MeasureLinks,
     Message,
     NotWritten,
     Offer,
@@ -179,6 +181,9 @@ class StorageUnit:
         )
         self._successor_monitor = SuccessorMonitor(
             store.unit_state, settings.ping_interval_s, self._copier.new_request, timers
+        )
+        self._link_meter = LinkMeter(
+            store.unit_state.unit, store.unit_state.incarnation, self._copier.new_request, timers
         )
         self._full_chain = FullChainReporter(context, self._copier.new_request, timers)
         self._control = ControlHandler(
@@ -479,6 +484,7 @@ class StorageUnit:
             # Pings between units, and replies to this unit's own requests.
             Entries: self._copier.on_entries,
             TokenStreamsAre: self._tokens.on_reply,
+            MeasureLinks: self._link_meter.measure,
             Ping: self._ping,
             Pong: self._pong,
             Refused: self._on_refused,
@@ -541,7 +547,7 @@ class StorageUnit:
 
     def _pong(self, message: Pong, sender: Address, now: float) -> list[Effect]:
         self._successor_monitor.on_pong(message, sender, now)
-        return []
+        return self._link_meter.on_pong(message)
 
     def _on_refused(self, message: Refused, sender: Address, now: float) -> list[Effect]:
         self._repairer.on_reply(message.request)

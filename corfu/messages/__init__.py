@@ -7,6 +7,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `units`: control of the storage units by the sequencer and tools.
 - `sequencer`: requests to the sequencer.
 - `names`: lookup of servers' host names.
+- `network`: measurement of the links between servers.
 - `maintenance`: maintenance and clean stops of storage units.
 - `retained`: the entries that a returning unit still has.
 - `paxos`: messages between sequencer replicas.
@@ -35,6 +36,7 @@ from corfu.messages.kinds import Message as Message
 from corfu.messages.kinesis import *
 from corfu.messages.maintenance import *
 from corfu.messages.names import *
+from corfu.messages.network import *
 from corfu.messages.open_tokens import *
 from corfu.messages.paxos import *
 from corfu.messages.pulsar import *

@@ -350,7 +350,7 @@ class ScrubIs(UnitMessage, frozen=True):
 
 @numbered(44, Role.SERVER)
 class Ping(UnitMessage, frozen=True):
-    """Unit to its successor in a chain: check that the link between them works."""
+    """Server to server: check the link between them. A replica gives 0 as its `unit`."""
 
     unit: UnitId
 

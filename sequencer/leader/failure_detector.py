@@ -20,6 +20,7 @@ from corfu.sequencer.units.tracker import UnitKey
 from corfu.types import SyncMode, UnitId
 
 from .context import TermContext
+from .network_monitor import NetworkMonitor
 
 _PATIENCE_TIMES = 2.0
 """After a mistaken drop, units must be silent for this many times that unit's delay."""
@@ -29,7 +30,8 @@ class UnitCondition(Struct, frozen=True):
     """The health of one storage unit.
 
     Attributes:
-        dead: A majority of replicas cannot reach the unit, or it has lost its data.
+        dead: A majority of replicas cannot reach the unit, the leader has long been unable to, or
+            it has lost its data.
         silent_s: How long ago the leader last heard from it.
         doubt: It is a head with unresolved damage or doubt.
         frozen: It saw a Conflict.
@@ -125,11 +127,16 @@ def _chains_of(layout: Layout, id_: UnitId) -> Iterator[tuple[UnitId, ...]]:
 class FailureDetector:
     """Assesses the storage units for one leader term, from probe and seal replies."""
 
-    def __init__(self, context: TermContext, may_join: Callable[[Unit], bool]) -> None:
+    def __init__(
+        self, context: TermContext, may_join: Callable[[Unit], bool], network: NetworkMonitor
+    ) -> None:
+        self._network = network
         self._context = context
         self._may_join = may_join
         self._lost: set[UnitKey] = set()
         self._accused: dict[UnitId, UnitId] = {}
+        self._reported: dict[UnitId, UnitId] = {}
+        """The results of `broken_links` since the last activation."""
         self._port_closed_at: dict[UnitKey, float] = {}
         self._checking: set[UnitKey] = set()
         self._logged_patience_s = 0.0
@@ -146,9 +153,10 @@ class FailureDetector:
     def record_activation(self, survey: UnitSurvey) -> None:
         """Record which link reports caused units to be dropped from the new active layout."""
         listed = {unit.id for unit in self._context.state.active.units}
-        for dropped, reporter in self._links().items():
+        for dropped, reporter in self._reported.items():
             if dropped in survey.drop:
                 self._accused[reporter] = dropped
+        self._reported = {}
         self._accused = {
             reporter: dropped for reporter, dropped in self._accused.items() if reporter in listed
         }
@@ -158,7 +166,8 @@ class FailureDetector:
         layout, settings = self._context.state.active, self._context.settings
         conditions = {unit.id: self._condition(unit) for unit in layout.units}
         links = broken_links(layout, conditions, self._accused)
-        for id_ in links:
+        for id_, reporter in links.items():
+            self._record_link(id_, reporter, conditions)
             known = conditions[id_]
             conditions[id_] = UnitCondition(True, known.silent_s, known.doubt, known.frozen)
         drop = droppable(
@@ -259,10 +268,16 @@ class FailureDetector:
             reply is not None and context.now() - reply.heard_at <= context.settings.unit_silent_s
         )
 
-    def _links(self) -> dict[UnitId, UnitId]:
-        layout = self._context.state.active
-        conditions = {unit.id: self._condition(unit) for unit in layout.units}
-        return broken_links(layout, conditions, self._accused)
+    def _record_link(
+        self, dropped: UnitId, reporter: UnitId, conditions: Mapping[UnitId, UnitCondition]
+    ) -> None:
+        """Record a reported link as broken, unless its other end is about to be found dead."""
+        context = self._context
+        for other in conditions[reporter].unreachable:
+            is_listed = other in conditions
+            if is_listed and not context.core.tracker.is_missing(context.state.active.unit(other)):
+                self._reported[dropped] = reporter
+                self._network.record_broken_link(reporter, other)
 
     def _condition(self, unit: Unit) -> UnitCondition:
         context = self._context
@@ -270,7 +285,9 @@ class FailureDetector:
         lost = (unit.id, unit.incarnation) in self._lost
         silent_s = tracker.silent_s(unit, now)
         reply = tracker.last_reply(unit)
-        dead = lost or context.core.is_dead(unit, now)
+        # By now, a replica that reaches more units would have taken over.
+        is_partitioned = tracker.partitioned_s(unit, now) >= settings.second_dead_s
+        dead = lost or is_partitioned or context.core.is_dead(unit, now)
         if reply is None:
             return UnitCondition(dead, silent_s, doubt=False, frozen=False)
         unreachable = tracker.unreachable(reply, now) if silent_s < settings.unit_silent_s else ()

@@ -2,7 +2,8 @@
 
 A hand-over takes two epochs. The first removes the unit from the open segment. Once its segments
 are closed, the second detaches it. The return also takes two: the unit replaces its substitute in
-the open segment, copies what it missed, and joins the older segments.
+the open segment, copies what it missed, and joins the older segments. A unit with high packet loss
+leaves and returns in the same way.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from corfu.sequencer.events import MaintenanceChanged
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import active_goals
 from corfu.sequencer.state.model import ProposeLayout, ReplicaState
+from corfu.sequencer.units.admission import without_faulty_units
 from corfu.sequencer.units.detached import held_chains, returning_spares
 from corfu.sequencer.units.planner import UnitSurvey, plan, rebuilds
 from corfu.types import UnitId
@@ -75,7 +77,11 @@ class MaintenancePolicy:
         # Rule `maintenance-yields`.
         if survey != everyone and _chain_count(state, survey) < _chain_count(state, everyone):
             survey = everyone
-        survey, self.refusals = with_leaving(state, survey, self._units_to_leave())
+        faults = self._context.core.network_handler.faults(self._context.now())
+        avoided = faults.lossy if self._context.settings.replace_slow_units else ()
+        lossy = {UnitId(each.server.id) for each in avoided if not each.server.is_replica}
+        survey = without_faulty_units(state, survey, faults.broken, lossy)
+        survey, self.refusals = with_leaving(state, survey, self._units_to_leave(lossy))
         self.leaving = survey.leaving
         if self.is_settled:
             # An expired window matters only while its unit is detached.
@@ -126,7 +132,7 @@ class MaintenancePolicy:
         is_late = self.is_settled and context.now() >= self.expiry(unit)
         return (is_waiting or is_late) and not _has_last_copy(context.state, survey, unit)
 
-    def _units_to_leave(self) -> list[Unit]:
+    def _units_to_leave(self, lossy: Collection[UnitId]) -> list[Unit]:
         """Return the units that should hand over, beginning with those that have started to."""
         layout = self._context.state.active
         opened = {id_ for chain in layout.open_segment.chains for id_ in chain}
@@ -136,7 +142,7 @@ class MaintenancePolicy:
             unit
             for unit in attached_units(layout)
             if (self._handler.is_stopping(unit) and (knows_spares or unit.id not in opened))
-            or (self.has_window(unit.id) and self.is_settled)
+            or ((self.has_window(unit.id) or unit.id in lossy) and self.is_settled)
             # If a hand-over ended halfway, the substitute would copy everything.
             or unit.id in self.leaving.union(self._handler.windows.leaving) - opened
         ]

@@ -130,6 +130,9 @@ class PlacementRepair:
         state = self._context.state
         if not self._context.settings.repair_placement or not is_stable(state, survey, proposal):
             return None
+        # A move could put the two ends of a broken link into one chain.
+        if self._context.core.network_handler.faults(self._context.now()).broken:
+            return None
         chains = state.active.open_segment.chains
         members = [unit.id for unit in state.active.units]
         spares = tuple(sorted({unit.id for unit in survey.spares} - {*members, *state.drained}))

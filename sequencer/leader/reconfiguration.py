@@ -43,9 +43,6 @@ from .seal_check import LOST_OWN_STATE, seal_problems
 _PLAN_POLL_S = 0.02
 """How often a wait for silent units checks whether the plan still includes them."""
 
-_HAND_OVER_AFTER = 3
-"""Failed attempts after which the leader steps down, if other replicas reach the units."""
-
 _Attempt = Callable[[Unit], Awaitable[bool]]
 
 
@@ -189,20 +186,16 @@ class Reconfigurator:
         context = self._context
         backoff = RetryBackoff(context)
         missing = units
-        failures = 0
         while missing:
             missing = await self._attempt(missing, attempt)
             if not missing:
                 return True
             if self._any_unplanned(missing):
                 return False
-            failures += 1
             names = ", ".join(f"{unit.id} at {unit.address}" for unit in missing)
             self._log_once(f"waiting: no epoch can be made before these units are {what}: {names}")
             if (cause := why_chains_need_seals(context, self.survey())) is not None:
                 self._log_once(f"the other chains cannot get a new epoch: {cause}")
-            if failures >= _HAND_OVER_AFTER:
-                self._hand_over(missing)
             if await backoff.wait(until=partial(self._any_unplanned, missing)):
                 return False
         return True
@@ -232,21 +225,6 @@ class Reconfigurator:
     def _units_to_seal(self, survey: UnitSurvey, proposal: ProposeLayout) -> tuple[Unit, ...]:
         state = self._context.state
         return units_to_seal(successor(state, proposal), state.closed_until, survey.down)
-
-    def _hand_over(self, missing: tuple[Unit, ...]) -> None:
-        """Step down if another replica can reach a unit that this one cannot."""
-        context, settings = self._context, self._context.settings
-        within_s = settings.unit_silent_s
-        now = context.now()
-        unseen = [u for u in missing if not self._replied_since(u, now - within_s)]
-        if any(context.core.tracker.reached_by_others(u, now, within_s) for u in unseen):
-            context.log("other replicas reach units that this one does not: it hands over")
-            rest_s = 4 * settings.election_s_max
-            context.driver.run(context.core.step_down(now, rest_s))
-
-    def _replied_since(self, unit: Unit, since: float) -> bool:
-        last_reply = self._context.core.tracker.last_reply(unit)
-        return last_reply is not None and last_reply.heard_at >= since
 
     async def seal(self, unit: Unit, epoch: Epoch) -> Sealed | Refused | None:
         """Seal a unit; return None if it did not reply, or another incarnation did.

@@ -50,6 +50,7 @@ from .group_scanner import GroupScanner
 from .held_offsets import sample_held_offsets
 from .maintenance import maintenance_step
 from .maintenance_requests import MaintenanceRequests
+from .network_monitor import NetworkMonitor
 from .placement import PlacementRepair
 from .rebuild import Rebuilder
 from .reconfiguration import Reconfigurator, install
@@ -57,6 +58,7 @@ from .repair import DoubtResolver
 from .retained import RetainedTracker
 from .retention import RetentionManager
 from .slow_disks import SlowDiskMonitor
+from .transfer import LeadershipTransfer
 from .trim import OffsetCloser, TrimOperation, heads_of
 
 INSTALL_S = 0.3
@@ -303,8 +305,10 @@ class LeaderTerm:
         self._retention_manager = RetentionManager(context)
         archive = self._archive = ArchiveManager(context, self._retention_manager.wake)
         archive.may_evict = self._may_evict
+        self._network = NetworkMonitor(context, self._on_network_sample)
+        self._transfer = LeadershipTransfer(context, lambda: self._network.shared_faults)
         detector = FailureDetector(
-            context, lambda spare: keys.may_join(spare) and archive.may_join(spare)
+            context, lambda spare: keys.may_join(spare) and archive.may_join(spare), self._network
         )
         self._retained = RetainedTracker(context, self._wakeup.set)
         self._reconfigurator = Reconfigurator(context, detector, placement, self._retained)
@@ -323,7 +327,11 @@ class LeaderTerm:
         backoffs: dict[str, tuple[RetryBackoff, float]] = {}
         reason = "a new leader"
         self._maintenance.share_windows()
-        monitor = context.spawn(SlowDiskMonitor(context, reconfigurator.survey).run(), "slow disks")
+        monitors = (
+            context.spawn(SlowDiskMonitor(context, reconfigurator.survey).run(), "slow disks"),
+            context.spawn(self._network.run(), "network"),
+            context.spawn(self._transfer.run(), "leadership transfer"),
+        )
         try:
             while True:
                 has_archive = context.core.directory.has_archive
@@ -353,7 +361,8 @@ class LeaderTerm:
             for task in self._trims.values():
                 task.cancel()
             self._goals.close()
-            monitor.cancel()
+            for task in monitors:
+                task.cancel()
 
     def end(self) -> None:
         """Stop the tasks that must not outlive the term, even if `run` never started."""
@@ -370,6 +379,7 @@ class LeaderTerm:
             case UnitsChanged():
                 self._keys.distribute_rules()
                 self._log_outage()
+                self._transfer.wake()
                 self._wakeup.set()
             case StateChanged():
                 self._keys.distribute_rules()
@@ -397,6 +407,10 @@ class LeaderTerm:
                 self._archive.handle(request, sender)
             case GroupScanRequested(groups, tail):
                 self._group_scanner.scan_for_report(groups, tail)
+
+    def _on_network_sample(self) -> None:
+        self._transfer.wake()
+        self._wakeup.set()
 
     def _may_evict(self) -> bool:
         runner = self._runner

@@ -13,6 +13,8 @@ from typing import NamedTuple
 from corfu.placement import Chain
 from corfu.types import UnitId
 
+from .outliers import OutlierTracker
+
 Counters = Mapping[str, int]
 
 SAMPLES = 6
@@ -36,20 +38,22 @@ class SlowDiskDetector:
 
     def __init__(self) -> None:
         self._before: Mapping[UnitId, Counters] = {}
-        self._streaks: dict[UnitId, int] = {}
-        """Each unit's number of consecutive slow samples, or minus that of normal ones."""
-        self.degraded: dict[UnitId, CommitTimes] = {}
+        self._tracker: OutlierTracker[UnitId, CommitTimes] = OutlierTracker(SAMPLES)
+
+    @property
+    def degraded(self) -> Mapping[UnitId, CommitTimes]:
+        """The degraded units, with their commit times."""
+        return self._tracker.outliers
 
     def is_still_slow(self, id_: UnitId) -> bool:
         """Return True if all of a unit's last `SAMPLES` samples were slow."""
-        return self._streaks.get(id_, 0) >= SAMPLES
+        return self._tracker.is_still_abnormal(id_)
 
     def add_sample(self, chains: Sequence[Chain], counters: Mapping[UnitId, Counters]) -> None:
         """Update `degraded`. A unit without counters, commits or peers keeps its state."""
         before, self._before = self._before, counters
         members = [id_ for chain in chains for id_ in chain]
-        self._streaks = {id_: self._streaks.get(id_, 0) for id_ in members}
-        self.degraded = {id_: times for id_, times in self.degraded.items() if id_ in members}
+        self._tracker.retain(members.__contains__)
         means = {
             id_: mean
             for id_ in counters.keys() & before.keys()
@@ -65,13 +69,9 @@ class SlowDiskDetector:
 
     def _judge(self, id_: UnitId, times: CommitTimes, *, is_busy: bool) -> None:
         if times.own_us <= _SLOW_TIMES * times.peers_us + _SLOW_MARGIN_US:
-            self._streaks[id_] = min(0, self._streaks[id_]) - 1
-            if -self._streaks[id_] >= SAMPLES // 2:
-                self.degraded.pop(id_, None)
+            self._tracker.add_normal(id_, SAMPLES // 2)
         elif not is_busy:
-            self._streaks[id_] = max(0, self._streaks[id_]) + 1
-            if self.is_still_slow(id_):
-                self.degraded[id_] = times
+            self._tracker.add_abnormal(id_, times)
 
 
 def _mean_us(before: Counters, after: Counters) -> int | None:

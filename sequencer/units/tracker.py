@@ -107,6 +107,10 @@ class UnitTracker:
         A change is a unit that is new, has restarted, has missed a probe, has become unhealthy or
         has recovered.
         """
+        self.lost_probes = 0
+        """Counts the units that fell silent, and the probes that needed a retransmission."""
+        self._heard_by_others: dict[UnitKey, tuple[float, float]] = {}
+        """For each missing unit: when other replicas first and last heard it during its silence."""
         self._replies: dict[UnitKey, ProbeReply] = {}
         self._registrations: dict[UnitKey, tuple[float, float]] = {}
         """The times of each unit's first and last registration since its last probe reply."""
@@ -117,6 +121,7 @@ class UnitTracker:
         """Record a unit's reply to a probe of this replica."""
         key = (probed.unit, probed.incarnation)
         self._registrations.pop(key, None)
+        self._heard_by_others.pop(key, None)
         last = self._replies.get(key)
         if last is None or last.asked_at <= asked_at:
             self._replies[key] = ProbeReply(probed, asked_at, now)
@@ -213,6 +218,7 @@ class UnitTracker:
         """Record a missed probe; `since` is when the first unanswered probe was sent."""
         key = (unit.id, unit.incarnation)
         self._silent_since[key] = since
+        self.lost_probes += key not in self._missed
         # Misses are counted because elapsed time proves nothing if this replica was itself paused.
         self._missed[key] = self._missed.get(key, 0) + 1
         self.change_count += 1
@@ -230,6 +236,16 @@ class UnitTracker:
         if [view.unit for view in views if view.dead] != [v.unit for v in before if v.dead]:
             self.change_count += 1
         self._remote_views[replica] = (now, views)
+        for view in views if self._missed else ():
+            key = (view.unit, view.incarnation)
+            if key not in self._missed or view.heard_ms is None:
+                continue
+            heard_at = now - view.heard_ms / 1e3
+            if heard_at > self._silent_since[key]:
+                first, last = self._heard_by_others.get(key, (heard_at, heard_at))
+                # After a gap, the unit was down, and this replica may be about to hear it too.
+                first = first if heard_at - last < self._dead_s else heard_at
+                self._heard_by_others[key] = first, max(last, heard_at)
 
     def last_reply(self, unit: Unit) -> ProbeReply | None:
         """Return a unit's latest reply to this replica; None if it has never replied."""
@@ -248,15 +264,22 @@ class UnitTracker:
             and reply.asked_at - self._restarted_at.get(each.unit, -math.inf) >= least_s
         )
 
-    def reached_by_others(self, unit: Unit, now: float, within_s: float) -> bool:
-        """Return True if another replica heard from the unit in the last `within_s` seconds."""
-        for reported_at, views in self._remote_views.values():
-            for view in views:
-                if (view.unit, view.incarnation) != (unit.id, unit.incarnation):
-                    continue
-                if view.heard_ms is not None and now - reported_at + view.heard_ms / 1e3 < within_s:
-                    return True
-        return False
+    def is_missing(self, unit: Unit) -> bool:
+        """Return True if a unit has missed a probe since its last reply."""
+        return (unit.id, unit.incarnation) in self._missed
+
+    def partitioned_s(self, unit: Unit, now: float) -> float:
+        """Return for how long other replicas have been hearing a unit that this one misses."""
+        first, last = self._heard_by_others.get((unit.id, unit.incarnation), (now, now))
+        return last - first if now - last < self._dead_s else 0.0
+
+    def missed_by(self, replica: ReplicaId, units: Iterable[Unit], now: float) -> list[Unit]:
+        """Return those of the units that another replica has recently reported as silent."""
+        reported_at, views = self._remote_views.get(replica, (-math.inf, ()))
+        if now - reported_at > self._dead_s:
+            return []
+        silent = {(v.unit, v.incarnation) for v in views if v.dead or v.heard_ms is None}
+        return [unit for unit in units if (unit.id, unit.incarnation) in silent]
 
     def silent_s(self, unit: Unit, now: float) -> float:
         """Return how long ago this replica last heard from a unit."""
@@ -332,6 +355,9 @@ class UnitTracker:
         }
         self._registrations = {
             key: times for key, times in self._registrations.items() if key in self._known_since
+        }
+        self._heard_by_others = {
+            key: times for key, times in self._heard_by_others.items() if key in self._known_since
         }
         self._unhealthy &= self._known_since.keys()
         ids = {id_ for id_, _ in keys}
@@ -588,6 +614,7 @@ class Prober:
         sent_at = None if pending is None else pending.sent.get(probed.request)
         if pending is not None and sent_at is not None:
             del self._pending[key]
+            self._tracker.lost_probes += probed.request != next(iter(pending.sent))
             self._locator.record_reply(pending.unit, sent_at)
             self._tracker.record_latency(probed.unit, now - sent_at)
             self._tracker.record_reply(probed, sent_at, now)

@@ -15,6 +15,7 @@ from corfu.effects import Effect, Send
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import allocate_spares
 from corfu.layout import Layout
+from corfu.link_meter import LinkMeter
 from corfu.messages import Entries, Filled, Install, Message, Seal, Stored, Written
 from corfu.storage_units.handlers.context import UnitContext
 from corfu.storage_units.handlers.control import ControlHandler
@@ -354,6 +355,7 @@ _CANONICAL = Canonical(
                     ControlHandler,
                     Journal,
                     DamageRepairer,
+                    LinkMeter,
                     SuccessorMonitor,
                     OffsetIndex,
                     RebuildHandler,

@@ -1,0 +1,86 @@
+"""Transfer of the leadership to a replica with a better network (rule `best-connected-leads`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from corfu.layout import Unit
+from corfu.maintenance import attached_units
+from corfu.messages import NetworkFaults
+from corfu.sequencer.units.network_faults import replica_server
+from corfu.sequencer.units.tracker import known_units
+from corfu.types import ReplicaId
+
+from .context import TermContext
+
+_POLL_S = 0.1
+
+
+class LeadershipTransfer:
+    """Hands over if this leader cannot reach a running unit, or loses packets."""
+
+    def __init__(self, context: TermContext, faults: Callable[[], NetworkFaults]) -> None:
+        """`faults` returns the findings that a successor would begin with."""
+        self._context = context
+        self._faults = faults
+        self._wakeup = asyncio.Event()
+
+    def wake(self) -> None:
+        """Check again whether another replica should lead."""
+        self._wakeup.set()
+
+    async def run(self) -> None:
+        """Ask a better replica to take over whenever there is one, until cancelled."""
+        context = self._context
+        logged = None
+        while True:
+            await self._wakeup.wait()
+            self._wakeup.clear()
+            while (choice := self._successor()) is not None:
+                successor, reason = choice
+                if choice != logged:
+                    logged = choice
+                    context.log(f"the leadership is transferred to replica {successor}: {reason}")
+                context.driver.run(context.core.hand_over(context.now(), successor))
+                await context.driver.sleep(_POLL_S)
+
+    def _successor(self) -> tuple[ReplicaId, str] | None:
+        """Return a follower that is strictly better connected, and the reason; else None."""
+        context = self._context
+        core = context.core
+        settings = context.settings
+        now = context.now()
+        own = core.identity.replica
+        units = known_units(context.state)
+        timeout_s = core.tracker.dead_timeout_s(now) / 2
+        partitioned = [u for u in units if core.tracker.partitioned_s(u, now) >= timeout_s]
+        if not partitioned and not self._is_lossy(own):
+            return None
+        running = [u for u in units if u in partitioned or not core.tracker.is_missing(u)]
+        costs = {
+            each.id: self._cost(each.id, core.tracker.missed_by(each.id, running, now))
+            for each in context.state.replicas
+            if each.id != own and core.paxos.is_followed_by(each.id, now, settings.election_s_max)
+        }
+        best = min(costs, key=costs.__getitem__, default=None)
+        if best is None or costs[best] >= self._cost(own, partitioned):
+            return None
+        if partitioned:
+            return best, f"this one cannot reach the units {[unit.id for unit in partitioned]}"
+        return best, "this one loses packets"
+
+    def _is_lossy(self, replica: ReplicaId) -> bool:
+        lossy = (each.server for each in self._faults().lossy)
+        return self._context.settings.replace_slow_units and replica_server(replica) in lossy
+
+    def _cost(self, replica: ReplicaId, missed: list[Unit]) -> tuple[int, bool, int]:
+        """Return a sort key: unreachable units of chains, packet loss, all unreachable units."""
+        # The followers of an idle leader report no views, so add what the samples have found.
+        unreachable = {int(unit.id) for unit in missed} | {
+            link.first.id
+            for link in self._faults().broken
+            if link.second == replica_server(replica) and not link.first.is_replica
+        }
+        members = {unit.id for unit in attached_units(self._context.state.active)}
+        return len(unreachable & members), self._is_lossy(replica), len(unreachable)

@@ -1,0 +1,191 @@
+"""Broken links and lossy machines: appends continue during the fault, and the cluster recovers."""
+
+import asyncio
+import itertools
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.units.network_faults import NO_FAULTS
+from corfu.tools.cli.clients.admin_client import AdminClient
+from corfu.tools.lab.sim.disk_worker import DiskLatency
+from corfu.tools.lab.sim.network import PathFault
+from corfu.types import Address
+from tests.sim.cluster import ClusterScenario
+from tests.sim.harness import as_test
+from tests.size import sized
+
+pytestmark = pytest.mark.more
+
+STEADY_S = sized(20, 20, 180)
+DIRECTIONS = {"both": {}, "out": {"inbound": False}, "in": {"outbound": False}}
+SHAPES = {
+    "plain": {},
+    "spare": {"spares": 1, "machines": 4},
+    "local spares": {"spares": 3},
+    "two chains": {"chains": 2},
+    "own addresses": {"shared_hosts": False},
+}
+WRITES = ("direct", "fan-out", "relayed", "idle")
+
+
+class Site(ClusterScenario):
+    """Machines with one replica each, over which the units are spread, and a serial writer."""
+
+    def __init__(self, machines=3, writes="direct", **options):
+        self.machines = machines
+        self.writes = writes
+        defaults = {
+            "units_per_chain": 3,
+            "shared_hosts": True,
+            "latency": DiskLatency(stall_probability=0),
+            "snapshot_slots": 1000,
+            "change_gap_s": SequencerSettings().change_gap_s,
+            "spread_share": float(writes in ("fan-out", "relayed")),
+            "sequencer": SequencerSettings(),
+        }
+        super().__init__(**defaults | options)
+        self.loop.events_max = 50_000_000
+
+    def _machine_of(self, unit):
+        """Each further chain begins on the next machine."""
+        return sum(divmod(unit - 1, self.machines)) % self.machines + 1
+
+    def _unit_host(self, number):
+        host = super()._unit_host(number)
+        if not self.options.shared_hosts:
+            return host
+        del self.host_at[host.address]
+        return replace(host, address=Address(f"10.0.1.{self._machine_of(number)}", 9800 + number))
+
+    def _build_replica(self, *arguments):
+        process = super()._build_replica(*arguments)
+        process._settings = structs.replace(process._settings, carries=self.writes == "relayed")
+        return process
+
+    def machine(self, number):
+        units = (host for n, host in enumerate(self.units, 1) if self._machine_of(n) == number)
+        return [*self.replicas[number - 1 : number], *units]
+
+    @property
+    def core(self):
+        return self.leader.process.core
+
+    @property
+    def chains(self):
+        return self.core.state.active.open_segment.chains
+
+    @property
+    def faults_found(self):
+        return self.core.network_handler.faults(self.loop.now)
+
+    def is_whole(self):
+        segments = self.core.state.active.segments
+        return all(len(chain) == 3 for segment in segments for chain in segment.chains)
+
+    async def begin(self, leader=1):
+        self.writer = await self.log()
+        await self.transfer(leader)
+        await self.append_for(1)
+        await asyncio.sleep(self.rng.uniform(5, 6) if self.writes == "idle" else 0)
+
+    async def transfer(self, to):
+        process = self.leader.process
+        self.leader.group.run(process._driver.run, process.core.hand_over(self.loop.now, to))
+        await asyncio.sleep(0.5)
+        assert self.core.identity.replica == to
+
+    def add_fault(self, one, other=None, direction="both", loss=1.0):
+        peers = other and self.machine_addresses(other)
+        fault = PathFault(self.machine_addresses(one), peers, loss, **DIRECTIONS[direction])
+        self.network.path_faults.append(fault)
+
+    async def append_for(self, seconds, until=None):
+        """Append serially, and return the total time of the appends that took over 50 ms."""
+        end = self.within(seconds)
+        paused_s = 0.0
+        while self.loop.now < end and not (until and until()):
+            began = self.loop.now
+            await self.writer.append(b"x", timeout=20)
+            if (took_s := self.loop.now - began) > 0.05:
+                paused_s += took_s
+            await asyncio.sleep(0.2)
+        assert until is None or until()
+        return paused_s
+
+    async def assert_steady(self):
+        before = self.core.ballot, self.core.state.active.epoch
+        assert await self.append_for(STEADY_S) == 0
+        assert (self.core.ballot, self.core.state.active.epoch) == before
+
+    async def problems(self):
+        client = AdminClient(self.open_driver(None))
+        return "\n".join((await client.health(",".join(map(str, self.sequencers)), 1)).problems)
+
+
+def site_test(**options):
+    return as_test(lambda body: Site(**options).play(body))
+
+
+def matrix(*axes, in_ci):
+    """Return all combinations. Those that are not listed in `in_ci` are long tests."""
+    cases = list(itertools.product(*axes))
+    assert set(in_ci) <= set(cases)
+    return [pytest.param(*case, marks=() if case in in_ci else pytest.mark.long) for case in cases]
+
+
+@pytest.mark.rule("best-connected-leads")
+@pytest.mark.rule("links-before-joining")
+@pytest.mark.parametrize(
+    ("shape", "writes", "pair", "direction", "leader"),
+    matrix(
+        SHAPES, WRITES, ("12", "13", "23"), DIRECTIONS, (1, 2, 3),
+        in_ci=[
+            ("plain", "direct", "23", "both", 3),
+            ("plain", "idle", "12", "in", 1),
+            ("plain", "relayed", "13", "out", 1),
+            ("local spares", "direct", "23", "out", 1),
+            ("two chains", "fan-out", "12", "both", 2),
+        ],
+    ),
+)  # fmt: skip
+def test_broken_link_pauses_appends_once(shape, writes, pair, direction, leader):
+    async def steps(site):
+        await site.begin(leader)
+        site.add_fault(*map(int, pair), direction)
+        assert await site.append_for(25) < 3
+        await site.assert_steady()
+        assert site.faults_found.broken
+        assert not site.faults_found.lossy
+        # STATUS1
+        site.network.heal()
+        await site.append_for(20, lambda: site.is_whole() and site.faults_found == NO_FAULTS)
+
+    Site(writes=writes, seed=int(pair) + leader, **SHAPES[shape]).play(steps)
+
+
+@pytest.mark.rule("lossy-among-peers")
+@pytest.mark.parametrize(
+    ("shape", "lossy", "direction", "leader"),
+    matrix(
+        SHAPES, (1, 2, 3), DIRECTIONS, (1, 2, 3),
+        in_ci=[("plain", 1, "in", 1), ("spare", 3, "out", 2)],
+    ),
+)  # fmt: skip
+def test_lossy_machine_is_avoided_until_it_recovers(shape, lossy, direction, leader):
+    async def steps(site):
+        await site.begin(leader)
+        site.add_fault(lossy, direction=direction, loss=0.2)
+        await site.append_for(25)
+        used = [site.leader, *(site.units[id_ - 1] for chain in site.chains for id_ in chain)]
+        assert {host.address for host in used}.isdisjoint(site.machine_addresses(lossy))
+        await site.assert_steady()
+        assert len(site.faults_found.lossy) == len(site.machine(lossy))
+        # STATUS2
+        site.network.heal()
+        await site.append_for(12, lambda: site.is_whole() and site.faults_found == NO_FAULTS)
+        assert lossy in site.chains[0]
+
+    Site(seed=3 * lossy + leader, **SHAPES[shape]).play(steps)
