@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
@@ -14,8 +14,10 @@ from corfu.display import duration_text, retention_text, size_text
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.maintenance import RELEASED_COUNTER, detached_units
 from corfu.messages import (
+    NO_FAULTS,
     REPLICA_LAG_COUNTER,
     VACANCY_COUNTER,
+    NetworkFaults,
     RebuildStatus,
     ReplicaRole,
     StatusIs,
@@ -58,6 +60,7 @@ class Health:
         trim_holds: Descriptions of what holds back trims or retention. They are also remarks.
         locations: The machine and zone of each unit that reported its counters.
         misplaced: Descriptions of the chains that could be spread better. They are also problems.
+        network_faults: The broken links and lossy servers. They are also problems.
         reached: The units that answered the caller, although `best` had not heard from them.
         unreachable_leader: The replica that leads others, but does not answer the caller.
     """
@@ -74,6 +77,7 @@ class Health:
     misplaced: tuple[str, ...] = ()
     reached: frozenset[UnitId] = frozenset()
     unreachable_leader: ReplicaId | None = None
+    network_faults: NetworkFaults = NO_FAULTS
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -558,13 +562,30 @@ def _unreachable_chains(best: StatusIs, reached: frozenset[UnitId], *, granting:
     return found
 
 
-def _short_chains(best: StatusIs) -> list[str]:
+def with_excluded_units(health: Health, units: Collection[UnitId], remedy: str) -> Health:
+    """Correct the advice about running units that the leader keeps out of the chains."""
+    best = health.best
+    excluded = {*units}.difference(*best.layout.open_segment.chains)
+    if not excluded:
+        return health
+    misleading = {
+        problem
+        for unit in best.units
+        if unit.unit in excluded and (is_detached(best, unit) or not is_up(unit))
+        for problem in _unit_problems(best, unit, health.reached)
+    }
+    corrected = dict(zip(_short_chains(best), _short_chains(best, remedy), strict=True))
+    problems = (corrected.get(each, each) for each in health.problems if each not in misleading)
+    return replace(health, problems=tuple(problems))
+
+
+def _short_chains(best: StatusIs, remedy: str | None = None) -> list[str]:
     """Describe what the open segment lacks for full redundancy."""
     chains, wanted = best.layout.open_segment.chains, best.wanted_replicas
     lacking_units = best.wanted_chains * wanted - sum(map(len, chains))
-    remedy = "start the units that left again, or add spares"
-    if len(_spares(best)) >= lacking_units:
+    if remedy is None and len(_spares(best)) >= lacking_units:
         remedy = "spares join in some seconds"
+    remedy = remedy or "start the units that left again, or add spares"
     found = [
         f"chain {number} has {len(chain)} units instead of {wanted}: {remedy}"
         for number, chain in enumerate(chains)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 
+from corfu.health import Health, with_excluded_units
 from corfu.messages import LossyServer, NetworkFaults, ServerId, ServerLink
+from corfu.types import UnitId
 
 _SERVER = r"(unit|replica)_(\d{1,20})"
 _BROKEN = re.compile(f"broken_link_{_SERVER}_{_SERVER}")
@@ -32,6 +35,43 @@ def faults_in(counters: Mapping[str, int]) -> NetworkFaults:
             others = counters.get(f"peer_{name}", 0)
             lossy.append(LossyServer(_server(match[1], match[2]), value, others))
     return NetworkFaults(tuple(broken), tuple(lossy))
+
+
+def affected_units(faults: NetworkFaults) -> set[UnitId]:
+    """Return the units that are lossy or have a broken link. They are known to be running."""
+    servers = [each.server for each in faults.lossy]
+    servers += [end for link in faults.broken for end in (link.first, link.second)]
+    return {UnitId(each.id) for each in servers if not each.is_replica}
+
+
+def with_network_faults(health: Health, leader_counters: Mapping[str, int]) -> Health:
+    """Add a problem for each lossy server, and for each pair of hosts with broken links."""
+    faults = faults_in(leader_counters)
+    addresses = {ServerId(False, each.unit): each.address for each in health.best.units}
+    addresses |= {ServerId(True, each.id): each.address for each in health.replicas}
+
+    def name(server: ServerId) -> str:
+        return f"{server} at {addresses[server]}" if server in addresses else str(server)
+
+    by_hosts: dict[frozenset[str], list[ServerLink]] = {}
+    for link in faults.broken:
+        ends = (link.first, link.second)
+        hosts = frozenset(addresses[end].host if end in addresses else str(end) for end in ends)
+        by_hosts.setdefault(hosts, []).append(link)
+    found = [
+        f"the link between {name(link.first)} and {name(link.second)} is broken, although both run"
+        + (f" ({len(more) + 1} links between their hosts are)" if more else "")
+        + ": check the network and the firewalls between them"
+        for link, *more in by_hosts.values()
+    ] + [
+        f"{name(each.server)} is degraded: it loses {each.loss_percent} % of its pings, and other "
+        f"servers {each.others_percent} %: check the network of its machine"
+        for each in faults.lossy
+    ]
+    health = with_excluded_units(
+        health, affected_units(faults), "repair the network, or add spares"
+    )
+    return replace(health, problems=(*found, *health.problems), network_faults=faults)
 
 
 def _server(kind: str, number: str) -> ServerId:

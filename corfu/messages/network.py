@@ -42,6 +42,9 @@ class NetworkFaults(Struct, frozen=True):
     lossy: tuple[LossyServer, ...]
 
 
+NO_FAULTS = NetworkFaults((), ())
+
+
 @numbered(25, Role.SERVER)
 class MeasureLinks(UnitMessage, frozen=True):
     """Leader to the unit or replica with this incarnation: send `pings` pings to each peer.

@@ -6,9 +6,17 @@ import math
 from collections.abc import Callable
 
 from corfu.link_meter import LinkMeter
-from corfu.messages import LinksMeasured, MeasureLinks, Message, NetworkFaults, Ping, Pong
+from corfu.messages import (
+    NO_FAULTS,
+    LinksMeasured,
+    MeasureLinks,
+    Message,
+    NetworkFaults,
+    Ping,
+    Pong,
+)
 from corfu.sequencer.events import PendingEffects
-from corfu.sequencer.units.network_faults import FAULT_KEPT_S, NO_FAULTS
+from corfu.sequencer.units.network_faults import FAULT_KEPT_S
 from corfu.timers import Timers
 from corfu.types import Address, Incarnation, RequestId, UnitId
 

@@ -18,8 +18,6 @@ from corfu.types import Address
 
 from .outliers import OutlierTracker
 
-NO_FAULTS = NetworkFaults((), ())
-
 FAULT_KEPT_S = 15.0
 """How long a finding lasts if it cannot be measured, because a server is down or too old."""
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
+from corfu.messages import NO_FAULTS, MeasureLinks, Ping
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.units.network_faults import NO_FAULTS
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import PathFault
@@ -159,7 +159,10 @@ def test_broken_link_pauses_appends_once(shape, writes, pair, direction, leader)
         await site.assert_steady()
         assert site.faults_found.broken
         assert not site.faults_found.lossy
-        # STATUS1
+        problems = await site.problems()
+        assert all(f".{end}:" in problems.partition("is broken")[0] for end in pair), problems
+        assert "start" not in problems
+        assert "spares join" not in problems
         site.network.heal()
         await site.append_for(20, lambda: site.is_whole() and site.faults_found == NO_FAULTS)
 
@@ -183,9 +186,91 @@ def test_lossy_machine_is_avoided_until_it_recovers(shape, lossy, direction, lea
         assert {host.address for host in used}.isdisjoint(site.machine_addresses(lossy))
         await site.assert_steady()
         assert len(site.faults_found.lossy) == len(site.machine(lossy))
-        # STATUS2
+        problems = await site.problems()
+        assert f"unit {lossy} at {site.units[lossy - 1].address} is degraded" in problems
+        assert "maintenance" not in problems
         site.network.heal()
         await site.append_for(12, lambda: site.is_whole() and site.faults_found == NO_FAULTS)
         assert lossy in site.chains[0]
 
     Site(seed=3 * lossy + leader, **SHAPES[shape]).play(steps)
+
+
+@pytest.mark.rule("links-before-joining")
+@site_test(replicas=5, machines=5, change_gap_s=0.5)
+async def test_next_leader_does_not_readmit_a_unit_behind_a_broken_link(site):
+    await site.begin(4)
+    site.add_fault(2, 3)
+    await site.append_for(10, lambda: site.core.state.registered)
+    await site.append_for(1)
+    await site.transfer(5)
+    assert site.chains == ((1, 2),)
+    assert await site.append_for(3) == 0
+
+
+@site_test(replicas=1)
+async def test_unit_that_the_only_replica_cannot_reach_is_reported_as_running(site):
+    await site.begin()
+    site.add_fault(1, 3)
+    assert await site.append_for(25) < 3
+    problems = await site.problems()
+    assert "unit 3 is broken" in problems
+    assert "start" not in problems
+
+
+@pytest.mark.rule("best-connected-leads")
+@site_test()
+async def test_leader_drops_an_unreachable_unit_if_no_replica_reaches_all(site):
+    await site.begin()
+    for replica, unit in zip(site.replicas, [*site.units[1:], site.units[0]], strict=True):
+        site.network.partition([replica.address], [unit.address])
+    ballot = site.core.ballot
+    await site.append_for(8, lambda: site.chains == ((1, 3),))
+    assert site.core.ballot == ballot
+
+
+@site_test()
+async def test_machine_that_was_away_has_no_network_fault(site):
+    await site.begin()
+    ballot = site.core.ballot
+    site.add_fault(3)
+    await site.append_for(10)
+    site.network.heal()
+    await site.append_for(5, lambda: 3 in site.chains[0])
+    assert [line for line in site.leader.log if "ALARM" in line] == []
+    assert site.core.ballot == ballot
+
+
+@pytest.mark.rule("lossy-among-peers")
+@site_test(units_per_chain=2)
+async def test_lossy_unit_that_its_chain_needs_is_only_reported(site):
+    await site.begin()
+    epoch = site.core.state.active.epoch
+    site.add_fault(2, loss=0.2)
+    await site.append_for(30, lambda: site.faults_found.lossy)
+    await site.append_for(2)
+    assert site.core.state.active.epoch == epoch
+
+
+@pytest.mark.rule("lossy-among-peers")
+@site_test()
+async def test_general_loss_degrades_no_server(site):
+    await site.begin()
+    for pair in itertools.combinations((1, 2, 3), 2):
+        site.add_fault(*pair, loss=0.1)
+    await site.append_for(STEADY_S)
+    assert [line for line in site.events if "ALARM" in line or "without the units" in line] == []
+
+
+@site_test(change_gap_s=0.5)
+async def test_links_of_an_older_version_are_measured_from_their_other_end(site):
+    await site.begin()
+    for host in site.machine(2):
+        del host.process.core._handlers[MeasureLinks]
+    del site.replicas[1].process.core._handlers[Ping]
+    site.add_fault(2, 3)
+    assert await site.append_for(20) < 3
+    assert [(str(each.first), str(each.second)) for each in site.faults_found.broken] == [
+        ("unit 2", "unit 3"),
+        ("unit 2", "replica 3"),
+    ]

@@ -351,6 +351,19 @@ def _load_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
             "Whether `corfu status` reports a server as overloaded.",
             [(name, each.address in snapshot.health.overloaded) for name, each in servers],
         ),
+        single(
+            "corfu_broken_links",
+            "Pairs of running servers that cannot reach each other.",
+            len(snapshot.health.network_faults.broken),
+        ),
+        (
+            "corfu_packet_loss_ratio",
+            "Fraction of lost pings, for each server that loses far more than the others.",
+            [
+                ({"server": str(each.server)}, each.loss_percent / 100)
+                for each in snapshot.health.network_faults.lossy
+            ],
+        ),
     ]
 
 

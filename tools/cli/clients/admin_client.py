@@ -54,6 +54,7 @@ from corfu.messages import (
     TimesAre,
     UnitStatus,
 )
+from corfu.network_health import with_network_faults
 from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import client_driver
@@ -373,7 +374,7 @@ class AdminClient:
             pause_s = min(2 * pause_s, SERVER_TIMEOUT_S)
         leader = counts.get(health.leader_address, {}) if health.leader_address else {}
         health = replace(health, problems=(*health.problems, *released_problems(leader)))
-        health = with_lagging_replicas(health, counts)
+        health = with_lagging_replicas(with_network_faults(health, leader), counts)
         return with_replica_disks(with_vacancies(health, counts), counts)
 
     async def keys(self, health: Health) -> KeysAre | None:

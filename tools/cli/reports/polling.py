@@ -364,7 +364,7 @@ async def _departed_units(
 ) -> tuple[DepartedUnit, ...]:
     """Return the missing units, reusing the previous result if no unit has left or joined."""
     now = health.best
-    if before is not None:
+    if before is not None and before.health.network_faults == health.network_faults:
         old = before.health.best
         if (old.layout, old.gone, old.drained) == (now.layout, now.gone, now.drained):
             return before.left

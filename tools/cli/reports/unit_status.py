@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from corfu.departures import Departure, departures
 from corfu.health import Health, is_detached, is_up, percent, silent_state
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
+from corfu.network_health import affected_units
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.types import Offset, UnitId
 
@@ -102,8 +103,8 @@ DepartedUnit = tuple[Departure, float | None]
 async def missing_units(
     client: AdminClient, health: Health, budget_s: float
 ) -> tuple[DepartedUnit, ...]:
-    """Return the units that left the layout, except those that an operator drained."""
-    gone = set(health.best.gone) - set(health.best.drained)
+    """Return the units that left the layout, unless they were drained or have a network fault."""
+    gone = set(health.best.gone) - set(health.best.drained) - affected_units(health.network_faults)
     if not gone:
         return ()
     found = departures(await client.past(health, budget_s), gone)
