@@ -368,7 +368,7 @@ class ReplicaCore:
 
     def tick(self, now: float) -> list[Effect]:
         """Run the timers that are due."""
-        self.timers.run_due(now)
+        self._out.extend(self.timers.run_due(now))
         return self._out.drain()
 
     def counts(self, now: float) -> dict[str, int]:
