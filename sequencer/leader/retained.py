@@ -74,7 +74,7 @@ class RetainedTracker:
             retained=tuple(ranges),
             returned=frozenset(id_ for id_, _ in self._returned),
             knows_retained=not (is_pending or is_new),
-            may_add_copies=context.core.directory.is_enabled(ClusterFeature.CHAINS),
+            is_upgraded=context.core.directory.is_enabled(ClusterFeature.CHAINS),
         )
 
     def refresh(self) -> bool:

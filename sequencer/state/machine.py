@@ -226,12 +226,24 @@ def _unit_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
     return found
 
 
+def is_trimmed(state: ReplicaState, segment: Segment) -> bool:
+    """Return True if all offsets of a segment are below the trim mark."""
+    return segment.end is not None and segment.end <= state.trim_mark
+
+
 def _below_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
     """Return the problems with the chains of the offsets below T."""
     found: list[str] = []
     if len(command.chains_below) != len(state.active.segments):
         return ["the segments below T are not those of the active layout"]
-    for old, chains in zip(state.active.segments, command.chains_below, strict=True):
+    following = (*command.chains_below[1:], command.open_chains)
+    for old, chains, next_chains in zip(
+        state.active.segments, command.chains_below, following, strict=True
+    ):
+        # Rule `trimmed-segments-merge`: every unit receives the trim mark with this layout, and so
+        # can answer for these offsets without ever having stored them.
+        if is_trimmed(state, old) and chains == next_chains:
+            continue
         end = state.reserved_until if old.end is None else old.end
         # The number of chains is fixed, since an offset's chain is the offset modulo that number.
         if len(chains) != len(old.chains):

@@ -308,7 +308,8 @@ class ProposeLayout(Struct, frozen=True):
         leader: The proposer, which will grant tokens in the epoch.
         units: The units of the new layout.
         chains_below: The new chains of each segment of the active layout, in order, for the offsets
-            below T. Each segment keeps its number of chains.
+            below T. Each segment keeps its number of chains, except that a trimmed one may take
+            those of the next segment once `ClusterFeature.CHAINS` is enabled.
         open_chains: The chains from T on; empty if appends must be refused.
         abandoned: Units whose disks an operator has declared gone. A chain of only such units may
             become empty, and all its offsets are then LOST.

@@ -55,6 +55,7 @@ from .detached import held_chains, returning_spares, substitutes, with_returned
 from .last_copies import lost_runs, with_last_copies
 from .lineages import connected_units, distinct_open_chains, open_chain_indexes
 from .retained import final_ranges
+from .trimmed import merged_chains
 
 # The input of a plan: the health of the units, as the leader sees it.
 
@@ -76,7 +77,7 @@ class UnitSurvey(Struct, frozen=True):
         retained: The final values that units and spares have from chains that they have left.
         returned: The units that have reported such values, also if they serve them again.
         knows_retained: Whether every running unit has had time to report those.
-        may_add_copies: Whether all replicas can apply `ProposeWithCopies`.
+        is_upgraded: Whether all replicas can apply `ProposeWithCopies` and merge trimmed segments.
         down: The dead units of the chains that the next epoch leaves unsealed.
     """
 
@@ -93,7 +94,7 @@ class UnitSurvey(Struct, frozen=True):
     retained: tuple[Rebuilt, ...] = ()
     returned: frozenset[UnitId] = frozenset()
     knows_retained: bool = True
-    may_add_copies: bool = True
+    is_upgraded: bool = True
     down: frozenset[UnitId] = frozenset()
 
 
@@ -342,10 +343,13 @@ def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayo
     """Return the next layout to propose."""
     proposal = _plan_chains(state, survey, leader)
     if not (survey.dead or proposal.abandoned):
+        # A merge has its own epoch: if a unit leaves, older tools compare chains by their index.
+        if survey.is_upgraded and not changes(state, proposal):
+            return replace(proposal, chains_below=merged_chains(state))
         return proposal
     running = (survey.answering - survey.dead) | {unit.id for unit in survey.spares}
     extended = with_last_copies(state, proposal, survey.retained, dead=survey.dead, running=running)
-    is_possible = survey.may_add_copies or not copies_of(extended)
+    is_possible = survey.is_upgraded or not copies_of(extended)
     if proposal.abandoned and not (is_possible and survey.knows_retained):
         # Rule `last-copy-serves`: the abandonment waits, as it does for units that answer.
         waiting = replace(survey, answering=survey.answering.union(proposal.abandoned))
@@ -660,9 +664,9 @@ def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str
     for id_ in goal.units:
         if id_ in survey.answering:
             return f"unit {id_} answers: nothing to abandon"
-    if survey.may_add_copies:
+    if survey.is_upgraded:
         return None
-    upgraded = replace(survey, may_add_copies=True, knows_retained=True)
+    upgraded = replace(survey, is_upgraded=True, knows_retained=True)
     for copy in copies_of(plan(state, upgraded, state.active.leader)):
         return (
             f"unit {copy.unit} has {_range(copy.start, copy.end)}, which only an upgraded cluster "

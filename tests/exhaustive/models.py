@@ -14,6 +14,7 @@ from . import (
     retained,
     tables,
     transactions,
+    trimmed,
     unsealed_chains,
 )
 from .fan_out import model as fan_out
@@ -29,6 +30,7 @@ def models() -> dict[str, Model]:
         consumers,
         transactions,
         tables,
+        trimmed,
         open_tokens,
         unsealed_chains,
         mirrors,

@@ -25,6 +25,7 @@ from .queues import QUEUE_BUGS
 from .retained import RETAINED_BUGS
 from .tables import TABLE_BUGS
 from .transactions import TRANSACTION_BUGS
+from .trimmed import TRIMMED_BUGS
 from .unsealed_chains import UNSEALED_CHAIN_BUGS
 
 STATES_MAX = 150_000
@@ -77,6 +78,7 @@ PLANTED = {
         | FAN_OUT_BUGS
         | TRANSACTION_BUGS
         | TABLE_BUGS
+        | TRIMMED_BUGS
         | OPEN_TOKEN_BUGS
         | RETAINED_BUGS
         | UNSEALED_CHAIN_BUGS

@@ -87,7 +87,10 @@ def _old_chains(before: Layout, after: Layout) -> list[str]:
         # Boundaries change only by merging, so the old segment lies within one new segment.
         end = after.first_offset if segment.end is None else segment.end
         following = after.segment_of(segment.start).chains
-        for number, (old, new) in enumerate(zip(segment.chains, following, strict=False)):
+        if len(following) != len(segment.chains):
+            # The segment was trimmed, and is reported as merged.
+            continue
+        for number, (old, new) in enumerate(zip(segment.chains, following, strict=True)):
             where = f"{offsets_text(segment.start, end)} of chain {number}"
             if old and not new:
                 found.append(f"{where} is LOST")

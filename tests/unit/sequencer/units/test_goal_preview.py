@@ -137,7 +137,7 @@ def test_abandon_of_a_chain_that_another_unit_holds_whole_by_now_keeps_that_copy
     found = steps(state, dead, GoalKind.ABANDON_CHAIN, 1)
     assert found[0] == "unit 7 serves its copy of offsets 0 to 99"
     assert not any("LOST" in each for each in found)
-    said = refusal(state, replace(dead, may_add_copies=False), GoalKind.ABANDON_CHAIN, 1)
+    said = refusal(state, replace(dead, is_upgraded=False), GoalKind.ABANDON_CHAIN, 1)
     assert "unit 7 has offsets 0 to 99" in said
 
 
