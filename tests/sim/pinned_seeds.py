@@ -6,5 +6,9 @@ UNSTRESSED = (
     "transact_cancel_share=default",
     "cancelled_writes=default",
     "burst_calls=default",
+    "lasting_kinds=default",
+    "partial_kinds=default",
+    "partial_s=default",
+    "first_offset=default",
 )
-"""Overrides for a seed that was found without lowered limits, cancellations and bursts."""
+"""Overrides for a seed that was found before seeds drew these options."""

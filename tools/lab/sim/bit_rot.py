@@ -44,11 +44,12 @@ class BitRot:
         Only synced records are chosen, because a power cut may destroy the others anyway.
         """
         store = _store(host)
-        if store is None or not store.unit_state.serving or not store.index.end:
+        first = self._world.options.first_offset
+        if store is None or not store.unit_state.serving or store.index.end <= first:
             return False
         chosen: dict[Offset, int] = {}
         for _ in range(_TRIES):
-            offset = Offset(rng.randrange(store.index.end))
+            offset = Offset(rng.randrange(first, store.index.end))
             cell = store.index.get(offset)
             # One junk record covers many offsets, and a second flip could undo the first.
             if cell in chosen.values() or len(chosen) == _RECORDS_MAX:

@@ -30,6 +30,7 @@ from .options import (
     KEYS,
     MAINTENANCE_KINDS,
     OUTAGE_KINDS,
+    PARTIAL_KINDS,
     RESTORE_KINDS,
     STORM_KINDS,
     Options,
@@ -86,6 +87,15 @@ MAINTENANCE_SHARE = 0.15
 
 ADDRESS_SHARE = 0.2
 """Fraction of the eligible seeds with reused addresses and NAT."""
+
+PARTIAL_SHARE = 0.15
+"""Fraction of the eligible seeds with partial failures among their random faults."""
+
+LASTING_SHARE = 0.3
+"""Fraction of the eligible seeds that check availability, if their cluster tolerates any fault."""
+
+HIGH_OFFSET_SHARE = 0.0
+"""Fraction of the seeds whose log starts at a high offset."""
 
 PARALLEL_SHARE = 0.7
 """Fraction of the seeds in which units forward before their own fsync."""
@@ -188,6 +198,27 @@ def with_some_address_faults(options: Options, seed: int) -> Options:
         key_steps=(),
         key_kinds=(),
     )
+
+
+def with_some_partial_failures(options: Options, seed: int) -> Options:
+    """Add partial failures to some seeds: among the random faults, or alone before them."""
+    if options.kinds in (RESTORE_KINDS, STORM_KINDS):
+        return options
+    rng = generator("partial failures", seed)
+    if rng.random() < LASTING_SHARE:
+        options = replace(options, lasting_kinds=("replaced_disk",))
+    if rng.random() < PARTIAL_SHARE:
+        options = replace(options, partial_kinds=PARTIAL_KINDS, partial_s=rng.uniform(1.5, 4))
+    return options
+
+
+def with_some_high_offsets(options: Options, seed: int) -> Options:
+    """Let the log of some seeds start above 2^40, half of them just below a multiple of 2^32."""
+    rng = generator("first offset", seed)
+    if rng.random() >= HIGH_OFFSET_SHARE:
+        return options
+    multiple = rng.randrange(257, 1024) << 32
+    return replace(options, first_offset=multiple - rng.randrange(rng.choice((100, 1 << 32))))
 
 
 def with_some_stalled_writers(options: Options, seed: int) -> Options:

@@ -17,10 +17,12 @@ from .machine_faults import MachineFaults
 from .maintenance_faults import MaintenanceFaults
 from .network_faults import NetworkFaults
 from .options import RELIABLE_NETWORK
+from .partial_faults import PartialFaults
 from .randomness import generator
 from .world import World
 
 CAPTURE_EACH_MAX = 8
+_PARTIAL_FAULT_SHARE = 0.2
 _KIND_AT = 3
 """Byte position of a frame's kind, after the magic number and the version."""
 
@@ -49,6 +51,7 @@ class Nemesis:
     def __init__(self, world: World, extra_faults: dict[str, FaultFunction] | None = None) -> None:
         self._world = world
         self._rng = generator("faults", world.seed)
+        self._partial_rng = generator("partial faults", world.seed)
         self._tasks: list[asyncio.Task[None]] = []
         self._scheduler: asyncio.Task[None] | None = None
         self._drawn = 0
@@ -61,6 +64,7 @@ class Nemesis:
             **MaintenanceFaults(world).kinds(),
             **AddressFaults(world).kinds(),
             **NetworkFaults(world).kinds(),
+            **PartialFaults(world).kinds(),
             **LoadFaults(world).kinds(),
             "rot": self._rot,
             INDEX_FAULT: partial(inject_index_fault, world),
@@ -96,8 +100,13 @@ class Nemesis:
 
     async def _schedule(self) -> None:
         options, loop = self._world.options, self._world.loop
+        # A run that `partial_s` lengthens has no more faults than it would otherwise have.
+        stretch = (
+            options.partial_s / options.seconds if options.partial_s > options.seconds > 0 else 1
+        )
         while True:
-            await asyncio.sleep(self._rng.expovariate(1 / options.fault_gap_s))
+            gap_s = self._rng.expovariate(1 / options.fault_gap_s)
+            await asyncio.sleep(gap_s * stretch if self._drawn else gap_s)
             await self._no_rot.wait()
             kind = self._rng.choice(options.kinds)
             if (
@@ -117,6 +126,9 @@ class Nemesis:
             has_archive_faults = options.archivers and options.archive_kinds
             if has_archive_faults and self._rng.random() < options.archive_fault_share:
                 kind = self._rng.choice(options.archive_kinds)
+            is_partial = not self._drawn or self._partial_rng.random() < _PARTIAL_FAULT_SHARE
+            if options.partial_kinds and is_partial:
+                kind = self._partial_rng.choice(options.partial_kinds)
             number = self._drawn = self._drawn + 1
             if options.only_faults is not None and number not in options.only_faults:
                 continue

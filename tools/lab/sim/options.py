@@ -68,6 +68,19 @@ STORM_KINDS = ("reader_storm", "reader_storm", "kill", "pause")
 ADDRESS_KINDS = ("addresses_reused", "addresses_reused", "nat_restarts")
 """Fault kinds that are added in runs with changing addresses."""
 
+PARTIAL_KINDS = (
+    "broken_link",
+    "lossy_machine",
+    "small_mtu",
+    "unreachable_tail",
+    "rolling_outages",
+    "dead_chain_election",
+)
+"""Partial failures, which some runs have in addition to their other faults."""
+
+LASTING_KINDS = (*PARTIAL_KINDS, "replaced_disk")
+"""Faults during which a cluster must stay available. See `availability.py`."""
+
 GROUP_KINDS = (
     "member_stops",
     "member_killed",
@@ -183,6 +196,9 @@ class Options:
     zones: int = 0
     """Number of zones over which those machines are distributed; 0 for no zones."""
 
+    first_offset: int = 0
+    """Offset at which the log starts. All lower ones are trimmed."""
+
     clients: int = 3
     appenders: int = 2
     """Number of concurrent appending tasks per client."""
@@ -263,6 +279,15 @@ class Options:
 
     minority_stops: bool = False
     """Whether to check liveness: after healing, stop a minority and require client progress."""
+
+    lasting_kinds: tuple[str, ...] = ()
+    """Some of `LASTING_KINDS`. One that the cluster must tolerate precedes the random faults."""
+
+    partial_kinds: tuple[str, ...] = ()
+    """Some of `PARTIAL_KINDS`, which replace the first random fault and some of the others."""
+
+    partial_s: float = 0.0
+    """Minimum duration of the faults, so that the cluster has time to detect a partial failure."""
 
     fault_gap_s: float = 0.7
     kinds: tuple[str, ...] = (*BASE_KINDS, "rot", *EXTRA_KINDS)
@@ -439,6 +464,12 @@ class Options:
             raise ValueError(f"invalid mirror {self.mirror!r}: expected {', '.join(MIRRORS)}")
         if not set(self.key_steps) <= set(KEY_STEPS):
             raise ValueError(f"invalid key_steps {self.key_steps}: expected {', '.join(KEY_STEPS)}")
+        for kinds, known in (
+            (self.lasting_kinds, LASTING_KINDS),
+            (self.partial_kinds, PARTIAL_KINDS),
+        ):
+            if not set(kinds) <= set(known):
+                raise ValueError(f"invalid fault kinds {kinds}: expected {', '.join(known)}")
         if self.tenants and (self.keys != "on" or "reopen" in self.key_steps):
             raise ValueError("tenants need required keys: use keys='on', without the step reopen")
         if not set(self.archive_steps) <= set(ARCHIVE_STEPS):
@@ -463,6 +494,8 @@ class Options:
             large_bytes_max=self.large_bytes_max,
             trim_clients=self.trim_clients,
             trim_share=self.trim_share,
+            first=self.first_offset,
+            trimmed_below_first=True,
             cancel_share=self.cancel_share,
             visits=self.visits,
             to_tail_share=0.2,

@@ -20,11 +20,13 @@ from corfu.tools.lab.workload.workload import Workload
 from corfu.types import Offset
 
 from .archive import SimulatedArchive
+from .availability import check_availability
 from .backup_checks import BackupChecker
 from .backups import SimulatedBackups
 from .cancellation import CancellationWorkload
 from .disasters import Disasters
 from .draw import draw
+from .first_offset import start_log_at
 from .gateway_fleet import fleet_faults
 from .group_faults import GroupFaults
 from .groups import SimulatedGroups
@@ -183,7 +185,7 @@ async def _run(
     history: list[Operation],
 ) -> BackupChecker | None:
     options, recorder = world.options, groups.recorder
-    await _prepare(world, gateways, archive)
+    earlier = await _prepare(world, nemesis, gateways, archive)
     groups.begin()
     large, stalled = LargeWorkload(world), StalledWriters(world)
     await large.begin()
@@ -230,6 +232,7 @@ async def _run(
         pending = ", ".join([*world.loop.pending(), missing, *nemesis.bit_rot.unrepaired()])
         raise RuleBroken(f"liveness: not recovered in {options.settle_s} s: {pending}") from None
     compare_replicas(world)
+    history[:0] = earlier
     if options.clients:
         _check_history(history, final, groups, lost if operator is None else operator.lost_chains())
     large.check(final)
@@ -256,22 +259,35 @@ async def _finish_backups(
 
 
 async def _prepare(
-    world: World, gateways: SimulatedGateways | None, archive: SimulatedArchive | None
-) -> None:
-    """Start the servers, and do what needs a cluster without faults."""
+    world: World,
+    nemesis: Nemesis,
+    gateways: SimulatedGateways | None,
+    archive: SimulatedArchive | None,
+) -> list[Operation]:
+    """Start the servers, and do what must precede the random faults. Return its operations."""
     options = world.options
+    operations: list[Operation] = []
+    if first := Offset(options.first_offset):
+        world.count("high first offset")
+        start_log_at(world, first)
+        operations.append(Trim(0.0, 0.0, "format", first, first))
     world.start()
     await _run_servers_alone(world, world.rng.uniform(0, options.alone_s))
     if options.streams and options.streams_first:
         await _create_streams(world)
     if options.burst_calls and options.has_tables:
         await check_progress(world)
+    appends = await check_availability(world)
+    # The fault lasts as long as the random ones, unless a feature must first be set up without it.
+    if appends and (archive or gateways or options.has_tables or options.backup_gap_s):
+        await nemesis.heal()
     if archive is not None:
         await archive.prepare()
     if gateways is not None:
         await gateways.begin()
     if archive is not None:
         await archive.begin(gateways)
+    return operations + appends
 
 
 _TableWorkload = (
@@ -430,7 +446,7 @@ async def _work_under_faults(
 async def _work(world: World, history: list[Operation]) -> None:
     """Let clients work under faults for `seconds`, or longer if the cluster started late."""
     loop = asyncio.get_running_loop()
-    ends = loop.time() + world.options.seconds
+    ends = loop.time() + max(world.options.seconds, world.options.partial_s)
     latest, begun = ends + FIRST_OPERATION_S_MAX, None
     while loop.time() < (ends if begun is not None else latest):
         await asyncio.sleep(0.1)

@@ -143,6 +143,9 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
     """Yield functions that simplify options, the most effective first."""
     simple_values: dict[str, tuple[object, ...]] = {
         "limits": ((),),
+        "lasting_kinds": ((),),
+        "partial_kinds": ((),),
+        "first_offset": (0,),
         "goals": ((),),
         "keys": ("off",),
         "key_steps": ((),),
@@ -180,6 +183,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "unit": (UnitSettings(),),
         "sequencer": (SequencerSettings(),),
         "parallel_persist": (False,),
+        "partial_s": (0.0,),
         "seconds": (options.seconds / 2, options.seconds * 0.8),
     }
     for name, values in simple_values.items():

@@ -26,7 +26,12 @@ from corfu.tools.cli.gateways.gateway import require_extra
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 
-from .draw import with_some_address_faults, with_some_stalled_writers
+from .draw import (
+    with_some_address_faults,
+    with_some_high_offsets,
+    with_some_partial_failures,
+    with_some_stalled_writers,
+)
 from .features import (
     draw_features,
     draw_with_features,
@@ -116,6 +121,7 @@ class SeedChoices:
         """Return a seed's options before the mode and the overrides are applied."""
         options = with_some_keyed_reads(self._drawn_workloads(seed), seed)
         options = with_cancellations_and_bursts(options, seed)
+        options = with_some_high_offsets(with_some_partial_failures(options, seed), seed)
         return replace(options, limits=draw_limits(options, seed))
 
     def _drawn_workloads(self, seed: int) -> Options:

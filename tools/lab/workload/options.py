@@ -30,6 +30,9 @@ class WorkloadOptions:
     first: int = 0
     """Lowest offset to use. Lower offsets belong to other users of an existing log."""
 
+    trimmed_below_first: bool = False
+    """Whether those lower offsets are trimmed instead, so that the whole log may be scanned."""
+
     fill_own_only: bool = False
     """Fill only offsets with this client's records, so that no other append is forced to retry."""
 

@@ -133,12 +133,13 @@ class Workload:
             choices += [recorded.scan_streams] * 2
         if self._rng.random() < self._options.trim_clients:
             choices.append(recorded.trim)
+        is_shared = self._options.first and not self._options.trimmed_below_first
         while not self._stopping.is_set():
             await asyncio.sleep(self._rng.expovariate(1 / self._options.read_gap_s))
             step = self._rng.choice(choices)
             # An existing log may hold a huge amount of other users' data.
             share = _SCAN_ALL_SHARE * _SCAN_ALL_RECORDS / max(_SCAN_ALL_RECORDS, len(self._known))
-            if not self._options.first and self._rng.random() < share:
+            if not is_shared and self._rng.random() < share:
                 step = recorded.scan_all
             await self._run_operation(step)
 
