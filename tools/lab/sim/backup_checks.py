@@ -130,7 +130,7 @@ class BackupChecker:
         times = [each for each in times if each < math.inf] or [rng.uniform(1, 5)]
         offsets = [at.offset for at in self._known if at.offset < self._backups.added[-1].point.end]
         self._restore(None, None)
-        self._restore(rng.choice(offsets or [Offset(0)]), None)
+        self._restore(rng.choice(offsets or [Offset(self._world.options.first_offset)]), None)
         # A whole millisecond could be the time of a point, which a wrong clock may have made.
         self._restore(None, math.ceil(1000 * rng.choice(times)) / 1000 + 0.0005)
 

@@ -94,7 +94,7 @@ PARTIAL_SHARE = 0.15
 LASTING_SHARE = 0.3
 """Fraction of the eligible seeds that check availability, if their cluster tolerates any fault."""
 
-HIGH_OFFSET_SHARE = 0.0
+HIGH_OFFSET_SHARE = 0.3
 """Fraction of the seeds whose log starts at a high offset."""
 
 PARALLEL_SHARE = 0.7

@@ -81,6 +81,7 @@ class _Peer(World):
             archivers=0, gateways=0, pulsar_gateways=0, goals=(), keys="off",
             sync=SyncMode.ALWAYS, kinds=_TARGET_FAULTS,
             fault_gap_s=max(1.0, first.options.fault_gap_s), only_faults=None,
+            first_offset=0, partial_kinds=(),
         )  # fmt: skip
         super().__init__(-1 - first.seed, options, first.loop)
 

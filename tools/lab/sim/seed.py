@@ -37,6 +37,7 @@ from .key_operator import KeyOperator
 from .large import LargeWorkload
 from .limits import lowered_limits
 from .link_auditor import LinkAuditor
+from .load_auditor import audited_loads
 from .loop import SimulationError
 from .mirrors import MirrorWorkload, QueueMirrorWorkload
 from .nemesis import Fault, Nemesis
@@ -126,7 +127,7 @@ def _simulate(seed: int, options: Options) -> SeedReport:
     nemesis = Nemesis(world, kinds | ({} if archive is None else archive.kinds()))
     problem: str | None = None
     try:
-        with transaction_constants(options), index_constants(options):
+        with transaction_constants(options), index_constants(options), audited_loads(world):
             run = _run(world, nemesis, groups, keys, gateways, pulsar, archive, history)
             if (checker := world.loop.run(run)) is not None:
                 checker.check_restores()

@@ -165,7 +165,8 @@ class TransactionWorkload:
         async with await connect(world) as log:
             recorded, tables = self._recorded(log), [table_of(log, name) for name in TABLES]
             rows = await until_available(partial(recorded.read_tables, tables))
-            for _ in await until_available(recorded.read_commits):
+            first = world.options.first_offset
+            for _ in await until_available(partial(recorded.read_commits, first)):
                 world.count("transactions")
             if violations := check_transaction_history(self._history):
                 raise RuleBroken("; ".join(map(str, violations[:5])))
@@ -188,7 +189,8 @@ class TransactionWorkload:
             calls = rng.choice((3, 20, math.inf)) if options.keyed_reads else math.inf
             async with await connect(self._world, ordered=rng.random() < 0.3) as log:
                 self._draw_row_reader(log)
-                recorded, versions = self._recorded(log), _VersionWriter(log, rng)
+                recorded = self._recorded(log)
+                versions = _VersionWriter(log, rng, options.first_offset)
                 while not self._is_ending and (calls := calls - 1) >= 0:
                     with suppress(AppendError, UnavailableError):
                         await self._canceller.run(self._call(log, recorded, versions))
@@ -350,10 +352,10 @@ class TransactionWorkload:
 class _VersionWriter:
     """Appends to the guarded stream. Each record names the previous one of its key, or of all."""
 
-    def __init__(self, log: LogClient, rng: random.Random) -> None:
+    def __init__(self, log: LogClient, rng: random.Random, first_offset: int) -> None:
         self._log = log
         self._rng = rng
-        self._read_until = 0
+        self._read_until = first_offset
         self._last: dict[bytes | None, bytes] = {}
 
     async def append(self, name: bytes, key: str) -> None:
