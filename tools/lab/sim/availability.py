@@ -59,6 +59,9 @@ _LARGE_ENTRIES = 6
 _LARGE_DATAGRAMS = 20
 """Most datagrams of one large entry. The CPU time of a seed depends on their number."""
 
+_WEIGHTS = {"broken_link": 6, "rolling_outages": 3, "replaced_disk": 2}
+"""Weights of the kinds whose outcome depends most on the seed. The others have weight 1."""
+
 _CLIENT = "availability"
 
 
@@ -69,7 +72,7 @@ async def check_availability(world: World) -> list[Operation]:
     if not kinds:
         return []
     rng = generator("availability", world.seed)
-    kind = rng.choice(kinds)
+    (kind,) = rng.choices(kinds, [_WEIGHTS.get(kind, 1) for kind in kinds])
     # The limits hold for a default client that never blocks, and for disks that never stall.
     latency = replace(options.latency, stall_probability=0.0)
     _set_options(
@@ -296,6 +299,12 @@ class _LastingFaults(Faults):
         async with client.within(world.options.settle_s, "large entries were not appended"):
             for _ in range(_LARGE_ENTRIES * world.options.chains):
                 await client.append(rng.randint(size // 2, size))
+            await client.closed_records()
+            # With empty caches, the units must read the entries from their disks.
+            for host in world.units:
+                restart_if_running(host)
+            await client.append()
+            await wait_for_redundancy(world)
         number = rng.choice(_redundant_machines(world.options))
         healthy = {unit for unit in self._layout.units if unit.id != number}
         world.count("wipe")
