@@ -289,7 +289,7 @@ class _LastingFaults(Faults):
         await asyncio.sleep(self._resume_s)
         for leader in world.leaders():
             restart_if_running(leader)
-        await self._client.expect_appends(self._resume_s + world.options.boot_grace_s, 2.0)
+        await self._client.expect_appends(self._resume_s, 2.0)
 
     async def replaced_disk(self, rng: random.Random) -> None:
         """Wipe a unit that has large entries. Its rebuild must get no other unit dropped."""

@@ -205,8 +205,10 @@ def with_some_partial_failures(options: Options, seed: int) -> Options:
     if options.kinds in (RESTORE_KINDS, STORM_KINDS):
         return options
     rng = generator("partial failures", seed)
-    if rng.random() < LASTING_SHARE:
-        options = replace(options, lasting_kinds=("replaced_disk",))
+    # Few seeds with features have several replicas, and the check adds little to their cost.
+    is_always = options.has_features and options.replicas > 1
+    if rng.random() < LASTING_SHARE or is_always:
+        options = replace(options, lasting_kinds=("replaced_disk", "dead_chain_election"))
     if rng.random() < PARTIAL_SHARE:
         options = replace(options, partial_kinds=PARTIAL_KINDS, partial_s=rng.uniform(1.5, 4))
     return options

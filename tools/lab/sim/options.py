@@ -482,6 +482,11 @@ class Options:
         return bool(self.transactors or self.queue_workers or self.pulsar_gateways)
 
     @property
+    def has_features(self) -> bool:
+        """Whether the run has tables, gateways, an archive or a backup."""
+        return bool(self.has_tables or self.gateways or self.archivers or self.backup_gap_s)
+
+    @property
     def workload(self) -> WorkloadOptions:
         """Workload options of each client."""
         return WorkloadOptions(

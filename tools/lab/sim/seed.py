@@ -280,7 +280,7 @@ async def _prepare(
         await check_progress(world)
     appends = await check_availability(world)
     # The fault lasts as long as the random ones, unless a feature must first be set up without it.
-    if appends and (archive or gateways or options.has_tables or options.backup_gap_s):
+    if appends and options.has_features:
         await nemesis.heal()
     if archive is not None:
         await archive.prepare()
