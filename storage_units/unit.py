@@ -18,6 +18,7 @@ from corfu.effects import Effect, Notify, Persist, Send
 from corfu.journal.planner import Journal
 from corfu.link_meter import LinkMeter
 from corfu.messages import (
+    FEATURE_CLOSED_READS,
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
     FEATURE_HEADS,
@@ -538,6 +539,7 @@ class StorageUnit:
             | FEATURE_PUSH
             | FEATURE_KEYS
             | FEATURE_SLOTS
+            | FEATURE_CLOSED_READS
             | FEATURE_SPARSE
         )
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]

@@ -10,6 +10,7 @@ import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
 from types import ModuleType
 from typing import Generic, Protocol, TypeVar
 
@@ -23,12 +24,14 @@ from corfu.formats.compression import EntryCodec
 from corfu.layout import Layout, problems
 from corfu.messages import (
     GetLayout,
+    GetStatus,
     GetTail,
     LayoutIs,
     Message,
     NotLeader,
     Rejected,
     ReportLatency,
+    StatusIs,
     TailIs,
 )
 from corfu.ports import DeniedError, OtherClusterError, UnansweredError
@@ -154,6 +157,8 @@ class Cluster:
         """The offsets from `trim_mark` up to this one must be read from the archive."""
         self.closed_until = Offset(0)
         """The offsets below this one are known to be decided."""
+        self.closed_epoch = Epoch(0)
+        """The epoch of the reply that reported `closed_until`."""
         self.has_seen_loss = False
         """Whether a read has found an offset LOST, which the archive may still have."""
         self.tail = Offset(0)
@@ -214,9 +219,12 @@ class Cluster:
         known = tuple(replica.address for replica in self._layout.replicas)
         return known + tuple(address for address in self._seeds if address not in known)
 
-    def run_until_closed(self, work: Coroutine[object, object, None]) -> None:
-        """Run `work` in the background until `close` is called."""
-        self._background.append(background_task(asyncio.get_running_loop(), work))
+    def run_until_closed(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        """Run `work` in the background until it ends or `close` is called."""
+        task = background_task(asyncio.get_running_loop(), work)
+        self._background.append(task)
+        task.add_done_callback(self._background.remove)
+        return task
 
     def close(self) -> None:
         """Cancel the shared requests and the background tasks."""
@@ -443,6 +451,35 @@ class Cluster:
             await self.endpoint.sleep(backoff.next_s())
         raise UnavailableError("tail: no leader answered in time")
 
+    async def refresh_closed_until(self) -> None:
+        """Ask once for `closed_until` and the layout. Any replica's reply will do."""
+        reply: Message | None = None
+        leader = self._leader or self._leader_by_layout()
+        if leader is not None:
+            with suppress(UnansweredError):
+                get_tail = GetTail(self.endpoint.new_request(), False)
+                reply = await self.endpoint.ask(leader, get_tail, 2 * _SECOND_ASK_S)
+            if reply is None:
+                self._mark_late(leader)
+        if not isinstance(reply, TailIs):
+            # This costs a replica more, but needs no leader.
+            budget_s = self.settings.replica_budget_s
+            with suppress(UnansweredError):
+                get_status = GetStatus(self.endpoint.new_request())
+                reply = await self.endpoint.ask(self._next_replica(), get_status, budget_s)
+        if isinstance(reply, TailIs | StatusIs):
+            epoch = reply.epoch if isinstance(reply, TailIs) else reply.layout.epoch
+            self._learn_closed_until(reply.closed_until, epoch)
+            if epoch <= self.layout.epoch:
+                return
+        await self.refresh()
+
+    def _learn_closed_until(self, closed_until: Offset, epoch: Epoch) -> None:
+        if closed_until > self.closed_until:
+            self.closed_until = closed_until
+            self.closed_epoch = epoch
+            self.tail = max(self.tail, closed_until)
+
     def hole_wait_s(self) -> float:
         """Return how long a reader waits at a hole before filling it, in seconds.
 
@@ -641,7 +678,7 @@ class Cluster:
     def learn_tail(self, reply: TailIs) -> None:
         """Record the offsets and write statistics of a leader's reply."""
         self.tail = max(self.tail, reply.tail)
-        self.closed_until = max(self.closed_until, reply.closed_until)
+        self._learn_closed_until(reply.closed_until, reply.epoch)
         self.trim_mark = max(self.trim_mark, reply.trim_mark)
         self.learn_write_times(reply.write_p99_us, reply.lost_permille)
 

@@ -398,6 +398,9 @@ FEATURE_SPARSE = 1 << 16
 FEATURE_INSPECT_HEADERS = 1 << 20
 """A `FeaturesAre` bit: the unit accepts `InspectHeaders`."""
 
+FEATURE_CLOSED_READS = 1 << 22
+"""The unit serves Reads of closed offsets even where it is not the tail unit."""
+
 FEATURE_TOKEN_STREAMS = 512
 """A `FeaturesAre` bit: the replica accepts token requests that name their streams."""
 

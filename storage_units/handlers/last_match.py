@@ -1,4 +1,4 @@
-"""Handler of ReadLast, which searches a chain backwards at its tail unit."""
+"""Handler of ReadLast, which searches a chain backwards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Handlers of Read and ReadFiltered at the tail unit, and of Copy at any unit of a chain.
+"""Handlers of Read and ReadFiltered, usually at the tail unit, and of Copy.
 
 A Read that finds nothing may be parked until a value is stored or its wait expires.
 """
@@ -87,8 +87,8 @@ def admit_read(
 ) -> ChainPosition | list[Effect]:
     """Return the unit's chain position for a Read, or a refusal if it may not be served.
 
-    Only the tail unit serves Reads. Its values are durable on the whole chain, so a value that
-    was read is never lost or changed.
+    The tail unit's values are durable on the whole chain, so a value that was read is never lost or
+    changed. At another unit, that holds only for closed offsets (rule `any-unit-serves-closed`).
     """
     refused = context.check_epoch(message, sender)
     if refused is not None:
@@ -98,7 +98,7 @@ def admit_read(
     position = context.unit_state.chain_position_of_range(message.offset, message.end)
     if position is None:
         return context.refuse(message, context.not_in_chain_reason(message.offset), sender)
-    if position.next is not None:
+    if position.next is not None and message.end > context.unit_state.closed_until:
         return context.refuse(message, Reason.WRONG_UNIT, sender)
     return position
 

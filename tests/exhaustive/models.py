@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from . import (
     chain,
+    closed_reads,
     consumers,
     disasters,
     key_shared,
@@ -32,6 +33,7 @@ def models() -> dict[str, Model]:
         tables,
         trimmed,
         open_tokens,
+        closed_reads,
         unsealed_chains,
         mirrors,
         queues,

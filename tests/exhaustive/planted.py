@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from .closed_reads import CLOSED_READ_BUGS
 from .disasters import DISASTER_BUGS
 from .explorer import Explorer
 from .fan_out.planted import FAN_OUT_BUGS
@@ -80,6 +81,7 @@ PLANTED = {
         | TABLE_BUGS
         | TRIMMED_BUGS
         | OPEN_TOKEN_BUGS
+        | CLOSED_READ_BUGS
         | RETAINED_BUGS
         | UNSEALED_CHAIN_BUGS
         | MIRROR_BUGS

@@ -215,21 +215,14 @@ BUGS = (
         name="value-read-at-the-head",
         broken="Readers read from the head, which may return an entry that is not replicated.",
         edits=(
-            edit(
-                ChainReader,
-                "read",
-                (
-                    "reply = await self._ask(span.tail_unit.address, message, wait_s)",
-                    "reply = await self._ask(span.head.address, message, wait_s)",
-                ),
-            ),
-            edit(ChainReader, "_read_parts", ("unit = span.tail_unit", "unit = span.head")),
+            edit(ChainReader, "read", ("span.tail_unit", "span.head")),
+            edit(ChainReader, "read_filtered", ("span.tail_unit", "span.head")),
             edit(
                 reads,
                 "admit_read",
                 (
-                    "if position.next is not None:",
-                    "if position.next is not None and not planted():",
+                    "closed_until:",
+                    "closed_until and not planted():",
                 ),
             ),
         ),

@@ -10,16 +10,17 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 import xxhash
-from msgspec import Struct, field
+from msgspec import Struct, field, structs
 
 from corfu.chain_span import ChainSpan
 from corfu.client.appends.write import Inconclusive, ask_fill, describe_reply, state_without_chain
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.reads.read_ahead import ReplyLimit
+from corfu.client.reads.routing import FOLLOWER_CHECK_S, ReadRouter
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError, WireError
 from corfu.formats.filters import ALL_SLOTS, Filter, OpenOffset
@@ -28,6 +29,7 @@ from corfu.formats.token_streams import (
     decode_streams,
 )
 from corfu.formats.value import Decode, Value, data_value, stored_value
+from corfu.layout import Unit
 from corfu.messages import (
     FILTER_KEYS_MAX,
     FILTER_STREAMS_MAX,
@@ -47,7 +49,7 @@ from corfu.messages import (
     ReadKeyed,
 )
 from corfu.ports import UnansweredError
-from corfu.types import JUNK_ID, Address, Offset, Range, RequestId, State, UnitId
+from corfu.types import JUNK_ID, OFFSET_MAX, Address, Offset, Range, RequestId, State, UnitId
 
 _CONCURRENT_FILLS_MAX = 32
 _CONCURRENT_RANGES_MAX = 16
@@ -91,6 +93,8 @@ class ReadResult(Struct):
     """Start offsets of the reply parts that arrived after a missing part."""
     written_ahead: Offset | None = None
     """For a filtered Read that stopped at an EMPTY offset: a later offset known to be written."""
+    ends_at_closed: bool = False
+    """Whether the later offsets cannot be read until they close, for lack of the tail unit."""
 
     def holes(self, offsets: Iterable[int]) -> list[Offset]:
         """Return the offsets that have neither a value nor a damaged entry."""
@@ -166,6 +170,7 @@ class ChainReader:
         self._native = None if decode is stored_value else cluster.codec.native
         self._spawn = spawn
         self.reply_limit = ReplyLimit()
+        self.router = ReadRouter(cluster)
         self._head_semaphores = defaultdict[UnitId, asyncio.Semaphore](
             lambda: asyncio.Semaphore(_CONCURRENT_RANGES_MAX)
         )
@@ -173,7 +178,7 @@ class ChainReader:
     async def read(
         self, span: ChainSpan, start: Offset, end: Offset, *, bytes_max: int, wait_s: float = 0.0
     ) -> tuple[ReadResult, Offset]:
-        """Send one Read for `[start, end)` to the tail unit; return the result and its end.
+        """Send one Read for `[start, end)`; return the result and its end.
 
         Args:
             span: The chain to read.
@@ -186,8 +191,8 @@ class ChainReader:
             wait_s: How long the unit may park the Read until the range has a value.
         """
         end = Offset(min(end, start + _OFFSETS_MAX * span.stride))
-        found = ReadResult()
         if not span.units:
+            found = ReadResult()
             for offset in map(Offset, span.offsets(start, end)):
                 outcome = state_without_chain(self._cluster, span.layout, offset)
                 if isinstance(outcome, Inconclusive):
@@ -199,14 +204,72 @@ class ChainReader:
         message = Read(
             request, span.layout.epoch, start, end, max(1, bytes_max), int(wait_s * 1000)
         )
-        if bytes_max > PART_BYTES_MAX:
-            return await self._read_parts(span, message, found)
-        reply = await self._ask(span.tail_unit.address, message, wait_s)
-        if not isinstance(reply, Entries) or reply.epoch != span.layout.epoch:
-            raise Retry(describe_reply(reply, span.tail_unit.id))
-        if reply.offset != start or not start < reply.end <= end:
-            raise Retry(f"unit {span.tail_unit.id} replied with the wrong range")
+        if self.router.timeouts and (result := await self._read_closed(span, message)):
+            return result
+        return await self._read_from(span, span.tail_unit, message)
+
+    def _read_from(
+        self, span: ChainSpan, unit: Unit, message: Read
+    ) -> Awaitable[tuple[ReadResult, Offset]]:
+        has_parts = message.bytes_max > PART_BYTES_MAX or type(message) is not Read
+        return (self._read_parts if has_parts else self._read_whole)(span, unit, message)
+
+    async def _read_whole(
+        self, span: ChainSpan, unit: Unit, message: Read
+    ) -> tuple[ReadResult, Offset]:
+        """Send a Read whose reply is a single message."""
+        budget_s = message.wait_ms / 1000 + self._settings.unit_budget_s
+        try:
+            reply = await self._endpoint.ask(unit.address, message, budget_s)
+        except UnansweredError:
+            raise self.timed_out(span, unit) from None
+        if not isinstance(reply, Entries) or reply.epoch != message.epoch:
+            raise Retry(describe_reply(reply, unit.id))
+        if reply.offset != message.offset or not message.offset < reply.end <= message.end:
+            raise Retry(f"unit {unit.id} replied with the wrong range")
+        found = ReadResult()
         return found, self._add_reply(span, reply, found)
+
+    async def _read_closed(
+        self, span: ChainSpan, message: Read, *, follows: bool = False
+    ) -> tuple[ReadResult, Offset] | None:
+        """Read the closed offsets of a range from another unit; None means to use the tail unit."""
+        wait_s = math.inf if follows else self._settings.unit_budget_s
+        route = await self.router.route(span, message.offset, wait_s)
+        if route is None:
+            raise Retry(f"the unit at {span.tail_unit.address} did not answer")
+        if route.unit == span.tail_unit:
+            return None
+        # A new request id keeps late replies of the tail unit apart.
+        closed = structs.replace(
+            message,
+            request=self._endpoint.new_request(),
+            end=min(message.end, route.end),
+            wait_ms=0,
+        )
+        try:
+            found, reached = await self._read_from(span, route.unit, closed)
+        except Retry:
+            self.router.on_failure(route.unit)
+            raise
+        if found.damaged:
+            self.router.on_failure(route.unit)
+        found.ends_at_closed = reached == route.end
+        return found, reached
+
+    def timed_out(self, span: ChainSpan, unit: Unit) -> Retry:
+        """Record that a unit has not answered a Read, and return the error to raise."""
+        self.router.on_timeout(span, unit)
+        return Retry(f"the unit at {unit.address} did not answer")
+
+    async def check_tail_unit(self, span: ChainSpan, has_advanced: Callable[[], bool]) -> None:
+        """Raise Retry if a new follower cannot reach the tail unit.
+
+        Its parked Read times out much later, although closed offsets may be waiting.
+        """
+        await self._endpoint.sleep(FOLLOWER_CHECK_S)
+        if not has_advanced() and await self.router.has_become_unreachable(span):
+            raise self.timed_out(span, span.tail_unit)
 
     async def read_filtered(
         self, span: ChainSpan, wanted: Range, only: Filter, bytes_max: int, wait_s: float
@@ -217,7 +280,12 @@ class ChainReader:
         """
         request = self._endpoint.new_request()
         message = filtered_request(request, span, wanted, only, bytes_max, wait_s)
-        return await self._read_parts(span, message, ReadResult())
+        follows = wanted.end == OFFSET_MAX
+        if self.router.timeouts and (
+            result := await self._read_closed(span, message, follows=follows)
+        ):
+            return result
+        return await self._read_parts(span, span.tail_unit, message)
 
     async def read_in_burst(self, span: ChainSpan, offset: Offset) -> Value | None:
         """Request a stream's entry once, as one burst; return None if the unit returns no value."""
@@ -235,10 +303,10 @@ class ChainReader:
         return found.values.get(offset)
 
     async def _read_parts(
-        self, span: ChainSpan, message: Read, found: ReadResult
+        self, span: ChainSpan, unit: Unit, message: Read
     ) -> tuple[ReadResult, Offset]:
         """Send a Read and collect its multi-part reply, of which some parts may be lost."""
-        unit = span.tail_unit
+        found = ReadResult()
         add = self.add_filtered_reply if isinstance(message, ReadFiltered) else self._add_reply
         arrivals: list[float] = []
 
@@ -252,7 +320,7 @@ class ChainReader:
         try:
             await self._endpoint.ask_parts(unit.address, message, budget, gap, parts.handle_part)
         except UnansweredError:
-            raise Retry(f"the unit at {unit.address} did not answer") from None
+            raise self.timed_out(span, unit) from None
         if parts.failure is not None:
             raise parts.failure
         if arrivals and not message.wait_ms:
@@ -288,6 +356,11 @@ class ChainReader:
         message = Read(
             request, span.layout.epoch, start, end, settings.read_bytes, int(wait_s * 1000)
         )
+        if self.router.timeouts and (
+            result := await self._read_closed(span, message, follows=True)
+        ):
+            on_part(result[0])
+            return
         failure: Retry | ConflictError | EvictedError | None = None
 
         def handle_part(reply: Message) -> bool:
@@ -310,7 +383,7 @@ class ChainReader:
                 unit.address, message, budget_s, _NEXT_PART_TIMEOUT_S, handle_part
             )
         except UnansweredError:
-            raise Retry(f"the unit at {unit.address} did not answer") from None
+            raise self.timed_out(span, unit) from None
         if failure is not None:
             raise failure
 
@@ -452,7 +525,7 @@ class ChainReader:
         while start < end:
             request = self._endpoint.new_request()
             message = Fill(request, span.layout.epoch, start, end, False)
-            reply = await self._ask(span.head.address, message, 0.0)
+            reply = await self._ask(span.head.address, message)
             if isinstance(reply, NotWritten):
                 # A reader key may not write junk, so wait for the leader to fill the hole.
                 until = self._endpoint.now() + self._settings.unit_budget_s
@@ -477,7 +550,7 @@ class ChainReader:
                 offset = damaged.offset
                 message = Copy(request, span.layout.epoch, offset, (offset,))
                 try:
-                    reply = await self._ask(unit.address, message, 0.0)
+                    reply = await self._ask(unit.address, message)
                 except Retry:
                     continue
                 if not isinstance(reply, Entries):
@@ -492,9 +565,9 @@ class ChainReader:
         # The head repairs the chain by forwarding its copy. It refuses if that is damaged too.
         await ask_fill(self._cluster, offset, self._settings.unit_budget_s, only_if_written=True)
 
-    async def _ask(self, to: Address, message: Read | Fill | Copy, wait_s: float) -> Message:
+    async def _ask(self, to: Address, message: Fill | Copy) -> Message:
         try:
-            return await self._endpoint.ask(to, message, wait_s + self._settings.unit_budget_s)
+            return await self._endpoint.ask(to, message, self._settings.unit_budget_s)
         except UnansweredError:
             raise Retry(f"the unit at {to} did not answer") from None
 

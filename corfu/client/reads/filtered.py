@@ -85,6 +85,8 @@ class FilteredReader:
         if self._burst_semaphore is None or not spans:
             return None
         span = spans[offset % len(spans)]
+        if self.reader.chains.router.is_unreachable(span):
+            return None
         if await self.features(span) & FEATURE_HEADS:
             async with self._burst_semaphore:
                 try:
@@ -156,11 +158,14 @@ class FilteredReader:
         return self._last_density[1]
 
     async def features(self, span: ChainSpan) -> int:
-        """Return the known feature flags of a chain's tail unit, querying it if necessary."""
+        """Return the known feature flags of the unit that serves a chain's Reads, or query it."""
         if not span.units:
             return 0
         budget_s = self.cluster.settings.unit_budget_s
-        return await self.cluster.features.wait_for_flags(span.tail_unit.address, budget_s)
+        unit, router = span.tail_unit, self.reader.chains.router
+        if router.timeouts and router.is_unreachable(span):
+            unit = await router.other_unit(span) or unit
+        return await self.cluster.features.wait_for_flags(unit.address, budget_s)
 
     def prefetch_features(self) -> None:
         """Query the tail units in the background, once per epoch. That includes the handshakes."""
@@ -407,7 +412,13 @@ class _SegmentScan:
             elif chain.reached < self._granted_until:
                 chain.in_flight = self._start_task(self._catch_up(chain))
             elif follows and not _is_running(chain.parked):
+                if chain.parked is None:
+                    self._check_tail_unit(chain)
                 chain.parked = self._start_task(self._park_read(chain))
+
+    def _check_tail_unit(self, chain: _ChainScan) -> None:
+        chains, start = self._reader.chains, chain.reached
+        self._start_task(chains.check_tail_unit(chain.span, lambda: chain.reached > start))
 
     def _start_task(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
@@ -486,7 +497,11 @@ class _SegmentScan:
         endpoint, wait_s = self._cluster.endpoint, self._settings.follow_wait_s
         asked_at, granted_until = endpoint.now(), self._granted_until
         chain.features = await self._filtered_reader.features(chain.span)
-        if not chain.features & FEATURE_PUSH or self._chain_bytes_max <= PART_BYTES_MAX:
+        can_push = chain.features & FEATURE_PUSH and self._chain_bytes_max > PART_BYTES_MAX
+        router = self._reader.chains.router
+        if not can_push or (
+            router.is_unreachable(chain.span) and await router.other_unit(chain.span)
+        ):
             await self._read_once(chain, OFFSET_MAX, wait_s)
         elif await self._receive_pushes(chain):
             chain.backoff = self._cluster.backoff()

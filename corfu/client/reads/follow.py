@@ -151,7 +151,8 @@ class _TailFollower:
             self._changed.set()
 
     async def _follow_chain(self, span: ChainSpan) -> None:
-        at = span.first_from(self._next)
+        at = first = span.first_from(self._next)
+        self._start_task(self._reader.chains.check_tail_unit(span, lambda: at > first))
 
         def on_part(found: ReadResult) -> None:
             nonlocal at

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -90,7 +91,7 @@ def _chains_to_ask(layout: Layout, wanted: Range) -> list[_ChainRange]:
 async def _ask(
     reader: FilteredReader, only: Filter, span: ChainSpan, part: Range, deadline: float
 ) -> _Reply | None:
-    """Return a tail unit's reply, or None if it is too old, refuses or does not answer."""
+    """Return a unit's reply, or None if it is too old, refuses or does not answer."""
     cluster, endpoint = reader.cluster, reader.cluster.endpoint
     features = await reader.features(span)
     if not features & FEATURE_KEYS:
@@ -100,13 +101,23 @@ async def _ask(
     selection = only.slots, tuple(sorted(only.streams)), tuple(sorted(only.keys))
     request = ReadLast(endpoint.new_request(), epoch, start, part.end, 1, 0, flags, *selection)
     budget_s = cluster.settings.unit_budget_s
+    unit, router = span.tail_unit, reader.reader.chains.router
     try:
         # The budget does not count the time in the queues of the link and the unit.
         async with asyncio.timeout(max(deadline - endpoint.now(), 0.001)):
-            reply = await endpoint.ask(span.tail_unit.address, request, budget_s)
-    except (UnansweredError, TimeoutError):
+            if router.timeouts:
+                # A backward search needs the end of its range to be closed.
+                if (route := await router.route(span, Offset(part.end - 1), math.inf)) is None:
+                    return None
+                unit = route.unit
+            reply = await endpoint.ask(unit.address, request, budget_s)
+    except UnansweredError:
+        router.on_timeout(span, unit)
+        return None
+    except TimeoutError:
         return None
     if not isinstance(reply, Entries) or reply.epoch != epoch:
+        router.on_failure(unit)
         return None
     is_suffix = start <= reply.offset < reply.end == part.end
     return _Reply(reply.offset, reply.entries, bool(flags)) if is_suffix else None

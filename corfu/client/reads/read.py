@@ -358,6 +358,8 @@ class Reader:
             beyond = found.beyond or beyond
             size += found.size
             at = span.first_from(reached)
+            if found.ends_at_closed and bytes_limit < _NO_LIMIT:
+                return min(at, end)
         return end
 
     async def _reread(self, span: ChainSpan, start: Offset, end: Offset, found: ReadResult) -> None:

@@ -103,7 +103,7 @@ class ChainSubscription:
         try:
             await self._endpoint.ask_parts(address, message, budget_s, silence_s, self._on_reply)
         except UnansweredError:
-            raise Retry(f"the unit at {address} did not answer") from None
+            raise self._chains.timed_out(span, span.tail_unit) from None
         if self._failure is not None:
             raise self._failure
 

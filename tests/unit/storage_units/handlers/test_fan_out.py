@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from corfu.effects import Effect, Persist, Send
 from corfu.layout import Segment
 from corfu.messages import (
+    FEATURE_CLOSED_READS,
     FEATURE_FAN_OUT,
     FEATURE_FILTERS,
     FEATURE_HEADS,
@@ -136,6 +137,7 @@ def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
         | FEATURE_PUSH
         | FEATURE_KEYS
         | FEATURE_SLOTS
+        | FEATURE_CLOSED_READS
         | FEATURE_SPARSE,
     )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))

@@ -1,0 +1,176 @@
+"""The choice of the unit that serves a Read while a chain's tail unit does not answer.
+
+Every unit of a chain holds the decided values of the closed offsets, so any can serve those (rule
+`any-unit-serves-closed`). A Read of later offsets waits until they close, the tail unit answers
+again, or the layout changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from corfu.chain_span import ChainSpan
+from corfu.client.cluster import Cluster
+from corfu.layout import Unit
+from corfu.messages import FEATURE_CLOSED_READS, FEATURE_FILTERS, GetFeatures, Inspect, Message
+from corfu.ports import UnansweredError
+from corfu.runtime.event_loop import shielded
+from corfu.runtime.loggers import LOG
+from corfu.types import OFFSET_MAX, Address, Offset
+
+AVOID_S = 5.0
+"""Least time for which closed offsets are read elsewhere. A unit may answer pings but no Reads."""
+
+FOLLOWER_CHECK_S = 0.2
+"""Time without a value after which a new follower pings the tail unit."""
+
+_POLL_S = 0.2
+"""Interval at which `closed_until` is requested while Reads wait for it."""
+
+
+class Route(NamedTuple):
+    """The unit for a Read, and the end of the offsets that it may be asked for."""
+
+    unit: Unit
+    end: Offset
+
+
+class _Timeout(Struct):
+    """A unit's last unanswered request, and whether it has answered a ping since."""
+
+    at: float
+    has_recovered: bool = False
+
+
+class ReadRouter:
+    """Remembers the units that have not answered, and routes Reads to others.
+
+    Attributes:
+        timeouts: The units to avoid. While it is empty, all Reads go to the tail units.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.timeouts: dict[Address, _Timeout] = {}
+        self._cluster = cluster
+        self._endpoint = cluster.endpoint
+        self._failed_at: dict[Address, float] = {}
+        self._pings: dict[Address, asyncio.Task[None]] = {}
+        self._is_polling = False
+        self._changed = asyncio.Event()
+
+    def on_timeout(self, span: ChainSpan, unit: Unit) -> None:
+        """Record that a unit has not answered."""
+        self.on_failure(unit)
+        if unit == span.tail_unit and len(span.units) > 1:
+            if unit.address not in self.timeouts:
+                LOG.info("tail unit %d at %s does not answer reads", unit.id, unit.address)
+            self.timeouts[unit.address] = _Timeout(self._endpoint.now())
+
+    def on_failure(self, unit: Unit) -> None:
+        """Record a timeout, a refusal or damage, after which the other units are preferred."""
+        self._failed_at[unit.address] = self._endpoint.now()
+
+    def is_unreachable(self, span: ChainSpan) -> bool:
+        """Return True if a chain's tail unit has timed out, and has answered no ping since."""
+        timeout = self.timeouts.get(span.tail_unit.address) if span.units else None
+        return timeout is not None and not timeout.has_recovered
+
+    async def route(self, span: ChainSpan, start: Offset, wait_s: float) -> Route | None:
+        """Return the route of a Read from `start`, waiting up to `wait_s` for one.
+
+        Returns None if the caller must start again with the current layout and features.
+        """
+        cluster, tail = self._cluster, span.tail_unit
+        until = self._endpoint.now() + wait_s
+        has_waited = False
+        while (timeout := self.timeouts.get(tail.address)) is not None:
+            if timeout.has_recovered and self._endpoint.now() >= timeout.at + AVOID_S:
+                del self.timeouts[tail.address]
+                break
+            if (other := await self.other_unit(span)) is None:
+                return Route(tail, OFFSET_MAX)
+            if not timeout.has_recovered:
+                self._ping(span)
+            # Rule `closed-in-readers-epoch`: a unit that was dropped may hold another value.
+            if max(cluster.closed_epoch, cluster.layout.epoch) > span.layout.epoch:
+                return None
+            if start < cluster.closed_until:
+                return Route(other, cluster.closed_until)
+            if timeout.has_recovered:
+                break
+            if self._endpoint.now() >= until:
+                return None
+            await self._wait_for_change()
+            has_waited = True
+        # The caller may have chosen its request by the features of a newer unit.
+        if has_waited and not cluster.features.supports(tail.address, FEATURE_CLOSED_READS):
+            return None
+        return Route(tail, OFFSET_MAX)
+
+    async def other_unit(self, span: ChainSpan) -> Unit | None:
+        """Return the unit before the tail unit that serves Reads and has failed least recently."""
+        features = self._cluster.features
+        budget_s = self._cluster.settings.unit_budget_s
+        # The head comes last, because it also settles holes and repairs the others.
+        units = sorted(span.units[-2::-1], key=lambda u: self._failed_at.get(u.address, -math.inf))
+        for unit in units:
+            if await features.wait_for_flags(unit.address, budget_s) & FEATURE_CLOSED_READS:
+                return unit
+        return None
+
+    async def has_become_unreachable(self, span: ChainSpan) -> bool:
+        """Ping a tail unit that another could replace. Return True if it has stopped answering."""
+        if self.is_unreachable(span) or await self.other_unit(span) is None:
+            return False
+        await shielded(self._ping(span))
+        return self.is_unreachable(span)
+
+    def _ping(self, span: ChainSpan) -> asyncio.Task[None]:
+        """Return the ping of a chain's tail unit, starting one unless it is in flight."""
+        address = span.tail_unit.address
+        if address not in self._pings:
+            self._pings[address] = self._cluster.run_until_closed(self._run_ping(span))
+        return self._pings[address]
+
+    async def _run_ping(self, span: ChainSpan) -> None:
+        features, address = self._cluster.features, span.tail_unit.address
+        message: Message = GetFeatures(self._endpoint.new_request())
+        is_known = features.supports(address, FEATURE_FILTERS)
+        if not is_known:
+            # Units of every version answer this, although an overloaded one postpones it.
+            message = Inspect(message.request, Offset(OFFSET_MAX - 1), OFFSET_MAX)
+        try:
+            await self._endpoint.ask(address, message, self._cluster.settings.unit_budget_s)
+        except UnansweredError:
+            self.on_timeout(span, span.tail_unit)
+        else:
+            if (timeout := self.timeouts.get(address)) is not None:
+                timeout.has_recovered = True
+                if not is_known:
+                    features.forget(address)
+                self._changed.set()
+        finally:
+            del self._pings[address]
+
+    async def _wait_for_change(self) -> None:
+        if not self._is_polling:
+            self._is_polling = True
+            self._cluster.run_until_closed(self._poll())
+        self._changed.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_POLL_S):
+                await self._changed.wait()
+
+    async def _poll(self) -> None:
+        try:
+            await self._cluster.refresh_closed_until()
+            self._changed.set()
+            await self._endpoint.sleep(_POLL_S)
+        finally:
+            self._is_polling = False
+            self._changed.set()

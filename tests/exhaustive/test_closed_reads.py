@@ -1,0 +1,28 @@
+"""A read of a closed offset returns the decided value at every unit, and needs each rule."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.size import sized
+
+from . import closed_reads
+from .checks import assert_found, assert_keeps_rules
+from .explorer import STATES_MAX
+
+pytestmark = pytest.mark.sized
+
+MODELS = closed_reads.models()
+BUGS = list(closed_reads.CLOSED_READ_BUGS)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", MODELS)
+def test_no_schedule_violates_an_invariant(name):
+    assert_keeps_rules(MODELS[name], sized(500, STATES_MAX, STATES_MAX))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("name", BUGS)
+def test_planted_bug_is_found_and_its_moves_reproduce_it(name):
+    assert_found(name)
