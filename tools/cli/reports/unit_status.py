@@ -39,10 +39,11 @@ Rebuilds = list[tuple[RebuildStatus, float | None]]
 
 def rebuilds_of(before: StatusIs, after: StatusIs, elapsed_s: float) -> Rebuilds:
     """Return the rebuilds in progress, with time estimates from two status replies."""
-    older = {(each.unit, each.start, each.end): each.reached for each in before.rebuilds}
+    # A rebuild's start rises with the trim mark.
+    older = {(each.unit, each.end): each.reached for each in before.rebuilds}
     found: Rebuilds = []
     for each in after.rebuilds:
-        done = each.reached - older.get((each.unit, each.start, each.end), each.reached)
+        done = each.reached - max(each.start, older.get((each.unit, each.end), each.reached))
         found.append((each, None if done <= 0 else (each.end - each.reached) * elapsed_s / done))
     return found
 

@@ -27,3 +27,7 @@ def test_rest_is_long_for_bytes_and_short_for_busy_processors(
     worked_s: float, copied_bytes: int, rest: float
 ) -> None:
     assert rest_s(SETTINGS, worked_s, copied_bytes) == pytest.approx(rest)
+
+
+def test_rate_of_zero_lifts_both_limits() -> None:
+    assert rest_s(SequencerSettings(rebuild_bytes_s=0), 0.1, 64_000_000) == 0
