@@ -24,7 +24,7 @@ from corfu.sequencer.state.model import ProposeLayout, ReplicaState
 from corfu.sequencer.units.admission import without_faulty_units
 from corfu.sequencer.units.detached import held_chains, returning_spares
 from corfu.sequencer.units.planner import UnitSurvey, plan, rebuilds
-from corfu.types import UnitId
+from corfu.types import Incarnation, UnitId
 
 from .context import TermContext
 
@@ -44,6 +44,8 @@ class MaintenancePolicy:
         """The units that are handing over, as of the latest survey."""
         self.refusals: dict[UnitId, str] = {}
         """Why units cannot hand over, as of the latest survey."""
+        self._refused_stops: dict[UnitId, tuple[Incarnation, str]] = {}
+        """The session of each unit that was told to stop without a hand-over, and the reason."""
 
     @property
     def is_settled(self) -> bool:
@@ -96,6 +98,24 @@ class MaintenancePolicy:
             windows.change(expiries, leaving, self._context.state.active.epoch)
             self._context.driver.run([Notify(MaintenanceChanged())])
 
+    def refuse_stop(self, id_: UnitId, session: Incarnation) -> str:
+        """Return why a process must stop without a hand-over, or "" if it should wait.
+
+        A refusal is final, because the process exits. A later hand-over would detach its successor.
+        """
+        # A unit that must stay in its chains is needed until the others have handed over.
+        if id_ in self.refusals and not self.leaving:
+            self._refused_stops[id_] = session, self.refusals[id_]
+        refused_session, reason = self._refused_stops.get(id_, (None, ""))
+        return reason if refused_session == session else ""
+
+    def _awaits_hand_over(self, unit: Unit) -> bool:
+        if not self._handler.is_stopping(unit):
+            return False
+        reply = self._context.core.tracker.last_reply(unit)
+        refused_session, _ = self._refused_stops.get(unit.id, (None, ""))
+        return reply is None or reply.probed.session != refused_session
+
     def has_window(self, id_: UnitId) -> bool:
         """Return True if an operator has put a unit into maintenance, which has not expired."""
         expiry = self._handler.windows.expiries.get(id_)
@@ -141,7 +161,7 @@ class MaintenancePolicy:
         found = [
             unit
             for unit in attached_units(layout)
-            if (self._handler.is_stopping(unit) and (knows_spares or unit.id not in opened))
+            if (self._awaits_hand_over(unit) and (knows_spares or unit.id not in opened))
             or ((self.has_window(unit.id) or unit.id in lossy) and self.is_settled)
             # If a hand-over ended halfway, the substitute would copy everything.
             or unit.id in self.leaving.union(self._handler.windows.leaving) - opened

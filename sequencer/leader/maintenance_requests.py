@@ -65,8 +65,7 @@ class MaintenanceRequests:
         """Reply to a request at once. Its sender polls until the change has taken effect."""
         reply: Message
         if isinstance(request, AnnounceStop):
-            # A unit that must stay in its chains is needed until the others have handed over.
-            refusal = "" if self._policy.leaving else self._policy.refusals.get(request.unit, "")
+            refusal = self._policy.refuse_stop(request.unit, request.session)
             reply = StopAnnounced(request.request, self._may_stop(request.unit), refusal)
         elif not self._policy.is_settled:
             reply = self._rejection(request, Rejection.BUSY, "the leader has just been elected")

@@ -235,3 +235,14 @@ async def test_disaster_recovery_voids_what_a_detached_unit_is_known_to_hold(wor
     assert not final_ranges(structs.replace(state, active=forced), layout.unit(1))
     loss = ChainLoss(epoch=layout.epoch, runs=(), resuming=(1, 2, 3, 4), serving=())
     assert not final_ranges(lose_offsets(state, loss)[0], layout.unit(1))
+
+
+@scenario()
+async def test_unit_that_stopped_without_a_hand_over_starts_none_when_a_spare_returns(world):
+    for host in reversed(world.units[1:]):
+        await host.stop()
+    world.units[3].start()
+    await asyncio.sleep(0.4)
+    world.start()
+    await world.recovered()
+    assert sum("hand over for maintenance" in line for line in world.leader.log) == 1

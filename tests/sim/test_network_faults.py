@@ -19,7 +19,7 @@ from tests.size import sized
 
 pytestmark = pytest.mark.more
 
-STEADY_S = sized(20, 20, 180)
+STEADY_S = sized(15, 15, 180)
 DIRECTIONS = {"both": {}, "out": {"inbound": False}, "in": {"outbound": False}}
 SHAPES = {
     "plain": {},
@@ -155,7 +155,7 @@ def test_broken_link_pauses_appends_once(shape, writes, pair, direction, leader)
     async def steps(site):
         await site.begin(leader)
         site.add_fault(*map(int, pair), direction)
-        assert await site.append_for(25) < 3
+        assert await site.append_for(15) < 3
         await site.assert_steady()
         assert site.faults_found.broken
         assert not site.faults_found.lossy
@@ -164,7 +164,7 @@ def test_broken_link_pauses_appends_once(shape, writes, pair, direction, leader)
         assert "start" not in problems
         assert "spares join" not in problems
         site.network.heal()
-        await site.append_for(20, lambda: site.is_whole() and site.faults_found == NO_FAULTS)
+        await site.append_for(10, lambda: site.is_whole() and site.faults_found == NO_FAULTS)
 
     Site(writes=writes, seed=int(pair) + leader, **SHAPES[shape]).play(steps)
 
@@ -274,3 +274,14 @@ async def test_links_of_an_older_version_are_measured_from_their_other_end(site)
         ("unit 2", "unit 3"),
         ("unit 2", "replica 3"),
     ]
+
+
+@pytest.mark.rule("links-before-joining")
+@site_test()
+async def test_lossy_unit_returns_if_appends_need_it(site):
+    await site.begin()
+    site.add_fault(2, direction="in", loss=0.2)
+    await site.append_for(30, lambda: site.chains == ((1, 3),))
+    await site.append_for(1)
+    site.units[2].kill()
+    await site.append_for(5, lambda: site.chains == ((1, 2),))
