@@ -2,7 +2,7 @@
 
 The rules are pure functions. `FailureDetector` applies them to the probe results of the leader and
 the other replicas. Detection affects only availability, never safety: dropping a live unit by
-mistake costs a rebuild, but no data.
+mistake costs a catch-up, but no data.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Handler of Rebuild: copies a chain's existing values to a unit that is joining it.
 
-Data that the folder holds from an earlier incarnation only saves copying. Every offset is compared
-with the chain's value by entry id and digest, and replaced if it differs.
+Data that the folder holds from an earlier incarnation only saves copying. Each listed offset is
+compared with the chain's value by entry id and digest, and replaced if it differs.
 """
 
 from __future__ import annotations

@@ -14,8 +14,13 @@ import sys
 import pytest
 
 import corfu
+from corfu.journal.execute import execute_all
+from corfu.journal.planner import replace_file
 from corfu.keys import Role, number_of, parse_key
 from corfu.runtime.key_files import find_cluster_keys
+from corfu.storage_units.storage.identity import IDENTITY_NAME, read_identity
+from corfu.storage_units.storage.incarnations import INCARNATIONS_NAME, read_incarnations
+from corfu.tools.lab.sim.disk import SimDisk
 from tests.integration.consoles import get
 from tests.integration.gateways import (
     kinesis_client,
@@ -52,6 +57,17 @@ def test_cluster_folder_opens_intact_and_accepts_appends(tmp_path):
 def test_folder_with_an_unsealed_chain_opens_with_the_entries_of_both_chains(tmp_path):
     """The second chain was killed after four appends, and the other servers after four more."""
     folder = on_free_ports(unpacked("fd97dff0", tmp_path) / "cluster")
+    assert run_dev(folder, "--", "corfu", "read").split() == list("01234567")
+
+
+def test_folder_of_a_returned_unit_opens_with_its_earlier_incarnation(tmp_path):
+    """Unit 3 was killed after four appends, and returned after four more."""
+    folder = on_free_ports(unpacked("8c530860", tmp_path) / "cluster")
+    (listing,) = folder.rglob(INCARNATIONS_NAME)
+    disk = SimDisk()
+    for name in (IDENTITY_NAME, INCARNATIONS_NAME):
+        execute_all(disk, replace_file(name, listing.with_name(name).read_bytes()))
+    assert len(read_incarnations(disk, read_identity(disk))) == 1
     assert run_dev(folder, "--", "corfu", "read").split() == list("01234567")
 
 

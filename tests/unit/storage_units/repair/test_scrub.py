@@ -120,6 +120,18 @@ def test_finished_files_are_read_past_the_cache_once_and_the_newest_from_it() ->
     assert {f.name for f in fetches} > finished
 
 
+@pytest.mark.rule("scrub-gives-way")
+def test_background_pass_pauses_once_when_units_leave_the_chain() -> None:
+    units = chain()
+    bench = units.benches[3]
+    for epoch, now, members in ((2, 59.0, [2, 3]), (3, 80.0, [3])):
+        bench.now = now
+        units.epoch(layout(epoch, members))
+    while not any(isinstance(effect, Fetch) for effect in tick(bench)):
+        pass
+    assert 89 <= bench.now < 90
+
+
 def test_uncommitted_record_is_not_checked() -> None:
     bench = single_unit(3)
     bench.effects(write(3, 4, entry=b"late"))
