@@ -8,7 +8,7 @@ import pytest
 
 from corfu.storage_units.handlers.loads import RecordLoader
 from corfu.tools.lab.sim import availability
-from corfu.tools.lab.sim.options import PARTIAL_KINDS, Options
+from corfu.tools.lab.sim.options import LASTING_KINDS, PARTIAL_KINDS, Options
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.simulate_command import SeedChoices
 from tests.sim.harness import passing_run
@@ -47,7 +47,7 @@ def test_ordinary_seeds_draw_tolerable_faults_partial_failures_and_high_offsets(
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("kind", ["replaced_disk", "dead_chain_election"])
+@pytest.mark.parametrize("kind", LASTING_KINDS)
 def test_cluster_with_high_offsets_stays_available_during_a_lasting_fault(kind):
     chains = 2 if kind == "dead_chain_election" else 1
     options = replace(SMALL, lasting_kinds=(kind,), chains=chains, datagram_bytes_max=8900)

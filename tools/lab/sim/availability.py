@@ -104,7 +104,7 @@ def _is_tolerable(kind: str, options: Options) -> bool:
         case "small_mtu":
             return options.datagram_bytes_max > ETHERNET_DATAGRAM_BYTES
         case "unreachable_tail":
-            return options.units_per_chain > 1
+            return options.units_per_chain > 1 and not options.older_share
         case "dead_chain_election":
             return options.chains > 1 and options.sequencer.enable_all_features
         case "rolling_outages":

@@ -28,6 +28,7 @@ from .options import (
     GROUP_KINDS,
     KEY_STEPS,
     KEYS,
+    LASTING_KINDS,
     MAINTENANCE_KINDS,
     OUTAGE_KINDS,
     PARTIAL_KINDS,
@@ -91,7 +92,7 @@ ADDRESS_SHARE = 0.2
 PARTIAL_SHARE = 0.15
 """Fraction of the eligible seeds with partial failures among their random faults."""
 
-LASTING_SHARE = 0.3
+LASTING_SHARE = 0.25
 """Fraction of the eligible seeds that check availability, if their cluster tolerates any fault."""
 
 HIGH_OFFSET_SHARE = 0.3
@@ -208,7 +209,8 @@ def with_some_partial_failures(options: Options, seed: int) -> Options:
     # Few seeds with features have several replicas, and the check adds little to their cost.
     is_always = options.has_features and options.replicas > 1
     if rng.random() < LASTING_SHARE or is_always:
-        options = replace(options, lasting_kinds=("replaced_disk", "dead_chain_election"))
+        kinds = tuple(kind for kind in LASTING_KINDS if kind != "rolling_outages")
+        options = replace(options, lasting_kinds=kinds)
     if rng.random() < PARTIAL_SHARE:
         options = replace(options, partial_kinds=PARTIAL_KINDS, partial_s=rng.uniform(1.5, 4))
     return options
