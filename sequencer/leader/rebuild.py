@@ -169,10 +169,11 @@ class Rebuilder:
             return False
         if context.state.closed_until < end:
             return False
-        if (task.unit.id, task.start) not in self._logged and mark < task.end:
+        if (task.unit.id, task.start) not in self._logged:
             self._logged.add((task.unit.id, task.start))
+            first = max(task.start, min(mark, task.end))
             context.log(
-                f"unit {task.unit.id} is rebuilt from {max(task.start, mark)} to {task.end}, "
+                f"unit {task.unit.id} is rebuilt from {first} to {task.end}, "
                 f"chain {'-'.join(str(id_) for id_ in task.sources)}"
             )
         reached = await self._copy_range(task, start, end)

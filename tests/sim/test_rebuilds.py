@@ -21,7 +21,7 @@ from corfu.tools.lab.sim.first_offset import start_log_at
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import State
 from tests.sim.cluster import FIRST_USE, ClusterScenario
-from tests.unit.sequencer.leader.repair_harness import store
+from tests.unit.sequencer.leader.repair_harness import mark_damaged, store
 from tests.unit.sequencer.leader.term_harness import until
 
 pytestmark = pytest.mark.more
@@ -156,9 +156,8 @@ def test_doubt_is_resolved_in_batches_that_are_bounded_by_bytes(monkeypatch):
 
     async def steps(world):
         await world.fill()
-        head = store(world.units[0])
         for offset in range(FIRST, FIRST + COUNT):
-            head.mark_damaged(offset, head.index.get(offset), None)
+            mark_damaged(world.units[0], offset)
         await until(lambda: has_all_entries(world.units[0]), 30)
 
     AgedCluster().play(steps)

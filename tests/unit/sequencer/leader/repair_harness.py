@@ -24,6 +24,12 @@ def store(host: Host) -> Store:
     return process.core.store
 
 
+def mark_damaged(host: Host, offset: Offset) -> None:
+    """Mark an entry as damaged, and reschedule its repair as the event that found it would."""
+    store(host).mark_damaged(offset, store(host).index.get(offset), None)
+    host.process.core._repairer.timer.move()
+
+
 def in_world(steps: Callable[[World], Coroutine[Any, Any, None]], units_per_chain: int) -> None:
     """Run `steps` in a cluster that has written and closed some journal files full of entries."""
 

@@ -9,7 +9,14 @@ from corfu.journal.format import journal_name
 from corfu.storage_units.storage.index import SERIAL_AT, cell_location
 from corfu.tools.lab.sim.world import World
 from corfu.types import State
-from tests.unit.sequencer.leader.repair_harness import AT, ENTRIES, in_world, states, store
+from tests.unit.sequencer.leader.repair_harness import (
+    AT,
+    ENTRIES,
+    in_world,
+    mark_damaged,
+    states,
+    store,
+)
 from tests.unit.sequencer.leader.term_harness import client, core, epoch, leader, until
 
 
@@ -37,8 +44,7 @@ def test_head_is_repaired_from_another_unit_if_the_first_ones_copy_is_bad() -> N
             # The entry is indexed but not in memory, so only a read reveals the damage.
             entry = held.memory._cache.pop(AT)
             held.memory.remember(AT, entry.name)
-        head = store(world.units[0])
-        head.mark_damaged(AT, head.index.get(AT), None)
+        mark_damaged(world.units[0], AT)
         await until(lambda: states(world.units[0]) == {State.DATA}, 30.0)
 
     in_world(steps, 3)
