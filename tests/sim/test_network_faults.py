@@ -89,6 +89,8 @@ class Site(ClusterScenario):
         self.writer = await self.log()
         await self.transfer(leader)
         await self.append_for(1)
+        # A unit without closed entries returns like a new spare, after `change_gap_s`.
+        await self.append_for(5, lambda: self.core.state.closed_until)
         await asyncio.sleep(self.rng.uniform(5, 6) if self.writes == "idle" else 0)
 
     async def transfer(self, to):
@@ -145,9 +147,7 @@ def matrix(*axes, in_ci):
         in_ci=[
             ("plain", "direct", "23", "both", 3),
             ("plain", "idle", "12", "in", 1),
-            ("plain", "relayed", "13", "out", 1),
-            ("local spares", "direct", "23", "out", 1),
-            ("two chains", "fan-out", "12", "both", 2),
+            ("local spares", "relayed", "23", "out", 1),
         ],
     ),
 )  # fmt: skip
@@ -174,7 +174,7 @@ def test_broken_link_pauses_appends_once(shape, writes, pair, direction, leader)
     ("shape", "lossy", "direction", "leader"),
     matrix(
         SHAPES, (1, 2, 3), DIRECTIONS, (1, 2, 3),
-        in_ci=[("plain", 1, "in", 1), ("spare", 3, "out", 2)],
+        in_ci=[("plain", 1, "in", 1)],
     ),
 )  # fmt: skip
 def test_lossy_machine_is_avoided_until_it_recovers(shape, lossy, direction, leader):
@@ -208,6 +208,7 @@ async def test_next_leader_does_not_readmit_a_unit_behind_a_broken_link(site):
     assert await site.append_for(3) == 0
 
 
+@pytest.mark.long(cpu_s=2)
 @site_test(replicas=1)
 async def test_unit_that_the_only_replica_cannot_reach_is_reported_as_running(site):
     await site.begin()
@@ -276,6 +277,7 @@ async def test_links_of_an_older_version_are_measured_from_their_other_end(site)
     ]
 
 
+@pytest.mark.long(cpu_s=3)
 @pytest.mark.rule("links-before-joining")
 @site_test()
 async def test_lossy_unit_returns_if_appends_need_it(site):
