@@ -523,6 +523,12 @@ def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId])
     return [f"{name} {what}" for what, holds in conditions.items() if holds]
 
 
+def down_chains(best: StatusIs) -> set[tuple[UnitId, ...]]:
+    """Return the chains with offsets that are not closed, in which no unit responds."""
+    up = {unit.unit for unit in best.units if is_up(unit)}
+    return {c for c in best.layout.chains_from(best.closed_until) if c and up.isdisjoint(c)}
+
+
 def _unreachable_chains(best: StatusIs, reached: frozenset[UnitId], *, granting: bool) -> list[str]:
     """Describe each chain in which no unit responds, with the consequences and the remedy.
 
@@ -554,7 +560,7 @@ def _unreachable_chains(best: StatusIs, reached: frozenset[UnitId], *, granting:
             append_outcome = (
                 "go to the other chains only" if granting and others else "are not taken"
             )
-            consequence += f", no new epoch can be made, and appends {append_outcome}"
+            consequence += f", trims and rebuilds wait, and appends {append_outcome}"
         abandon = f"corfu chain abandon {' '.join(map(str, chain))}"
         if best.layout.sync is SyncMode.OS:
             remedy = f"After a power loss, run corfu recover chains. {remedy}"
@@ -594,6 +600,8 @@ def _short_chains(best: StatusIs, remedy: str | None = None) -> list[str]:
     if 0 < len(chains) < best.wanted_chains:
         lacking = best.wanted_chains - len(chains)
         what = "1 chain takes" if lacking == 1 else f"{lacking} chains take"
+        if down_chains(best):
+            remedy = "no spare can replace a chain that is down"
         found.append(f"{what} no appends, for lack of units: {remedy}")
     return found
 

@@ -51,7 +51,9 @@ def test_cluster_folder_opens_intact_and_accepts_appends(tmp_path):
     folder = unpacked("a2c3329", tmp_path) / "cluster"
     assert run_dev(folder, "--", "corfu", "read") == LINES
     more = 'echo more | corfu append >/dev/null && corfu read && corfu status | grep -c "^healthy"'
-    assert run_dev(folder, "--", "sh", "-c", more) == f"{LINES}more\n1\n"
+    note = "corfu status | grep -c 'corfu sequencer upgrade'"
+    script = f"{more} && {note} && corfu sequencer upgrade >/dev/null && ! {note}"
+    assert run_dev(folder, "--", "sh", "-c", script) == f"{LINES}more\n1\n1\n0\n"
 
 
 def test_folder_with_an_unsealed_chain_opens_with_the_entries_of_both_chains(tmp_path):

@@ -6,14 +6,16 @@ import pytest
 
 from corfu.errors import AppendError, OldReplicaError, UnavailableError
 from corfu.goals import Goal, GoalKind
+from corfu.health import down_chains
 from corfu.messages import Fill, Refused
 from corfu.sequencer.state.unsealed import unsealed_units
 from corfu.storage_units.handlers import control
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from corfu.tools.lab.sim.recovery import wait_for_redundancy
 from corfu.types import GoalId
-from tests.sim.cluster import FIRST_USE, cluster_test, report_version
+from tests.sim.cluster import FIRST_USE, ClusterScenario, cluster_test, report_version
 from tests.unit.sequencer.leader.term_harness import logged, until
 
 TWO_CHAINS = {"chains": 2, "units_per_chain": 2, "network": RELIABLE_NETWORK, "snapshot_slots": 50}
@@ -80,6 +82,7 @@ async def test_live_chain_serves_appends_and_scans_through_repeated_elections(wo
         await records(log)
     assert state(world).closed_until == closed_until
     assert world.units[1].process.core.store.state(first.offset + 1).name == "JUNK"
+    assert down_chains((await health(world)).best) == {(3, 4)}
     await assert_recovers(world, log, [b"x"] * 4)
     await asyncio.sleep(2)
     assert (await health(world)).problems == ()
@@ -237,3 +240,23 @@ async def test_table_read_waits_for_the_chain_that_may_hold_the_last_write(world
     for host in world.units[2:]:
         host.start()
     assert await reading == b"2"
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("spares", [0, 1])
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_unit_of_the_live_chain_stops_and_returns(spares, is_announced):
+    async def test_body(world):
+        log = await without_second_chain(world)
+        host = world.units[1]
+        await log.append(b"x")
+        if is_announced:
+            await host.stop()
+        host.kill()
+        await asyncio.sleep(4)
+        host.start()
+        await log.append(b"y", timeout=3)
+        await assert_recovers(world, log, [b"x", b"y"])
+        await wait_for_redundancy(world)
+
+    ClusterScenario(**TWO_CHAINS, spares=spares).play(test_body)

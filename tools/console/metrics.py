@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from corfu.backlog.statistics import RecordLag
 from corfu.escaping import escape_label
-from corfu.health import is_detached, is_retired, is_up
+from corfu.health import down_chains, is_detached, is_retired, is_up
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.clients.group_starts import PassedStart
@@ -220,6 +220,7 @@ def _gauges(snapshot: ClusterSnapshot) -> list[Metric]:
             "Whether a trim or retention is held back; `corfu status` shows why.",
             bool(health.trim_holds),
         ),
+        single("corfu_down_chains", "Unclosed chains without a live unit.", len(down_chains(best))),
         single(
             "corfu_closed_offset",
             "Offset below which every offset is final on its whole chain.",

@@ -29,7 +29,7 @@ def test_every_kind_of_fault_has_its_step() -> None:
     world = World(1, SMALL)
     steps = {*MachineFaults(world).kinds(), *NetworkFaults(world).kinds(), "rot"}
     assert steps == {*BASE_KINDS, *EXTRA_KINDS, *RESTORE_KINDS, *OUTAGE_KINDS, "rot"}
-    assert set(Options().kinds) == steps - {"restore", "chain_away"}
+    assert set(Options().kinds) == steps - {"restore", "chain_away", "chain_cut_off"}
     world.loop.close()
 
 

@@ -31,7 +31,7 @@ from corfu.health import (
 from corfu.maintenance import detached_units
 from corfu.messages import KeysAre, KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
 from corfu.placement import UnitLocation
-from corfu.tools.cli.clients.admin_client import COMMIT_US, AdminClient, with_any_key
+from corfu.tools.cli.clients.admin_client import COMMIT_US, AdminClient, leader_with, with_any_key
 from corfu.tools.cli.clients.goal_text import goal_as_json
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import Status
@@ -89,6 +89,11 @@ if TYPE_CHECKING:
 Compiled = Mapping[Address, bool]
 """Whether each server that replied uses the Rust fast path."""
 
+
+_UPGRADE_NOTE = (
+    "features such as failover while a chain is down are off: once all replicas run this version, "
+    "run `corfu sequencer upgrade`"
+)
 
 _UNAUTHENTICATED_NOTE = (
     "a replica does not know your key, so this was asked without one, and could be forged: "
@@ -174,6 +179,8 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     archive = await read_loss(client, await read_archive(client, health, counts))
     health, sizes = with_archive(health, archive), await read_sizes(client, health, archive)
     health, mirrors = await read_mirrors(client, cluster, health, counts)
+    if leader_with(health, counts, "can_upgrade") is not None:
+        health = replace(health, remarks=(*health.remarks, _UPGRADE_NOTE))
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
     return StatusReport(

@@ -116,6 +116,35 @@ class MachineFaults(Faults):
             host.resume()
         await asyncio.gather(*(self._restart(host, rng) for host in hosts))
 
+    async def chain_cut_off(self, rng: random.Random) -> None:
+        """Cut a chain off from the replicas but not from the clients, and depose the leader.
+
+        The leader is cut off from its followers at the same time, or once it may have left the
+        chain unsealed. Its clock is frozen, so it keeps granting tokens.
+        """
+        world, network = self._world, self._world.network
+        chains = [chain for state in world.states() for chain in state.active.open_segment.chains]
+        if not chains:
+            return
+        units = [world.units[id_ - 1].address for id_ in rng.choice(chains)]
+        replicas = [host.address for host in world.replicas]
+        # Probes may still reach the units.
+        cuts = [(units, replicas), (replicas, units)][: rng.randint(1, 2)]
+        for sources, targets in cuts:
+            network.block(sources, targets)
+        await asyncio.sleep(rng.choice((0.0, 1.5, 1.5)))
+        leaders = world.leaders()
+        for leader in leaders:
+            rest = [address for address in replicas if address != leader.address]
+            network.partition([leader.address], rest)
+            cuts += [([leader.address], rest), (rest, [leader.address])]
+            leader.set_clock(0.0)
+        await asyncio.sleep(rng.uniform(1, 3))
+        for leader in leaders:
+            leader.set_clock(1.0)
+        for sources, targets in cuts:
+            network.unblock(sources, targets)
+
     async def wipe(self, rng: random.Random) -> None:
         """Replace a unit's disk with an empty one, if other units have copies of its data."""
         host = rng.choice(self._world.units)

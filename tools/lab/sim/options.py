@@ -56,8 +56,8 @@ None of them takes down a second unit of the chain: entries that the restored un
 then legitimately be lost.
 """
 
-OUTAGE_KINDS = ("chain_away", "kill", "weather")
-"""Fault kinds for runs with chain outages. Kills add new leaders that cannot start an epoch."""
+OUTAGE_KINDS = ("chain_away", "chain_cut_off", "kill", "weather")
+"""Fault kinds for runs with chain outages. Kills add epochs that leave a chain unsealed."""
 
 MAINTENANCE_KINDS = ("clean_stop", "maintenance")
 """Planned work, which some runs have in addition to their other faults."""
