@@ -177,6 +177,7 @@ def test_errors_of_a_client_that_never_reached_a_unit_mention_udp(variant):
         hint = f"never reached {world.units[1].address}: .* UDP"
         with pytest.raises(AppendUnknownError, match=hint):
             await log.append(b"y", timeout=3)
+        world.network.partition([driver.address], [world.units[0].address])
         with pytest.raises(UnavailableError, match=hint):
             await log.read(position, timeout=3)
 

@@ -12,7 +12,10 @@ from corfu.errors import UnavailableError
 from corfu.storage_units import unit
 from corfu.tools.lab.sim.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from tests.sim.archive import archive_test
 from tests.sim.cluster import cluster_test
+from tests.sim.gateways import scenario_test
+from tests.sim.kafka_partitions import consume
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("any-unit-serves-closed")]
 
@@ -153,3 +156,26 @@ async def test_older_units_are_not_asked(world, monkeypatch):
         await log.read(positions[0], timeout=2)
     world.network.heal()
     assert await asyncio.wait_for(single(log, positions), 0.1)
+
+
+@scenario_test(**CHAIN)
+async def test_kafka_gateway_serves_records_without_the_tail_unit(scenario):
+    await scenario.create("t")
+    gateway = list(scenario.client_addresses)
+    scenario.network.path_faults.append(PathFault(gateway, [scenario.units[-1].address]))
+    stream = (await scenario.log()).stream("t")
+    for data in RECORDS:
+        await stream.append(data)
+    await asyncio.sleep(CLOSE_S + 1)
+    assert [each.value for each in await asyncio.wait_for(consume(scenario), 1)] == RECORDS
+
+
+@archive_test(**CHAIN)
+async def test_archiver_archives_without_the_tail_unit(scenario):
+    log = await scenario.archive_on(hot_s=3600)
+    await write(scenario)
+    outsiders = {*scenario.client_addresses, scenario.archivers[0].address}
+    scenario.network.path_faults.append(PathFault(outsiders, [scenario.units[-1].address]))
+    assert not scenario.data_files()
+    await scenario.run_archive(log)
+    assert scenario.data_files()

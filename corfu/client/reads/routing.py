@@ -33,7 +33,7 @@ _POLL_S = 0.2
 """Interval at which `closed_until` is requested while Reads wait for it."""
 
 
-class Route(NamedTuple):
+class ReadRoute(NamedTuple):
     """The unit for a Read, and the end of the offsets that it may be asked for."""
 
     unit: Unit
@@ -80,7 +80,7 @@ class ReadRouter:
         timeout = self.timeouts.get(span.tail_unit.address) if span.units else None
         return timeout is not None and not timeout.has_recovered
 
-    async def route(self, span: ChainSpan, start: Offset, wait_s: float) -> Route | None:
+    async def route(self, span: ChainSpan, start: Offset, wait_s: float) -> ReadRoute | None:
         """Return the route of a Read from `start`, waiting up to `wait_s` for one.
 
         Returns None if the caller must start again with the current layout and features.
@@ -93,14 +93,14 @@ class ReadRouter:
                 del self.timeouts[tail.address]
                 break
             if (other := await self.other_unit(span)) is None:
-                return Route(tail, OFFSET_MAX)
+                return ReadRoute(tail, OFFSET_MAX)
             if not timeout.has_recovered:
                 self._ping(span)
             # Rule `closed-in-readers-epoch`: a unit that was dropped may hold another value.
             if max(cluster.closed_epoch, cluster.layout.epoch) > span.layout.epoch:
                 return None
             if start < cluster.closed_until:
-                return Route(other, cluster.closed_until)
+                return ReadRoute(other, cluster.closed_until)
             if timeout.has_recovered:
                 break
             if self._endpoint.now() >= until:
@@ -110,7 +110,7 @@ class ReadRouter:
         # The caller may have chosen its request by the features of a newer unit.
         if has_waited and not cluster.features.supports(tail.address, FEATURE_CLOSED_READS):
             return None
-        return Route(tail, OFFSET_MAX)
+        return ReadRoute(tail, OFFSET_MAX)
 
     async def other_unit(self, span: ChainSpan) -> Unit | None:
         """Return the unit before the tail unit that serves Reads and has failed least recently."""

@@ -140,7 +140,7 @@ async def _ask_leader(
             if isinstance(reply, HolesAre) and reply.epoch == health.best.layout.epoch:
                 return replica.address, health.best.layout, reply
         await asyncio.sleep(_RETRY_S)
-    raise CommandError(f"{health.no_leader_text}, so the tail is unknown", Status.UNAVAILABLE)
+    raise CommandError("no leader answers, so the tail is unknown", Status.UNAVAILABLE)
 
 
 def wanted_span(leader_view: HolesAre, start: Offset | None, end: Offset | None) -> Range:
