@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, replace
 
 from corfu.layout import Layout, Unit, overlap
 from corfu.messages import OffsetRun
@@ -51,7 +51,7 @@ def with_last_copies(
         return proposal
     ids = {unit.id for unit in proposal.units} | {copy.unit for copy in copies}
     proposal = replace(proposal, units=tuple(units[id_] for id_ in sorted(ids)))
-    return ProposeWithCopies(*(*astuple(proposal), tuple(copies)))
+    return ProposeWithCopies(**asdict(proposal), copies=tuple(copies))
 
 
 def lost_runs(state: ReplicaState, new: Layout) -> Iterator[OffsetRun]:

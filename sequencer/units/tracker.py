@@ -703,9 +703,14 @@ class RegistrationProber:
         self._pending = {
             each: pending for each, pending in self._pending.items() if now < pending.until
         }
-        if unit in self._pending or len(self._pending) >= PENDING_REGISTRATIONS_MAX:
+        if unit in self._pending:
+            # With keys, the first probe of a restarted process only causes a handshake. An address
+            # that a layout has listed is no arbitrary host, so it may be probed again.
+            if all(each.address != unit.address for past in state.history for each in past.units):
+                return
+        elif len(self._pending) >= PENDING_REGISTRATIONS_MAX:
             return
-        request = self._new_request()
+        request = self._pending[unit].request if unit in self._pending else self._new_request()
         self._pending[unit] = _PendingRegistration(request, now + REGISTRATION_TIMEOUT_S)
         self._out.send(unit.address, probe_of(unit, state, request), ordered=False)
 

@@ -1,6 +1,7 @@
 """Units that return after a failure: what they keep, copy and serve, also when others are lost."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -97,6 +98,18 @@ async def test_leaders_machine_that_returns_copies_only_what_it_missed(world, ve
         host.resume() if fault == "freeze" else host.start()
     await world.recovered(6)
     assert not verified
+
+
+@scenario(spares=0)
+async def test_returning_unit_whose_first_probe_is_lost_is_probed_again_soon(world):
+    host = await drop(world, 3)
+    prober = world.leader.process.core._registration_prober
+    outbox = prober._out
+    prober._out = SimpleNamespace(send=lambda *_, **__: None)
+    host.start()
+    await world.until(lambda: prober._pending)
+    prober._out = outbox
+    await world.until(lambda: newest_state(world).registered, 1)
 
 
 @scenario(spares=0, unit_journal_bytes=64 << 10)

@@ -41,6 +41,7 @@ from corfu.sequencer.handlers.maintenance import WINDOWS_NAME
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.state import directory
 from corfu.sequencer.state import model as state
+from corfu.storage_units.storage.incarnations import INCARNATIONS_NAME
 from corfu.storage_units.storage.posting_file import POSTINGS_PREFIX
 from tests.unit.formats_document import DATA_MESSAGES, DOCUMENT, field_text, rows_of
 
@@ -264,6 +265,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{corfu.embedded.group_file.GROUPS_NAME}`",
         f"`{key_manager.RULES_NAME}`",
         f"`{POSTINGS_PREFIX}START-END`",
+        f"`{INCARNATIONS_NAME}`",
         "`lock`",
         "`NAME.tmp`",
     } == listed

@@ -84,7 +84,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "storage_units.handlers.copies.WAITERS_MAX": (1, 2),
     "storage_units.handlers.retained.OFFSETS_MAX": (32, 128),
     "storage_units.handlers.retained.PYTHON_OFFSETS_MAX": (32, 128),
-    "storage_units.handlers.retained.INCARNATIONS_MAX": (1, 2),
+    "storage_units.handlers.retained.INCARNATIONS_MAX": (2, 3),
     "storage_units.handlers.loads.LOAD_BYTES_MAX": (5000, 50_000),
     "storage_units.repair.damage_repair.IN_FLIGHT_MAX": (1, 2),
     "storage_units.repair.damage_repair.IN_FLIGHT_BYTES_MAX": (1000, 10_000),
