@@ -29,6 +29,8 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "link.retry_budget_burst": (4, 16),
     "link.outbox.RESEND_BUFFER_BYTES_MAX": (0, 10_000),
     "link_meter.PEERS_MAX": (6, 8),
+    "link.path_mtu.STARTS_MAX": (2, 4),
+    "link.path_mtu.LOSSES_MAX": (1, 2),
     # Clients: appends and reads.
     "client.bytes_in_flight_max": (2000, 20_000),
     "client.queue_bytes_max": (2000, 20_000),
