@@ -77,6 +77,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "formats.sparse.WHOLE_BYTES_MAX": (0, 200),
     "formats.sparse.RECORDS_MAX": (1, 4),
     "runtime.committer.DEFERRED_READ_BYTES_MAX": (0, 2000),
+    "storage_units.handlers.control.LISTED_BLOCKS_MAX": (1, 2),
     "storage_units.handlers.last_match.LOOKUPS_MAX": (1, 2),
     "storage_units.handlers.reads.PYTHON_SEARCH_MAX": (32, 128),
     "storage_units.handlers.reads.OPEN_MAX": (1, 2),
@@ -116,6 +117,8 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "sequencer.leader.return_grace.UNDELAYED_BYTES": (2000, 20_000),
     "sequencer.leader.repair.ITEMS_MAX": (2, 16),
     "sequencer.leader.repair.ITEM_BYTES_MAX": (1, 5000),
+    "sequencer.leader.trim.REFILL_OFFSETS": (0, 16),
+    "sequencer.replica.UNGRANTED_MAX": (1, 2),
     "sequencer.paxos.replication.UNANSWERED_MAX": (8,),
     "sequencer.state.model.HISTORY_MAX": (2, 4),
     # The archive.
