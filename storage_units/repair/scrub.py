@@ -37,8 +37,9 @@ _FIRST_PASS_DELAY_S = 60.0
 """Delay of the first pass, so that it does not burden a starting or crash-looping process."""
 
 _PAUSE_S = 30.0
+_PAUSES_MAX = 10
 _PAUSE_INTERVAL_S = 600.0
-"""A background pass pauses when a unit leaves the chain, but only once in this interval."""
+"""A background pass pauses when a unit leaves the chain, but for at most half of the time."""
 
 _STEP_BYTES = 256 << 10
 _STEP_RECORDS = 128
@@ -75,7 +76,7 @@ class Scrubber:
         self._opened: set[int] = set()
         self._step_in_progress = False
         self._peers: set[UnitId] = set()
-        self._paused_at = -math.inf
+        self._paused_at = deque([-math.inf], maxlen=_PAUSES_MAX)
         self._timer = timers.add(self._tick)
         """Timer of the next step. It is unset during a step and before the first epoch."""
 
@@ -83,8 +84,8 @@ class Scrubber:
         """Schedule the first pass at the first layout, and leave the disk to a unit's catch-up."""
         positions = self._context.unit_state.chain_positions
         peers = {unit.id for position in positions for unit in position.chain}
-        if self._peers - peers and now >= self._paused_at + _PAUSE_INTERVAL_S:
-            self._paused_at = now
+        if self._peers - peers and now >= self._paused_at[0] + _PAUSE_INTERVAL_S:
+            self._paused_at.append(now)
         self._peers = peers
         if self._timer.at == math.inf and not self._step_in_progress:
             self._timer.set(now + min(_FIRST_PASS_DELAY_S, self._context.settings.scrub_rest_s))
@@ -92,7 +93,7 @@ class Scrubber:
     def _tick(self, now: float) -> list[Effect]:
         """Start a pass, or run its next step."""
         pause_s = min(_PAUSE_S, self._context.settings.scrub_rest_s)
-        is_paused = now < self._paused_at + pause_s and not (self._running and self._requested)
+        is_paused = now < self._paused_at[-1] + pause_s and not (self._running and self._requested)
         if is_paused or self._context.scheduler.is_congested:
             # Rule `scrub-gives-way`.
             self._timer.set(now + _BUSY_S)

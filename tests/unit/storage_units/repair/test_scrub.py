@@ -121,12 +121,12 @@ def test_finished_files_are_read_past_the_cache_once_and_the_newest_from_it() ->
 
 
 @pytest.mark.rule("scrub-gives-way")
-def test_background_pass_pauses_once_when_units_leave_the_chain() -> None:
+def test_background_pass_pauses_for_the_first_ten_departures_from_the_chain() -> None:
     units = chain()
     bench = units.benches[3]
-    for epoch, now, members in ((2, 59.0, [2, 3]), (3, 80.0, [3])):
-        bench.now = now
-        units.epoch(layout(epoch, members))
+    for number in range(15):
+        bench.now = 50.0 + number
+        units.epoch(layout(2 + number, [1 + number % 2, 3]))
     while not any(isinstance(effect, Fetch) for effect in tick(bench)):
         pass
     assert 89 <= bench.now < 90
