@@ -108,7 +108,10 @@ def _is_tolerable(kind: str, options: Options) -> bool:
         case "dead_chain_election":
             return options.chains > 1 and options.sequencer.enable_all_features
         case "rolling_outages":
-            return options.units_per_chain >= 3 and options.replicas >= 3
+            # The history of layouts shows which entries a returning unit retains.
+            has_history = not any(".HISTORY_" in limit for limit in options.limits)
+            keeps_copies = has_history and options.sequencer.enable_all_features
+            return keeps_copies and options.units_per_chain >= 3 and options.replicas >= 3
         case "broken_link":
             return len(_redundant_machines(options)) > 1
         case _:

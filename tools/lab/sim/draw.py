@@ -209,8 +209,7 @@ def with_some_partial_failures(options: Options, seed: int) -> Options:
     # Few seeds with features have several replicas, and the check adds little to their cost.
     is_always = options.has_features and options.replicas > 1
     if rng.random() < LASTING_SHARE or is_always:
-        kinds = tuple(kind for kind in LASTING_KINDS if kind != "rolling_outages")
-        options = replace(options, lasting_kinds=kinds)
+        options = replace(options, lasting_kinds=LASTING_KINDS)
     if rng.random() < PARTIAL_SHARE:
         options = replace(options, partial_kinds=PARTIAL_KINDS, partial_s=rng.uniform(1.5, 4))
     return options
