@@ -59,7 +59,7 @@ _LARGE_ENTRIES = 6
 _LARGE_DATAGRAMS = 20
 """Most datagrams of one large entry. The CPU time of a seed depends on their number."""
 
-_WEIGHTS = {"broken_link": 6, "rolling_outages": 3, "replaced_disk": 2}
+_WEIGHTS = {"broken_link": 6, "rolling_outages": 8, "replaced_disk": 2}
 """Weights of the kinds whose outcome depends most on the seed. The others have weight 1."""
 
 _CLIENT = "availability"
