@@ -120,6 +120,7 @@ PRIVATE_ACCESS = {
     "corfu.tools.lab.sim": """
         _COMPACTED _control_sessions _datagrams _events _fast_path _fence _learner _lock
         _read_bytes _read_varint _routes _SMALL_TABLE_BYTES
+        _LOAD_BYTES_MAX _next_ticket _STEP_BYTES _tickets
     """,
 }
 """The only private names of other packages that a package may use."""
