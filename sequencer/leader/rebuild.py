@@ -171,7 +171,7 @@ class Rebuilder:
             return False
         if (task.unit.id, task.start) not in self._logged:
             self._logged.add((task.unit.id, task.start))
-            first = max(task.start, min(mark, task.end))
+            first = max(start, min(mark, task.end))
             context.log(
                 f"unit {task.unit.id} is rebuilt from {first} to {task.end}, "
                 f"chain {'-'.join(str(id_) for id_ in task.sources)}"
