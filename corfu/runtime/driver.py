@@ -730,10 +730,11 @@ class Driver:
             self._fast_path.set_path_size(to, size)
         sizes = self.link.paths.sizes
         wire_bytes = sizes.limit(to) + sizes.overhead_bytes
+        log = self._log or (LOG.info if size is None else LOG.warning)
         if size is None:
-            (self._log or LOG.info)(f"datagrams to {to} may have {wire_bytes:,} bytes again")
+            log(f"datagrams to {to} may have {wire_bytes:,} bytes again")
         else:
-            (self._log or LOG.warning)(
+            log(
                 f"the path to {to} drops large datagrams, so they are limited to {wire_bytes:,} "
                 "bytes: check the MTU along that path"
             )
