@@ -13,7 +13,7 @@ import yaml
 from msgspec import structs
 
 from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
-from corfu.messages import RebuildStatus
+from corfu.messages import LossyServer, NetworkFaults, RebuildStatus, ServerId, ServerLink
 from corfu.tools.cli.clients.hole_search import Age, Diagnosis, HoleRun, HoleState
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
@@ -108,6 +108,22 @@ def test_metrics_include_rebuild_progress() -> None:
     best = structs.replace(snapshot.health.best, rebuilds=rebuilds)
     changed = replace(snapshot, health=replace(snapshot.health, best=best))
     assert 'corfu_rebuild_ratio{unit="2"} 0.25' in exposition(changed)
+
+
+def test_metrics_include_network_faults_and_chains_that_are_down() -> None:
+    snapshot = snapshot_at(1.0, 300, None)
+    assert {"corfu_broken_links 0", "corfu_down_chains 0"} <= {*exposition(snapshot).splitlines()}
+    unit, replica = ServerId(is_replica=False, id=1), ServerId(is_replica=True, id=2)
+    faults = NetworkFaults((ServerLink(unit, replica),), (LossyServer(replica, 25, 1),))
+    best = snapshot.health.best
+    silent = tuple(structs.replace(each, heard_ms=None) for each in best.units)
+    health = replace(
+        snapshot.health, network_faults=faults, best=structs.replace(best, units=silent)
+    )
+    lines = exposition(replace(snapshot, health=health)).splitlines()
+    assert "corfu_broken_links 1" in lines
+    assert 'corfu_packet_loss_ratio{server="replica 2"} 0.25' in lines
+    assert "corfu_down_chains 1" in lines
 
 
 def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
