@@ -131,6 +131,11 @@ def test_disk_callback_after_a_pause_belongs_to_its_process() -> None:
 
 
 @pytest.mark.more
+def test_append_that_is_cancelled_during_drain_and_then_fails_breaks_no_rule() -> None:
+    assert simulate(9700194, SeedChoices("both", ()).options(9700194)).problem is None
+
+
+@pytest.mark.more
 def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
     """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
     choices = SeedChoices("safety", (*UNSTRESSED, "keys=off", "seconds=2"))

@@ -5,6 +5,7 @@ The whole log is read raw, because the checker takes an offset without records f
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import random
 from collections.abc import AsyncGenerator, Iterable
@@ -118,10 +119,7 @@ class RecordedLog:
             if any(each.stream for each in labels):
                 positions = await self._append_labelled(records, labels, timeout)
             elif count == 1 and self._numbers % 3 == 0:
-                # Submit before draining, or a later call could overtake this one while it waits.
-                submitted = self.log.submit(records[0], timeout=timeout)
-                await self.log.drain()
-                positions = [await submitted]
+                positions = [await self._submit(records[0], timeout)]
             elif count == 1:
                 positions = [await self.log.append(records[0], timeout=timeout)]
             else:
@@ -155,6 +153,17 @@ class RecordedLog:
                     ),
                 )
             )
+
+    async def _submit(self, record: bytes, timeout_s: float) -> Position:
+        # Submit before draining, or a later call could overtake this one while it waits.
+        submitted = self.log.submit(record, timeout=timeout_s)
+        try:
+            await self.log.drain()
+        except asyncio.CancelledError:
+            # The history has an unknown outcome, so a later failure needs no report by asyncio.
+            submitted.add_done_callback(lambda done: done.exception())
+            raise
+        return await submitted
 
     async def _append_labelled(
         self, records: tuple[bytes, ...], labels: list[Labels], timeout_s: float
