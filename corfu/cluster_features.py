@@ -33,7 +33,7 @@ class ClusterFeature(enum.Enum):
     TENANTS = 7, 56, (_OWN, b"tenants"), "tenants, quotas and gateway marks"
     TABLE_POLICIES = 8, 63, (_OWN, b"table-policies"), "a compaction lag for tables"
     DROPS = 9, 64, (_OWN, b"drops"), "tables that can be dropped"
-    CHAINS = 10, 66, (_OWN, b"chains"), "failover while a chain is down"
+    CHAINS = 10, 66, (_OWN, b"chains"), "resizing and failover while a chain is down"
 
     def __init__(
         self, version: int, command: int, row: tuple[int, bytes] | None, title: str

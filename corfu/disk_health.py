@@ -72,7 +72,7 @@ def with_degraded_units(health: Health, counts: Counts) -> Health:
         if f"{SLOW_COUNTER}{unit.unit}" in leader
     ]
     remarks = []
-    for record in health.best.goals:
+    for record in health.best.goal_records:
         if not record.goal.id.startswith(SLOW_GOAL_PREFIX) or not record.goal.units:
             continue
         id_ = record.goal.units[0]

@@ -7,9 +7,13 @@ sequencer's replicated state: a new leader continues it, and a repeated command 
 from __future__ import annotations
 
 import enum
+from typing import ClassVar
 
 from msgspec import Struct
 
+from corfu import schema
+from corfu.cluster_features import ClusterFeature
+from corfu.errors import WireError
 from corfu.layout import Replica
 from corfu.types import (
     GoalId,
@@ -33,6 +37,14 @@ class GoalKind(enum.IntEnum):
     """The disks of `units` are gone: declare LOST what only they held."""
     REPLACE_REPLICA = 5
     """Replace the sequencer replica `replaced` with `replica`."""
+    RETIRE_CHAIN = 6
+    """Stop appending to the chain of `units`. With `parameters` (1,), also move its entries."""
+    ADD_REPLICA = 7
+    """Add the sequencer replica `replica`."""
+    REMOVE_REPLICA = 8
+    """Remove the sequencer replica `replaced`."""
+    SET_COPIES = 9
+    """Set the number of units per chain and `min_replicas` to the two `parameters`."""
 
 
 class GoalStatus(enum.IntEnum):
@@ -44,13 +56,22 @@ class GoalStatus(enum.IntEnum):
 
 
 class Goal(Struct, frozen=True):
-    """The change that one command requested. Only REPLACE_REPLICA uses the last two fields."""
+    """The change that one command requested. `GoalKind` describes the fields of each kind."""
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     id: GoalId
     kind: GoalKind
     units: tuple[UnitId, ...]
     replica: Replica | None = None
     replaced: ReplicaId = NO_REPLICA
+    parameters: tuple[int, ...] = ()
+
+    @property
+    def feature(self) -> ClusterFeature | None:
+        """The feature that a program needs to decode this goal; None if every release can."""
+        is_original = self.kind <= GoalKind.REPLACE_REPLICA and not self.parameters
+        return None if is_original else ClusterFeature.CHAINS
 
     def same_request(self, other: Goal) -> bool:
         """Return True if `other` requests the same change."""
@@ -63,10 +84,12 @@ class Goal(Struct, frozen=True):
             self.kind is other.kind
             and units_agree
             and (self.replica, self.replaced) == (other.replica, other.replaced)
+            and self.parameters == other.parameters
         )
 
     def __str__(self) -> str:
         units = " ".join(str(id_) for id_ in self.units)
+        new = None if self.replica is None else self.replica.id
         match self.kind:
             case GoalKind.DRAIN_UNIT:
                 return f"drain of unit {units}"
@@ -77,8 +100,18 @@ class Goal(Struct, frozen=True):
             case GoalKind.ABANDON_CHAIN:
                 return f"abandon of the units {units}"
             case GoalKind.REPLACE_REPLICA:
-                new = None if self.replica is None else self.replica.id
                 return f"replacement of replica {self.replaced} by {new}"
+            case GoalKind.RETIRE_CHAIN:
+                return f"retirement of the chain of the units {units}"
+            case GoalKind.ADD_REPLICA:
+                return f"addition of replica {new}"
+            case GoalKind.REMOVE_REPLICA:
+                return f"removal of replica {self.replaced}"
+            case GoalKind.SET_COPIES:
+                # A request is logged before it is validated, so the numbers may be missing.
+                copies, least, *_ = (*self.parameters, 0, 0)
+                noun = "copy" if copies == 1 else "copies"
+                return f"change to {copies} {noun} with min_replicas {least}"
 
 
 class GoalRecord(Struct, frozen=True):
@@ -87,3 +120,25 @@ class GoalRecord(Struct, frozen=True):
     goal: Goal
     status: GoalStatus
     detail: str
+
+
+def wrap_for_status(record: GoalRecord) -> GoalRecord:
+    """Return a record in a form that every release decodes.
+
+    Older tools drop a whole status that has an unknown goal kind, but ignore cancelled goals. A
+    newer goal is therefore sent as the detail of a cancelled ADD_CHAIN without units.
+    """
+    if record.goal.feature is None:
+        return record
+    wrapper = Goal(record.goal.id, GoalKind.ADD_CHAIN, ())
+    return GoalRecord(wrapper, GoalStatus.CANCELLED, schema.pack(record).hex())
+
+
+def unwrap_from_status(record: GoalRecord) -> GoalRecord:
+    """Reverse `wrap_for_status`. A goal of a later release stays wrapped."""
+    if record.goal.kind is not GoalKind.ADD_CHAIN or record.goal.units:
+        return record
+    try:
+        return schema.unpack(GoalRecord, bytes.fromhex(record.detail))
+    except (ValueError, WireError):
+        return record

@@ -5,6 +5,9 @@ strings, null and arrays are allowed. Tags, maps, indefinite lengths, trailing b
 non-shortest forms raise WireError, which is enforced by encoding the decoded value again and
 comparing. Equal values therefore have equal bytes, and a digest of the bytes is a digest of the
 value.
+
+A struct with the class variable `omits_empty_last_field` ends with a tuple that is left out while
+it is empty. A field can thus be added without changing the bytes of existing values.
 """
 
 from __future__ import annotations
@@ -169,7 +172,10 @@ def _encoder(kind: Any) -> _Convert:
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
         return attrgetter("value")
     if is_struct(kind):
-        return _fields_encoder(picker(field_names(kind)), [_encoder(k) for k in members(kind)])
+        fields = _fields_encoder(picker(field_names(kind)), [_encoder(k) for k in members(kind)])
+        if getattr(kind, "omits_empty_last_field", False):
+            return lambda value: raw if (raw := fields(value))[-1] else raw[:-1]
+        return fields
     if _is_named_tuple(kind):
         return _fields_encoder(_identity, [_encoder(k) for k in members(kind)])
     origin, arguments = get_origin(kind), get_args(kind)
@@ -201,6 +207,9 @@ def _decoder(kind: Any) -> _Convert:
         return lambda raw: kind(number(raw))
     if is_composite(kind):
         each = _fields_decoder([_decoder(k) for k in members(kind)])
+        if getattr(kind, "omits_empty_last_field", False):
+            count = len(field_names(kind))
+            return lambda raw: kind(*each(_with_last_field(raw, count)))
         return lambda raw: kind(*each(raw))
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is tuple and len(arguments) == 2 and arguments[1] is Ellipsis:
@@ -214,6 +223,15 @@ def _decoder(kind: Any) -> _Convert:
         inner = _decoder(some)
         return lambda raw: None if raw is None else inner(raw)
     raise AssertionError(f"no schema for {kind}")
+
+
+def _with_last_field(raw: Any, count: int) -> Any:
+    """Return the `count` fields of a struct, adding the last one if it was omitted."""
+    if type(raw) is not list:
+        return raw
+    if len(raw) == count and raw[-1] == []:
+        raise WireError("not in canonical form")
+    return [*raw, []] if len(raw) == count - 1 else raw
 
 
 # Each check is a single call, because half of a control message's cost is spent here.

@@ -948,12 +948,14 @@ class ReplicaCore:
         reply = Transferring(message.request, epoch, message.to)
         self._out.send(sender, reply, ordered=False)
 
-    def _on_set_goal(self, message: SetGoal, sender: Address, _now: float) -> None:
+    def _on_set_goal(self, message: SetGoal, sender: Address, now: float) -> None:
         # Accept goals even while no tokens can be granted, since a goal may be the remedy.
-        if self._paxos.leads:
-            self._out.notify(GoalRequested(message, sender))
-        else:
+        if not self._paxos.leads:
             self.not_leader(message.request, sender)
+            return
+        feature = None if message.dry_run or message.undo else message.goal.feature
+        if feature is None or self.directory_handler.require(feature, message, sender, now):
+            self._out.notify(GoalRequested(message, sender))
 
     def _send_log_bounds(self, message: Message, sender: Address, _now: float) -> None:
         state, handler = self.state, self._token_handler

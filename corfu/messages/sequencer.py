@@ -6,7 +6,7 @@ import enum
 
 from msgspec import Struct
 
-from corfu.goals import Goal, GoalRecord
+from corfu.goals import Goal, GoalRecord, unwrap_from_status
 from corfu.keys import Role
 from corfu.layout import Layout, Replica, Unit
 from corfu.messages.kinds import Message, numbered
@@ -344,6 +344,7 @@ class StatusIs(SequencerMessage, frozen=True):
         gone: Units that left the layout and have not returned, at most `GONE_SHOWN_MAX`.
         wanted_chains: The number of chains at full redundancy.
         wanted_replicas: The number of units per chain at full redundancy.
+        goals: The goals as they are sent. Read `goal_records` instead.
         drained: Units that must not be used.
     """
 
@@ -373,6 +374,11 @@ class StatusIs(SequencerMessage, frozen=True):
     rebuilds: tuple[RebuildStatus, ...]
     goals: tuple[GoalRecord, ...]
     drained: tuple[UnitId, ...]
+
+    @property
+    def goal_records(self) -> tuple[GoalRecord, ...]:
+        """The active goals and those that ended most recently, of all kinds."""
+        return tuple(map(unwrap_from_status, self.goals))
 
 
 @numbered(78, Role.READER)

@@ -112,7 +112,7 @@ class FeatureHandler:
     def _replicas(self) -> dict[Incarnation, Address]:
         """Return the replicas, including any that may already have passed its admission check."""
         core = self._core
-        goals = active_goals(core.state, GoalKind.REPLACE_REPLICA)
+        goals = active_goals(core.state, GoalKind.REPLACE_REPLICA, GoalKind.ADD_REPLICA)
         joining = {goal.replica.incarnation: goal.replica.address for goal in goals if goal.replica}
         return joining | {e.incarnation: core.paxos.address_of(e) for e in core.state.replicas}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from corfu.goals import wrap_for_status
 from corfu.messages import (
     EpochReason,
     EpochTime,
@@ -86,7 +87,7 @@ def status_of(
         wanted_chains=state.wanted_chains,
         wanted_replicas=state.wanted_replicas,
         rebuilds=tuple(_rebuild_status(each, state.trim_mark) for each in rebuilds(state)),
-        goals=state.goals,
+        goals=tuple(map(wrap_for_status, state.goals)),
         drained=state.drained,
     )
 

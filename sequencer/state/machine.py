@@ -16,9 +16,12 @@ from xxhash import xxh3_64_intdigest
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.layout import Layout, Replica, Segment, Unit, merged, problems
-from corfu.types import OFFSET_MAX, Epoch, GoalId, Incarnation, Offset, Range, ReplicaId, UnitId
+from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, ReplicaId, UnitId
 
 from .copies import copy_problems, with_copies
+from .goal_rules import GoalRules
+from .goal_rules import active_goals as active_goals
+from .goal_rules import goal_record as goal_record
 from .model import (
     ACCEPTED,
     ActivateLayout,
@@ -420,19 +423,8 @@ _COUNTS: dict[GoalKind, tuple[int, int]] = {
 }
 """The minimum and maximum number of units that a goal of each kind names."""
 
-
-def goal_record(state: ReplicaState, id_: GoalId) -> GoalRecord | None:
-    """Return the record of a goal; None if it is unknown."""
-    return next((record for record in state.goals if record.goal.id == id_), None)
-
-
-def active_goals(state: ReplicaState, *kinds: GoalKind) -> tuple[Goal, ...]:
-    """Return the active goals of these kinds, in order of submission."""
-    return tuple(
-        record.goal
-        for record in state.goals
-        if record.status is GoalStatus.ACTIVE and record.goal.kind in kinds
-    )
+_RULES: dict[GoalKind, GoalRules] = {}
+"""The rules of the goal kinds that have their own modules."""
 
 
 def add_goal(state: ReplicaState, command: AddGoal) -> tuple[ReplicaState, ApplyResult]:
@@ -444,6 +436,8 @@ def add_goal(state: ReplicaState, command: AddGoal) -> tuple[ReplicaState, Apply
     if reason is not None:
         return rejected(state, reason)
     record = GoalRecord(goal, GoalStatus.ACTIVE, "")
+    if rules := _RULES.get(goal.kind):
+        return rules.on_added(replace(state, goals=(*state.goals, record)), goal), ACCEPTED
     drained = state.drained
     if goal.kind in _DRAINS:
         drained = tuple(sorted({*drained, goal.units[0]}))
@@ -471,6 +465,10 @@ def _conflict(state: ReplicaState, goal: Goal) -> str | None:
 
 def _goal_problem(state: ReplicaState, goal: Goal) -> str | None:
     """Return why the goal is invalid in this state; None if it is valid."""
+    if rules := _RULES.get(goal.kind):
+        return rules.problem(state, goal)
+    if goal.feature is not None:
+        return "this version does not support such a goal"
     if goal.kind is GoalKind.REPLACE_REPLICA:
         if goal.units or goal.replica is None:
             return "it names units, or no replica"
@@ -536,7 +534,9 @@ def end_goal(state: ReplicaState, command: EndGoal) -> tuple[ReplicaState, Apply
     reason = cancel_problem(state, record)
     if reason is not None:
         return rejected(state, reason)
-    if record.goal.kind in _DRAINS:
+    if rules := _RULES.get(record.goal.kind):
+        state = rules.on_cancelled(state, record)
+    elif record.goal.kind in _DRAINS:
         gone = record.goal.units[0]
         state = replace(state, drained=tuple(id_ for id_ in state.drained if id_ != gone))
     elif record.goal.kind is GoalKind.ADD_CHAIN:
@@ -547,6 +547,8 @@ def end_goal(state: ReplicaState, command: EndGoal) -> tuple[ReplicaState, Apply
 def cancel_problem(state: ReplicaState, record: GoalRecord) -> str | None:
     """Return why a goal cannot be cancelled; None if it can."""
     goal, intent = record.goal, state.intent
+    if rules := _RULES.get(goal.kind):
+        return rules.cancel_problem(state, record)
     if goal.kind in _DRAINS:
         # A completed drain can be cancelled too, which makes the unit usable again.
         return None if goal.units[0] in state.drained else f"unit {goal.units[0]} is not drained"
@@ -577,6 +579,8 @@ def reached(state: ReplicaState, goal: Goal) -> bool:
             return not _still_listed(state, goal)
         case GoalKind.REPLACE_REPLICA:
             return goal.replica is not None and is_published(state, goal.replica)
+        case _:
+            return _RULES[goal.kind].is_reached(state, goal)
 
 
 def still_holds(state: ReplicaState, goal: Goal) -> bool:
@@ -596,6 +600,8 @@ def still_holds(state: ReplicaState, goal: Goal) -> bool:
             return (listed | registered).isdisjoint(goal.units)
         case GoalKind.REPLACE_REPLICA:
             return is_listed(state.replicas, goal.replica)
+        case _:
+            return _RULES[goal.kind].still_holds(state, goal)
 
 
 def _ended(

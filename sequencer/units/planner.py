@@ -635,7 +635,9 @@ def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str |
             return _spares_refusal(survey, goal.units)
         case GoalKind.ABANDON_CHAIN:
             return _abandon_refusal(state, survey, goal)
-        case GoalKind.REPLACE_REPLICA:
+        case GoalKind.RETIRE_CHAIN | GoalKind.SET_COPIES:
+            return None  # their drivers check the units
+        case GoalKind.REPLACE_REPLICA | GoalKind.ADD_REPLICA | GoalKind.REMOVE_REPLICA:
             raise AssertionError("the outcome of this goal cannot be predicted")
 
 

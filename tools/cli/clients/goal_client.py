@@ -13,10 +13,11 @@ from collections.abc import AsyncIterator, Callable
 
 from corfu.addresses import parse_addresses
 from corfu.client.cluster import Cluster
+from corfu.client.directory import DirectoryClient
 from corfu.client.settings import ClientSettings
 from corfu.errors import UnavailableError
 from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.messages import GoalIs, SetGoal, StatusIs
+from corfu.messages import GoalIs, Rejected, SetGoal, StatusIs
 from corfu.tools.cli.clients.admin_client import connect_admin
 from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.types import ClusterId, GoalId, UnitId
@@ -36,11 +37,15 @@ async def set_goal(
     """Submit a goal, cancel it (`undo`), or only plan either. Return the leader's reply.
 
     Raises:
+        OldReplicaError: A replica is too old for this kind of goal.
         UnavailableError: No leader replied in time. Unless this is a dry run, the goal may have
             been submitted.
     """
     deadline = cluster.endpoint.now() + timeout_s
     backoff = cluster.backoff()
+    if goal.feature is not None:
+        # An older leader cannot decode the request, and would not reply.
+        await DirectoryClient(cluster).require_support(goal.feature)
     while True:
         message = SetGoal(cluster.endpoint.new_request(), goal, dry_run, undo)
         try:
@@ -49,8 +54,11 @@ async def set_goal(
             raise UnavailableError(str(error), "not_applied" if dry_run else "unknown") from error
         if isinstance(reply, GoalIs):
             return reply
-        # The leader has too many concurrent requests.
+        # The leader has too many concurrent requests, or is enabling the goal's feature.
         await cluster.endpoint.sleep(backoff.next_s())
+        if isinstance(reply, Rejected) and deadline - cluster.endpoint.now() < _POLL_S:
+            text = f"{goal}: the leader is not ready: {reply.detail}"
+            raise UnavailableError(text, "not_applied" if dry_run else "unknown")
 
 
 async def newest_status(cluster: Cluster) -> StatusIs | None:
@@ -70,7 +78,7 @@ async def watch(
     heard_at = cluster.endpoint.now()
     while True:
         status = await newest_status(cluster)
-        known = [] if status is None else [r for r in status.goals if r.goal.id == id_]
+        known = [] if status is None else [r for r in status.goal_records if r.goal.id == id_]
         if status is not None and known:
             heard_at = cluster.endpoint.now()
             on_status(status)
@@ -85,9 +93,11 @@ WATCH_TIMEOUT_S = 30.0
 """How long to keep waiting for a goal while no replica responds. Elections take less."""
 
 
-def new_goal(kind: GoalKind, *units: int) -> Goal:
+def new_goal(kind: GoalKind, *units: int, parameters: tuple[int, ...] = ()) -> Goal:
     """Return a goal with a new random id."""
-    return Goal(GoalId(os.urandom(16)), kind, tuple(UnitId(id_) for id_ in units))
+    return Goal(
+        GoalId(os.urandom(16)), kind, tuple(UnitId(id_) for id_ in units), parameters=parameters
+    )
 
 
 @contextlib.asynccontextmanager

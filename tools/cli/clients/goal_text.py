@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from corfu.goals import Goal, GoalRecord, GoalStatus
+from collections.abc import Callable
+
+from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import StatusIs
+
+_PROGRESS: dict[GoalKind, Callable[[StatusIs, Goal], str | None]] = {}
+"""The progress texts of single goal kinds. With None, the general text is shown."""
 
 
 def progress(status: StatusIs) -> str:
@@ -15,6 +20,12 @@ def progress(status: StatusIs) -> str:
             percent = 100 * (each.reached - each.start) // (each.end - each.start)
             return f"unit {each.unit} is copying old entries: {percent} %"
     return f"epoch {status.layout.epoch}: waiting for the next layout change"
+
+
+def goal_progress(status: StatusIs, goal: Goal) -> str:
+    """Describe briefly how far an active goal is."""
+    describe = _PROGRESS.get(goal.kind)
+    return progress(status) if describe is None else describe(status, goal) or progress(status)
 
 
 def outcome_text(record: GoalRecord) -> str:
@@ -35,12 +46,21 @@ def goal_as_json(record: GoalRecord) -> dict[str, object]:
         "kind": record.goal.kind.name.lower(),
         "units": list(record.goal.units),
         **_replica_json(record.goal),
+        **_parameters_json(record.goal),
         "status": record.status.name.lower(),
         "detail": record.detail or None,
     }
 
 
+def _parameters_json(goal: Goal) -> dict[str, object]:
+    if goal.kind is GoalKind.SET_COPIES:
+        return dict(zip(("copies", "min_replicas"), goal.parameters, strict=True))
+    return {"move": any(goal.parameters)} if goal.kind is GoalKind.RETIRE_CHAIN else {}
+
+
 def _replica_json(goal: Goal) -> dict[str, object]:
+    if goal.kind is GoalKind.REMOVE_REPLICA:
+        return {"replica": goal.replaced}
     if goal.replica is None:
         return {}
-    return {"replica": goal.replica.id, "replaced": goal.replaced}
+    return {"replica": goal.replica.id, "replaced": goal.replaced or None}

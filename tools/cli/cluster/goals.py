@@ -17,7 +17,7 @@ from corfu.tools.cli.clients.goal_client import (
     set_goal,
     watch,
 )
-from corfu.tools.cli.clients.goal_text import goal_as_json, outcome_text, progress
+from corfu.tools.cli.clients.goal_text import goal_as_json, goal_progress, outcome_text
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, dry_run_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.progress import spinner
@@ -112,7 +112,7 @@ def _wait(record: GoalRecord, opts: CommonOptions) -> GoalRecord:
     with spinner("...") as show:
 
         def on_status(status: StatusIs) -> None:
-            show(f"{record.goal}: {progress(status)}")
+            show(f"{record.goal}: {goal_progress(status, record.goal)}")
 
         return run_at_leader(
             opts, lambda cluster: watch(cluster, record.goal.id, on_status, WATCH_TIMEOUT_S)

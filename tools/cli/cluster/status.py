@@ -254,7 +254,9 @@ def as_json(report: StatusReport) -> dict[str, object]:
         ],
         "lost": [list(lost) for lost in best.lost],
         "goals": [
-            goal_as_json(record) for record in best.goals if record.status is GoalStatus.ACTIVE
+            goal_as_json(record)
+            for record in best.goal_records
+            if record.status is GoalStatus.ACTIVE
         ],
         "drained": list(best.drained),
         "keys": None if report.keys is None else keys_json(report.keys),
@@ -317,7 +319,7 @@ def _print(report: StatusReport) -> None:
     reported = *map(kinesis_line, report.kinesis), *map(pulsar_line, report.pulsar)
     for line in (*gateway_lines(report.gateways), *reported):
         console.print(line, soft_wrap=True, emoji=False, markup=False)
-    for record in best.goals:
+    for record in best.goal_records:
         if record.status is GoalStatus.ACTIVE:
             console.print(f"under way: {record.goal}", style="yellow", soft_wrap=True)
     for remark in (*health.remarks, *(departure_text(each, at) for each, at in report.left)):

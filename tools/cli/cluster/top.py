@@ -27,7 +27,7 @@ from corfu.errors import CorfuError
 from corfu.goals import GoalStatus
 from corfu.health import rebuild_problems
 from corfu.messages import StatusIs
-from corfu.tools.cli.clients.goal_text import progress
+from corfu.tools.cli.clients.goal_text import goal_progress
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, output_option
@@ -134,8 +134,8 @@ def screen(
         *_problems(after, in_full="problems" in view.sections),
         *(Text(rebuild_text(*each)) for each in rebuilds_of(before.health.best, best, elapsed_s)),
         *(
-            Text(f"in progress: {each.goal}: {progress(best)}", style="yellow")
-            for each in best.goals
+            Text(f"in progress: {each.goal}: {goal_progress(best, each.goal)}", style="yellow")
+            for each in best.goal_records
             if each.status is GoalStatus.ACTIVE
         ),
     ]

@@ -10,7 +10,7 @@ from typing import Any
 from corfu.departures import departure_text
 from corfu.goals import GoalStatus
 from corfu.messages import UnitStatus
-from corfu.tools.cli.clients.goal_text import progress
+from corfu.tools.cli.clients.goal_text import goal_progress
 from corfu.tools.cli.clients.sequencer_client import replica_rows
 from corfu.tools.cli.reports.hole_text import hole_text
 from corfu.tools.cli.reports.slow_clients import (
@@ -71,8 +71,8 @@ def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
         "holes": list(map(hole_text, after.holes)),
         "slow_clients": list(map(slow_client_json, after.slow_clients)),
         "goals": [
-            {"text": str(each.goal), "progress": progress(best)}
-            for each in best.goals
+            {"text": str(each.goal), "progress": goal_progress(best, each.goal)}
+            for each in best.goal_records
             if each.status is GoalStatus.ACTIVE
         ],
         **_servers_json(snapshots, before, elapsed_s),

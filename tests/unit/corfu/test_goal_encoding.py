@@ -1,0 +1,35 @@
+"""The encoding of goals, which older releases must still read."""
+
+import cbor2
+import pytest
+
+from corfu import schema
+from corfu.errors import WireError
+from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus, unwrap_from_status, wrap_for_status
+
+ID = bytes(range(16))
+
+
+def test_goal_without_parameters_has_only_the_released_encoding():
+    goal = Goal(ID, GoalKind.DRAIN_UNIT, (3,))
+    released = [ID, 1, [3], None, 0]
+    assert schema.pack(goal) == cbor2.dumps(released)
+    assert schema.unpack(Goal, cbor2.dumps(released)) == goal
+    for wrong in ([*released, []], released[:-1], 7):
+        with pytest.raises(WireError):
+            schema.unpack(Goal, cbor2.dumps(wrong))
+
+
+@pytest.mark.parametrize("parameters", [(), (3, 2)])
+@pytest.mark.parametrize("kind", list(GoalKind)[5:])
+def test_new_goal_in_a_status_is_a_cancelled_one_for_older_tools(kind, parameters):
+    record = GoalRecord(Goal(ID, kind, (1,), parameters=parameters), GoalStatus.ACTIVE, "")
+    sent = wrap_for_status(record)
+    assert cbor2.loads(schema.pack(sent))[:2] == [[ID, 3, [], None, 0], 3]
+    assert unwrap_from_status(sent) == record
+
+
+def test_goal_of_a_later_release_in_a_status_stays_cancelled():
+    detail = cbor2.dumps([[ID, 99, [], None, 0], 1, ""]).hex()
+    sent = GoalRecord(Goal(ID, GoalKind.ADD_CHAIN, ()), GoalStatus.CANCELLED, detail)
+    assert unwrap_from_status(sent) == sent
