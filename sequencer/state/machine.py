@@ -48,6 +48,7 @@ from .model import (
     past_layouts,
     rejected,
 )
+from .restriping import may_restripe
 from .unsealed import units_to_seal
 
 # Membership: the set of replicas and their addresses change only through Paxos commands.
@@ -247,8 +248,10 @@ def _below_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
         # can answer for these offsets without ever having stored them.
         if is_trimmed(state, old) and chains == next_chains:
             continue
+        if may_restripe(state, command, old, chains):
+            continue
         end = state.reserved_until if old.end is None else old.end
-        # The number of chains is fixed, since an offset's chain is the offset modulo that number.
+        # An offset's chain is the offset modulo the number of chains.
         if len(chains) != len(old.chains):
             found.append(f"the segment at {old.start} changes its number of chains")
             continue
@@ -388,6 +391,8 @@ def _activated(
 def _still_needed(state: ReplicaState, layout: Layout) -> tuple[Rebuilt, ...]:
     """Return the rebuild records whose unit is in the layout, but not yet in the rebuilt chain."""
     listed = {(unit.id, unit.incarnation) for unit in layout.units}
+    # A move records the stripes that a segment will have.
+    is_moving = bool(active_goals(state, GoalKind.RETIRE_CHAIN))
     return tuple(
         done
         for done in state.rebuilt
@@ -395,8 +400,11 @@ def _still_needed(state: ReplicaState, layout: Layout) -> tuple[Rebuilt, ...]:
         and any(
             done.start < segment.end
             and segment.start < done.end
-            and len(segment.chains) == done.chains
-            and done.unit not in segment.chains[done.chain]
+            and (
+                done.unit not in segment.chains[done.chain]
+                if len(segment.chains) == done.chains
+                else is_moving
+            )
             for segment in layout.segments
             if segment.end is not None
         )

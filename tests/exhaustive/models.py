@@ -12,6 +12,7 @@ from . import (
     open_tokens,
     paxos,
     queues,
+    restriping,
     retained,
     tables,
     transactions,
@@ -38,6 +39,7 @@ def models() -> dict[str, Model]:
         mirrors,
         queues,
         key_shared,
+        restriping,
         retained,
         disasters,
     )

@@ -23,6 +23,7 @@ from .planted_chain import CHAIN_BUGS
 from .planted_paxos import PAXOS_BUGS
 from .planting import Patch
 from .queues import QUEUE_BUGS
+from .restriping import RESTRIPING_BUGS
 from .retained import RETAINED_BUGS
 from .tables import TABLE_BUGS
 from .transactions import TRANSACTION_BUGS
@@ -80,6 +81,7 @@ PLANTED = {
         | TRANSACTION_BUGS
         | TABLE_BUGS
         | TRIMMED_BUGS
+        | RESTRIPING_BUGS
         | OPEN_TOKEN_BUGS
         | CLOSED_READ_BUGS
         | RETAINED_BUGS
