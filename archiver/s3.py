@@ -16,7 +16,7 @@ from msgspec import Struct
 from corfu.runtime.native_threads import wait_for_native_threads_at_exit
 
 from .s3_environment import S3Environment, read_environment
-from .store import ArchiveStore, BadFileError, OfflineFileError, StoreError
+from .store import ArchiveStore, BadFileError, FileFilter, OfflineFileError, StoreError, any_file
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config
@@ -265,7 +265,7 @@ class S3Store:
             raise too_short
         return bytes(data)
 
-    async def sizes(self, prefix: str = "") -> dict[str, int]:
+    async def sizes(self, prefix: str = "", *, where: FileFilter = any_file) -> dict[str, int]:
         """See `ArchiveStore`."""
         # obstore selects by whole path segments only.
         folder = prefix.rpartition("/")[0] or None
@@ -276,7 +276,11 @@ class S3Store:
             after = prefix[:-1] if prefix.rpartition("/")[2][:-1].strip(".") else None
             async for page in self._client.list(folder, offset=after, chunk_size=1000):
                 found = {file["path"]: file["size"] for file in page if file["path"]}
-                sizes |= {name: size for name, size in found.items() if name.startswith(prefix)}
+                sizes |= {
+                    name: size
+                    for name, size in found.items()
+                    if name.startswith(prefix) and where(name, size)
+                }
                 # Directory buckets list in no order, and must be read to the end.
                 names = list(found)
                 if names and names[-1][: len(prefix)] > prefix and names == sorted(names):

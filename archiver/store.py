@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from corfu.errors import CorfuError
@@ -40,6 +40,15 @@ class OfflineFileError(FileError):
     """The file `name` is in an offline storage class, until an operator restores it."""
 
 
+FileFilter = Callable[[str, int], bool]
+"""Decides from a file's name and size whether a listing returns it."""
+
+
+def any_file(_name: str, _size: int) -> bool:
+    """The `FileFilter` that accepts all files."""
+    return True
+
+
 class ArchiveStore(Protocol):
     """Files by name. Every call may raise StoreError."""
 
@@ -55,8 +64,11 @@ class ArchiveStore(Protocol):
         """
         ...
 
-    async def sizes(self, prefix: str = "") -> dict[str, int]:
-        """Return the size of each file whose name starts with `prefix`."""
+    async def sizes(self, prefix: str = "", *, where: FileFilter = any_file) -> dict[str, int]:
+        """Return the size of each file whose name starts with `prefix`, if `where` accepts it.
+
+        Rejected files take no memory. `where` may see a file twice, and run in another thread.
+        """
         ...
 
     async def delete(self, name: str) -> None:
@@ -129,7 +141,7 @@ class FolderStore:
             raise BadFileError(name, f"ends before byte {position + length:,}")
         return data
 
-    async def sizes(self, prefix: str = "") -> dict[str, int]:
+    async def sizes(self, prefix: str = "", *, where: FileFilter = any_file) -> dict[str, int]:
         """See `ArchiveStore`."""
         sizes = {}
         for name in self._disk.names():
@@ -139,7 +151,7 @@ class FolderStore:
                 except FileNotFoundError:
                     # It was deleted after the listing.
                     continue
-        return sizes
+        return {name: size for name, size in sizes.items() if where(name, size)}
 
     async def delete(self, name: str) -> None:
         """See `ArchiveStore`."""

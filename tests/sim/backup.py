@@ -35,7 +35,7 @@ class Source(ArchiveScenario):
         return BackupWriter(
             await self.log(),
             self.store,
-            BackupSettings(**{"file_bytes": 20_000, **settings}),
+            BackupSettings(**{"file_bytes": 20_000, "list_length_min": 2, **settings}),
             wall=lambda: self.loop.time() + skew_s,
             progress=ignore,
             warn=self.warnings.append,

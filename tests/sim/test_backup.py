@@ -412,7 +412,7 @@ def test_next_backup_replaces_missing_files_and_survives_a_damaged_index():
         await log.append(b"new")
         await source.back_up()
         assert index in await problems(source.store)
-        assert index in source.warnings[0]
+        assert index in source.warnings[-1]
         return await whole(log)
 
     source = Source()

@@ -5,7 +5,7 @@ import pytest
 from corfu.archiver.store import StoreError
 from corfu.tools.backup.catalog import read_catalog, verify
 from corfu.tools.backup.files import is_listed_kind
-from corfu.tools.backup.listing import marker_name
+from corfu.tools.backup.newest_series import marker_name
 from tests.sim.backup import Source, ignore
 from tests.sim.harness import as_test
 
@@ -15,7 +15,7 @@ backup_test = as_test(lambda test_body: Source(archivers=0).play(test_body))
 async def points_of(source):
     catalog = await read_catalog(source.store)
     assert await verify(source.store, catalog, ignore) == []
-    return catalog.points()
+    return list(catalog.points())
 
 
 @backup_test
@@ -36,9 +36,9 @@ async def test_store_that_refuses_deletions_gets_every_point_and_is_asked_once(s
 async def test_later_points_of_a_series_list_only_its_indexes(source):
     log, sizes, listed = await source.log(), source.store.sizes, []
 
-    async def recorded(prefix):
-        listed.extend(found := await sizes(prefix))
-        return found
+    async def recorded(prefix, **options):
+        listed.extend(await sizes(prefix))
+        return await sizes(prefix, **options)
 
     await log.append(b"x")
     writer = await source.writer()

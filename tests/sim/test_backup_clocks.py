@@ -24,7 +24,7 @@ def test_wrong_clock_prunes_nothing_and_every_time_selects_its_records(skew_s, w
             own_s = skew_s * (number in wrong)
             points.append(await source.back_up(skew_s=own_s, keep_s=3600, series_s=0))
             assert abs(points[-1].time_ms / 1000 - own_s - source.loop.now) < 3
-        assert (await read_catalog(source.store)).points() == points
+        assert list((await read_catalog(source.store)).points()) == points
         assert "clock" in source.warnings[0]
         ends = [(await select(source.store, time=each)).plan.end for each in times]
         assert ends == list(range(1, 11))

@@ -5,8 +5,6 @@ The cluster clock counts only time that replicas have observed, so a wrong date 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from corfu.display import duration_text
 
 from .files import RestorePoint
@@ -46,11 +44,6 @@ def clock_warning(last: RestorePoint, point: RestorePoint) -> str | None:
     return None
 
 
-def ages_ms(points: Sequence[RestorePoint]) -> list[int]:
-    """Return how much older than the last each point is. Time counts only if both clocks agree."""
-    ages = [0] * len(points)
-    for number in reversed(range(len(points) - 1)):
-        earlier, later = points[number : number + 2]
-        step_ms = min(later.time_ms - earlier.time_ms, _cluster_step_ms(earlier, later) or 0)
-        ages[number] = ages[number + 1] + max(0, step_ms)
-    return ages
+def elapsed_ms(earlier: RestorePoint, later: RestorePoint) -> int:
+    """Return the time between consecutive points. It counts only if both clocks agree."""
+    return max(0, min(later.time_ms - earlier.time_ms, _cluster_step_ms(earlier, later) or 0))

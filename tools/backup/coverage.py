@@ -2,24 +2,57 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterable
+import zlib
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from itertools import chain
 from operator import attrgetter
 
-from corfu.sequencer.state.machine import join_ranges
+from msgspec import msgpack
+
 from corfu.types import Offset, Range
 
 from .files import EntryFile
 
 _START = attrgetter("start")
+_END = attrgetter("end")
+_PAGE_FILES = 1024
+
+
+@lru_cache(maxsize=4)
+def _unpack(page: bytes) -> tuple[EntryFile, ...]:
+    return msgpack.decode(zlib.decompress(page), type=tuple[EntryFile, ...])
+
+
+def _span_of(parts: Sequence[EntryFile | Range]) -> Range:
+    return Range(min(map(_START, parts)), max(map(_END, parts)))
 
 
 class Coverage:
-    """The offsets of some entry files."""
+    """The offsets of some entry files. There can be millions, so they are kept compressed."""
 
     def __init__(self, files: Iterable[EntryFile]) -> None:
-        self._files = sorted(files, key=lambda file: (file.start, -file.end))
-        self._ranges = join_ranges([Range(file.start, file.end) for file in self._files])
+        self._ranges: list[Range] = []
+        self._pages: list[tuple[Range, bytes]] = []
+        self._recent: list[EntryFile] = []
+        for file in files:
+            self.add(file)
+
+    def add(self, file: EntryFile) -> None:
+        """Add a file, unless others have all its offsets."""
+        if self.reach(file.start) >= file.end:
+            return
+        ranges = self._ranges
+        touched = slice(
+            bisect_left(ranges, file.start, key=_END), bisect_right(ranges, file.end, key=_START)
+        )
+        ranges[touched] = [_span_of([Range(file.start, file.end), *ranges[touched]])]
+        self._recent.append(file)
+        if len(self._recent) == _PAGE_FILES:
+            page = zlib.compress(msgpack.encode(self._recent))
+            self._pages.append((_span_of(self._recent), page))
+            self._recent = []
 
     def reach(self, start: Offset) -> Offset:
         """Return the first offset from `start` on that no file has."""
@@ -44,8 +77,13 @@ class Coverage:
 
     def files(self, start: Offset, end: Offset) -> list[EntryFile]:
         """Return files in log order that together have what there is of `[start, end)`."""
+        pages = (
+            _unpack(page) for span, page in self._pages if span.start < end and start < span.end
+        )
+        files = (file for page in chain(pages, [self._recent]) for file in page)
+        inside = (file for file in files if file.start < end and start < file.end)
         found = []
-        for file in self._files:
+        for file in sorted(inside, key=lambda file: (file.start, -file.end)):
             if start < file.end and max(start, file.start) < end:
                 found.append(file)
                 start = file.end

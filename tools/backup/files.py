@@ -10,7 +10,7 @@ import re
 import struct
 import zlib
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec import DecodeError, Struct, msgpack
 from xxhash import xxh3_64_intdigest
@@ -27,14 +27,19 @@ PREFIX = "backup-"
 
 NO_GATEWAYS = -1
 
+_T = TypeVar("_T")
+
 _VERSION = 1
+_VERSION_WITH_LISTS = 2
+"""The version of an index that names lists. Older programs would delete the files in those."""
 _HEAD = struct.Struct("<8sH")
 _INDEX_MAGIC, _ENTRIES_MAGIC, _IMAGE_MAGIC = b"CORFUBIX", b"CORFUBEN", b"CORFUBIM"
+_LIST_MAGIC = b"CORFUBLI"
 _ROW = struct.Struct("<QI")
 _LOST = 2**32 - 1
 _INDEX_NAME = re.compile(PREFIX + r"([0-9a-f]{16})-([0-9]{8})-([0-9]{8})-([0-9a-f]{16})\.index")
 _OTHER_NAME = re.compile(
-    PREFIX + r"[0-9a-f]{16}(-[0-9]+)?-[0-9a-f]{16}\.(entries|image|data|manifest)"
+    PREFIX + r"[0-9a-f]{16}(-[0-9]+)?-[0-9a-f]{16}\.(entries|image|data|manifest|list)"
 )
 
 
@@ -112,10 +117,19 @@ class RestorePoint(Struct, frozen=True):
         return exact_time_text(self.time_ms / 1000)
 
 
+class FileList(Struct, frozen=True):
+    """Files that several indexes list; see `file_lists.py`. Those in `lists` come first."""
+
+    entries: tuple[EntryFile, ...] = ()
+    archive_files: tuple[StoredFile, ...] = ()
+    lists: tuple[StoredFile, ...] = ()
+
+
 class Index(Struct, frozen=True):
     """A *series* of restore points, about an hour's, and all the files that they need.
 
     Each change is stored as a file with the next `version`. Old backups expire by whole series.
+    A stored index has most of its files in `lists`, and `IndexReader` expands those.
     """
 
     cluster: ClusterId
@@ -124,11 +138,12 @@ class Index(Struct, frozen=True):
     points: tuple[RestorePoint, ...] = ()
     entries: tuple[EntryFile, ...] = ()
     archive_files: tuple[StoredFile, ...] = ()
+    lists: tuple[StoredFile, ...] = ()
 
     def files(self) -> list[StoredFile]:
         """Return the files that the series needs."""
         images = (point.image for point in self.points)
-        return [*images, *(file.stored for file in self.entries), *self.archive_files]
+        return [*images, *(file.stored for file in self.entries), *self.archive_files, *self.lists]
 
 
 class IndexName(NamedTuple):
@@ -171,12 +186,12 @@ def _named(cluster: ClusterId, middle: str, kind: str, data: bytes) -> StoredFil
     return StoredFile(f"{PREFIX}{cluster.hex()}{middle}-{digest:016x}.{kind}", len(data), digest)
 
 
-def _body(name: str, data: bytes, magic: bytes) -> bytes:
+def _body(name: str, data: bytes, magic: bytes, newest: int = _VERSION) -> bytes:
     if len(data) < _HEAD.size or not data.startswith(magic):
         raise BackupFileError(name, "is malformed")
-    if (version := _HEAD.unpack_from(data)[1]) != _VERSION:
+    if not _VERSION <= (version := _HEAD.unpack_from(data)[1]) <= newest:
         raise UsageError(
-            f"{name} has format version {version}, and this program knows {_VERSION}: "
+            f"{name} has format version {version}, and this program knows {newest}: "
             "upgrade corfu-log"
         )
     return data[_HEAD.size :]
@@ -195,17 +210,34 @@ async def read_checked(store: ArchiveStore, file: StoredFile) -> bytes:
 
 def encode_index(index: Index) -> tuple[StoredFile, bytes]:
     """Return the file of an index, and its content."""
-    data = _HEAD.pack(_INDEX_MAGIC, _VERSION) + zlib.compress(msgpack.encode(index), 1)
+    version = _VERSION_WITH_LISTS if index.lists else _VERSION
+    data = _HEAD.pack(_INDEX_MAGIC, version) + zlib.compress(msgpack.encode(index), 1)
     return _named(index.cluster, f"-{index.series:08}-{index.version:08}", "index", data), data
 
 
 async def read_index(store: ArchiveStore, name: IndexName, size: int) -> Index:
     """Read an index. Raises BackupFileError, and UsageError if a later version wrote it."""
     data = await read_checked(store, StoredFile(name.name, size, name.digest))
+    return _decode(name.name, _body(name.name, data, _INDEX_MAGIC, _VERSION_WITH_LISTS), Index)
+
+
+def _decode(name: str, body: bytes, kind: type[_T]) -> _T:
     try:
-        return msgpack.decode(zlib.decompress(_body(name.name, data, _INDEX_MAGIC)), type=Index)
+        return msgpack.decode(zlib.decompress(body), type=kind)
     except (DecodeError, zlib.error) as error:
-        raise BackupFileError(name.name, f"is malformed: {error}") from error
+        raise BackupFileError(name, f"is malformed: {error}") from error
+
+
+def encode_list(cluster: ClusterId, files: FileList) -> tuple[StoredFile, bytes]:
+    """Return the file of a list, and its content."""
+    data = _HEAD.pack(_LIST_MAGIC, _VERSION) + zlib.compress(msgpack.encode(files), 1)
+    return _named(cluster, "", "list", data), data
+
+
+async def read_list(store: ArchiveStore, file: StoredFile) -> FileList:
+    """Read a list. Raises BackupFileError."""
+    body = _body(file.name, await read_checked(store, file), _LIST_MAGIC)
+    return _decode(file.name, body, FileList)
 
 
 def encode_image(cluster: ClusterId, directory: Directory) -> tuple[StoredFile, bytes]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
@@ -27,6 +27,19 @@ class RestorableRange(NamedTuple):
     last: Offset
     first_ms: int
     last_ms: int
+
+
+def _joined(ranges: Iterable[RestorableRange]) -> list[RestorableRange]:
+    """Join each range that begins within its predecessor."""
+    joined: list[RestorableRange] = []
+    for each in ranges:
+        if joined and joined[-1].first <= each.first <= joined[-1].last:
+            first, last, first_ms, last_ms = joined.pop()
+            times = min(first_ms, each.first_ms), max(last_ms, each.last_ms)
+            joined.append(RestorableRange(first, max(last, each.last), *times))
+        else:
+            joined.append(each)
+    return joined
 
 
 @dataclass(frozen=True)
@@ -92,10 +105,6 @@ class Planner:
     def __init__(self, catalog: Catalog) -> None:
         self._points = catalog.points()
         self._coverage: Coverage = catalog.coverage()
-        self._reaches = [
-            self._reach(point, later)
-            for point, later in zip_longest(self._points, self._points[1:])
-        ]
 
     def _reach(self, point: RestorePoint, later: RestorePoint | None) -> Offset:
         """Return how far the entries after a point can be restored with it."""
@@ -106,32 +115,27 @@ class Planner:
 
     def reach(self, number: int) -> Offset:
         """Return how far the point with this number can be continued with entry files alone."""
-        return self._reaches[number]
+        return self._reach(self._points[number], next(self._points.starting_at(number + 1), None))
 
     def ranges(self) -> list[RestorableRange]:
         """Return the ranges that need no evicted offsets, in ascending order."""
-        own = [
-            RestorableRange(point.earliest, reach, point.time_ms, point.time_ms)
-            for point, reach in zip(self._points, self._reaches, strict=True)
-        ]
-        joined: list[RestorableRange] = []
-        for each in sorted(own):
-            if joined and each.first <= joined[-1].last:
-                first, last, first_ms, last_ms = joined.pop()
-                times = min(first_ms, each.first_ms), max(last_ms, each.last_ms)
-                joined.append(RestorableRange(first, max(last, each.last), *times))
-            else:
-                joined.append(each)
-        return joined
+        own = (
+            RestorableRange(point.earliest, self._reach(point, later), point.time_ms, point.time_ms)
+            for point, later in zip_longest(self._points, self._points.starting_at(1))
+        )
+        # Most neighbours overlap, so few ranges are left to sort.
+        return _joined(sorted(_joined(own)))
 
     def evicted_ranges(self) -> tuple[Range, ...]:
         """Return the offsets between those of `ranges` at which a plan can end in the archive."""
         found = []
         for number, point in enumerate(self._points):
-            start = max(point.log_start, self._reaches[number - 1] if number else Offset(0))
+            start = max(point.log_start, self.reach(number - 1) if number else Offset(0))
+            if start >= point.earliest:
+                continue
             if self._can_rewind_archive(point) or (number and self._can_bridge(number - 1)):
                 found.append(Range(start, point.earliest))
-        return join_ranges([each for each in found if each.start < each.end])
+        return join_ranges(found)
 
     def to_end(self) -> RestorePlan:
         """Plan a restore of the newest point."""
@@ -157,7 +161,7 @@ class Planner:
 
     def forward(self, number: int, end: Offset) -> RestorePlan | None:
         """Return the plan that continues a point to `end`; None if there is none."""
-        if end <= (reach := self._reaches[number]):
+        if end <= (reach := self.reach(number)):
             return self._plan(number, end)
         if not self._can_bridge(number) or end > (later := self._points[number + 1]).end:
             return None
@@ -176,7 +180,7 @@ class Planner:
         if number + 1 == len(self._points):
             return False
         point, later = self._points[number : number + 2]
-        is_archived = later.log_start <= self._reaches[number] < later.trim_mark
+        is_archived = later.log_start <= self.reach(number) < later.trim_mark
         return is_archived and later.gateway_era == point.gateway_era
 
     def rewound(self, number: int, end: Offset) -> RestorePlan | None:
@@ -220,6 +224,11 @@ class Planner:
                 )
         # The check of Kafka offsets reads on to the next point.
         files = coverage.files(point.trim_mark, max(tail, later.end) if later and evicted else tail)
-        known = [p.requires_keys for p in self._points[number:] if p.requires_keys is not None]
-        requires_keys = (known[0] or known[-1]) if known else None
+        requires_keys = _first_requires_keys(self._points.starting_at(number))
+        if requires_keys is False:
+            requires_keys = _first_requires_keys(reversed(self._points))
         return RestorePlan(point, later, end, tail, files, evicted, is_rewound, requires_keys)
+
+
+def _first_requires_keys(points: Iterable[RestorePoint]) -> bool | None:
+    return next((each.requires_keys for each in points if each.requires_keys is not None), None)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import NamedTuple
 
 from corfu.archiver.store import ArchiveStore
@@ -101,13 +101,14 @@ class Selector:
         Points whose times turn out to be wrong are added to `wrong`.
         """
         points, first = self._points, 0
-        for number, point in reversed(list(enumerate(points))):
+        for number in reversed(range(len(points))):
+            point = points[number]
             if (own_us := 1000 * point.time_ms) <= time_us:
                 if await self._search.last_time_us(point) <= max(time_us, own_us + _SKEW_US):
                     first = number + 1
                     break
                 wrong.append(point)
-        for number, point in enumerate(points[first:], first):
+        for number, point in enumerate(points.starting_at(first), first):
             self._progress(f"searching the entries below offset {point.end:,}")
             start = points[number - 1].end if number else point.log_start
             stop = await self._search.first_after(point, start, time_us)
@@ -122,7 +123,7 @@ class Selector:
     async def _next_time_us(self, number: int) -> int | None:
         """Return the time of the first entry after a point; None if the backup has none."""
         start = self._points[number].end
-        for point in self._points[number + 1 :]:
+        for point in self._points.starting_at(number + 1):
             if (found := await self._search.first_after(point, start)) is not None:
                 return found.time_us
             start = point.end
@@ -130,15 +131,15 @@ class Selector:
 
     async def _is_dated_too_late(self, number: int) -> bool:
         """Return True if the next entry, or a later point, has an earlier time than a point."""
-        later_us = [1000 * each.time_ms for each in self._points[number + 1 :]]
+        later_us = (1000 * each.time_ms for each in self._points.starting_at(number + 1))
         limit_us = 1000 * self._points[number].time_ms - _SKEW_US
         return any(
-            each and each < limit_us for each in [*later_us, await self._next_time_us(number)]
+            each and each < limit_us for each in chain(later_us, [await self._next_time_us(number)])
         )
 
     async def _with_next_gaps(self, found: Selection, number: int) -> Selection:
         """Add the records between a point and the backup's next entry. They may be early enough."""
-        for last, point in pairwise(self._points[number:]):
+        for last, point in pairwise(self._points.starting_at(number)):
             first = await self._search.first_after(point, last.end)
             rest = Range(last.end, point.end if first is None else first.offset)
             if rest.start < rest.end:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from corfu.archiver.s3 import open_s3
-from corfu.archiver.store import ArchiveStore, BadFileError, StoreError
+from corfu.archiver.store import ArchiveStore, BadFileError, FileFilter, StoreError, any_file
 from corfu.errors import UsageError
 from corfu.runtime.portability import sync_file, sync_folder
 
@@ -37,8 +38,10 @@ class SharedFolder:
 
     def remove_temporary_files(self, prefix: str) -> None:
         """Delete what interrupted writes have left. The caller must be the only writer."""
-        for path in self._folder.glob(f"{prefix}*{_TEMPORARY}"):
-            path.unlink()
+        with os.scandir(self._folder) as files:
+            for file in files:
+                if file.name.startswith(prefix) and file.name.endswith(_TEMPORARY):
+                    Path(file).unlink()
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
         """See `ArchiveStore`."""
@@ -76,22 +79,22 @@ class SharedFolder:
             file.seek(position)
             return file.read(length)
 
-    async def sizes(self, prefix: str = "") -> dict[str, int]:
+    async def sizes(self, prefix: str = "", *, where: FileFilter = any_file) -> dict[str, int]:
         """See `ArchiveStore`."""
         try:
-            return await asyncio.to_thread(self._list, prefix)
+            return await asyncio.to_thread(self._list, prefix, where)
         except OSError as error:
             raise StoreError(f"cannot list {self._folder}: {error.strerror}") from error
 
-    def _list(self, prefix: str) -> dict[str, int]:
+    def _list(self, prefix: str, where: FileFilter) -> dict[str, int]:
         sizes = {}
-        for name in os.listdir(self._folder):
-            if name.startswith(prefix) and not name.endswith(_TEMPORARY):
-                try:
-                    sizes[name] = (self._folder / name).stat().st_size
-                except FileNotFoundError:
-                    # It was deleted after the listing.
-                    continue
+        with os.scandir(self._folder) as files:
+            for file in files:
+                if file.name.startswith(prefix) and not file.name.endswith(_TEMPORARY):
+                    # It may have been deleted after the listing.
+                    with suppress(FileNotFoundError):
+                        if where(file.name, size := file.stat().st_size):
+                            sizes[file.name] = size
         return sizes
 
     async def delete(self, name: str) -> None:

@@ -31,11 +31,12 @@ from corfu.sequencer.state.marks import log_start_of
 from corfu.types import Address, ClusterId, Offset, Range, State
 
 from .archive_reader import lost_offsets
-from .catalog import Catalog, Progress, index_names, read_catalog
-from .cleanup import delete_expired, merge_small, replaced_files
+from .catalog import Progress
+from .cleanup import delete_expired, is_pruning_due, merge_small, pruning_interval, replaced_files
 from .clock import clock_warning, point_time_ms
 from .coverage import Coverage
 from .directory import drop_keys, gateway_era, merge_later
+from .file_lists import LIST_LENGTH_MIN, IndexEncoder
 from .files import (
     NO_GATEWAYS,
     PREFIX,
@@ -47,13 +48,17 @@ from .files import (
     copy_of,
     encode_entries,
     encode_image,
-    encode_index,
-    is_listed_kind,
     read_checked,
 )
 from .gaps import stream_gaps
 from .lease import ArchiveLease
-from .listing import list_indexes, marker_name, read_marked_series
+from .listing import Listing, index_names, list_backup, list_indexes
+from .newest_series import (
+    NewestSeries,
+    marker_name,
+    read_marked_series,
+    read_newest_series,
+)
 from .rows import parts_of_row
 from .snapshot import Snapshot, fetch_cluster_ms, fetch_requires_keys, fetch_snapshot
 
@@ -77,7 +82,8 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
         series_s: A new series begins after this time.
         file_bytes: The size of a full entry file.
         small_files_max: Beyond this many small entry files, a new series merges them.
-        rechecks: Whether the first point lists the whole store, as the first of each series does.
+        list_length_min: The minimum number of files in a list that indexes share.
+        rechecks: Whether the first point lists the whole store, even if it continues a series.
     """
 
     keep_s: int | None = None
@@ -86,6 +92,7 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
     series_s: float = 3600.0
     file_bytes: int = 32 << 20
     small_files_max: int = 1000
+    list_length_min: int = LIST_LENGTH_MIN
     rechecks: bool = False
 
 
@@ -125,15 +132,18 @@ class BackupWriter:
         self._wall, self._progress, self._warn = wall, progress, warn
         self._cluster = ClusterId(bytes.fromhex(log.cluster))
         self._lease = ArchiveLease(log)
-        self._sizes: dict[str, int] = {}
+        self._listing = Listing({})
         self._index = Index(self._cluster, 0)
+        self._encoder = IndexEncoder(self._cluster)
+        self._coverage = Coverage(())
+        self._pruning_interval = 1
         self._last: RestorePoint | None = None
         self.cleanup_error: StoreError | None = None
         self._must_list = settings.rechecks
         self._is_listed = False
-        """Whether `_sizes` comes from a listing of the whole store for this point."""
+        """Whether `_listing` comes from a listing of the whole store for this point."""
         self._is_current = False
-        """Whether the last point succeeded, so that `_index` and `_sizes` need no reading."""
+        """Whether the last point succeeded, so that `_index` and `_listing` need no reading."""
 
     async def follow(self, on_point: Callable[[RestorePoint], None]) -> NoReturn:
         """Add restore points until cancelled, through outages of the cluster and of the store."""
@@ -165,73 +175,94 @@ class BackupWriter:
         if point.cluster_ms is None and self._settings.keep_s is not None:
             self._warn("the leader has not reported its clock, so no restore point has aged")
         await self._report(point)
-        await self._clean_up()
+        await self._clean_up(point)
         self._is_current, self._must_list = True, False
         return point
 
-    async def _clean_up(self) -> None:
-        """Delete what is no longer needed. After a refusal, only the next series tries again."""
+    async def _clean_up(self, point: RestorePoint) -> None:
+        """Delete what is no longer needed. After a refusal, only the next listing tries again."""
         if self.cleanup_error is not None and not self._is_listed:
             return
+        store, listing, keep_s = self._store, self._listing, self._settings.keep_s
         try:
-            for name in replaced_files(self._sizes):
-                await self._store.delete(name)
-                del self._sizes[name]
-            if self._is_listed:
-                await delete_expired(self._store, self._settings.keep_s)
+            for name in replaced_files(listing.named):
+                await store.delete(name)
+                listing.discard(name, listing.named[name])
+            if self._is_listed and (
+                self.cleanup_error is not None
+                or await is_pruning_due(store, listing, keep_s, point.time_ms)
+            ):
+                self._progress("deleting the files that are no longer needed")
+                await delete_expired(store, listing, keep_s)
             self.cleanup_error = None
         except StoreError as error:
-            what = "replaced indexes" if self._settings.keep_s is None else "expired points"
+            what = "replaced indexes" if keep_s is None else "expired points"
             self._warn(f"the restore point is complete, but {what} stay in the store: {error}")
             self.cleanup_error = error
 
-    async def _read_newest(self) -> Catalog:
+    async def _read_newest(self) -> NewestSeries:
         """Return the newest series. The whole store is listed only if it cannot be continued."""
-        is_current, self._is_current, catalog = self._is_current, False, None
+        is_current, self._is_current, found = self._is_current, False, None
         if is_current:
-            # Unlisted files may have been deleted.
-            kept = {name: size for name, size in self._sizes.items() if not is_listed_kind(name)}
-            listed = {file.name: file.size for file in self._index.files() if self._has(file)}
-            catalog = Catalog(kept | listed, [self._index], [])
+            found = self._own_series()
         elif not self._must_list:
-            catalog = await read_marked_series(self._store, self._cluster)
+            found = await read_marked_series(self._store, self._cluster)
+        is_before_pruning = is_current and (self._index.series + 1) % self._pruning_interval
         self._is_listed = False
-        if catalog is None or not self._can_continue(catalog):
-            catalog, self._is_listed = await read_catalog(self._store, only_newest=True), True
-        return catalog
+        if found is None or not (is_before_pruning or self._can_continue(found)):
+            self._progress("listing the backup")
+            found = await read_newest_series(self._store, await list_backup(self._store))
+            self._is_listed = True
+            self._pruning_interval = pruning_interval(len(index_names(found.listing.named)))
+        return found
 
-    def _can_continue(self, catalog: Catalog) -> bool:
+    def _own_series(self) -> NewestSeries:
+        """Return the series of the last point. Files that it does not list may be deleted."""
+        index, named = self._index, self._listing.named
+        names = marker_name(index.series), *(each.name for each in index_names(named)[-1])
+        listing = Listing({name: named[name] for name in names}, filter(self._has, index.files()))
+        return NewestSeries(listing, index, index.points[-1])
+
+    def _can_continue(self, found: NewestSeries) -> bool:
         """Return True if the newest series is young, and later runs can rely on its index."""
-        if catalog.problems or not all(map(catalog.has, catalog.indexes[-1].files())):
+        index = found.newest
+        if index is None or found.problems or not all(map(found.listing.has, index.files())):
             return False
-        points = catalog.indexes[-1].points
+        points = index.points
         return not points or abs(self._wall() - points[0].time_ms / 1000) < self._settings.series_s
 
     async def _open_series(self) -> None:
         """Continue the newest series, or begin the next. A failed write may have changed it."""
-        settings, catalog = self._settings, await self._read_newest()
-        for problem in catalog.problems:
+        found = await self._read_newest()
+        for problem in found.problems:
             self._warn(f"{problem}: run corfu backup verify")
-        self._sizes, self._last = dict(catalog.sizes), next(reversed(catalog.points()), None)
-        if not (names := index_names(self._sizes)):
-            self._index = Index(self._cluster, 1)
-            return
+        self._listing = found.listing
+        self._last = found.last
+        if (index := await self._next_index(found)) is not self._index:
+            self._index = replace(index, lists=())
+            self._encoder = IndexEncoder(self._cluster, self._settings.list_length_min)
+            self._coverage = Coverage(index.entries)
+
+    async def _next_index(self, found: NewestSeries) -> Index:
+        """Return the index that the next point is added to. The store has all its files."""
+        if not (names := index_names(found.listing.named)):
+            return Index(self._cluster, 1)
         newest = names[-1][-1]
         if newest.cluster != self._cluster:
             raise UsageError(
                 f"the URL holds the backup of cluster {newest.cluster.hex()}, not of "
                 f"{self._log.cluster}: give each cluster a URL of its own, also after a restore"
             )
-        index = catalog.indexes[-1] if catalog.indexes else Index(self._cluster, 0)
-        if not self._is_listed or self._can_continue(catalog):
-            self._index = index
-            return
+        index = found.newest or Index(self._cluster, 0)
+        if self._can_continue(found):
+            return index
         trim_mark = 0 if self._last is None else self._last.trim_mark
         needed = [file for file in index.entries if file.end > trim_mark and self._has(file.stored)]
-        limits = settings.file_bytes, settings.small_files_max
+        limits = self._settings.file_bytes, self._settings.small_files_max
         needed = await merge_small(self._store, self._cluster, needed, limits, self._warn)
-        self._sizes |= {file.stored.name: file.stored.size for file in needed}
-        self._index = Index(self._cluster, newest.series + 1, entries=tuple(needed))
+        for file in needed:
+            self._listing.add(file.stored.name, file.stored.size)
+        return Index(self._cluster, newest.series + 1, entries=tuple(needed))
 
     async def _make_point(self) -> RestorePoint:
         for number in range(_ATTEMPTS_MAX - 1):
@@ -255,7 +286,7 @@ class BackupWriter:
         # In the order in which a busy cluster drops them. Each commit deletes a manifest.
         chosen = await self._choose_manifest(before)
         await self._copy_entries(trim_mark, end)
-        await self._copy_entries(end, self._coverage().parts_end(trim_mark, end))
+        await self._copy_entries(end, self._coverage.parts_end(trim_mark, end))
         manifest, manifest_end = None, Offset(0)
         if chosen is not None:
             await self._copy_archive(chosen)
@@ -273,7 +304,7 @@ class BackupWriter:
         # The gateways' checkpoint and trim limit rely on the entries up to the tail.
         earliest = max(archived, trim_mark) if era == NO_GATEWAYS else end
         missed_from = last.end if last is not None and last.end < log_start else None
-        copied = trim_mark if last is None else self._coverage().whole_reach(last.end, end)
+        copied = trim_mark if last is None else self._coverage.whole_reach(last.end, end)
         evicted = Range(max(copied, log_start), trim_mark)
         gaps = stream_gaps(directory, evicted, None if chosen is None else chosen.manifest)
         point = RestorePoint(
@@ -298,21 +329,23 @@ class BackupWriter:
     # The store.
 
     def _has(self, file: StoredFile) -> bool:
-        return self._sizes.get(file.name) == file.size
+        return self._listing.has(file)
 
     async def _put(self, file: StoredFile, data: bytes) -> None:
         if not self._has(file):
             await self._store.put(file.name, data)
-            self._sizes[file.name] = file.size
+            self._listing.add(file.name, file.size)
             self.bytes_written += file.size
 
     async def _commit(self, index: Index) -> None:
         index = replace(index, version=index.version + 1)
-        if (marker := marker_name(index.series)) not in self._sizes:
+        if (marker := marker_name(index.series)) not in self._listing.named:
             await self._store.put(marker, b"")
-            self._sizes[marker] = 0
-        await self._put(*encode_index(index))
-        self._index = index
+            self._listing.add(marker, 0)
+        files = self._encoder.encode(index)
+        for file, data in files:
+            await self._put(file, data)
+        self._index = replace(index, lists=(*index.lists, *(file for file, _ in files[:-1])))
 
     async def _check_store_is_unchanged(self) -> None:
         """Raise StoreError if a second backup runs, which may delete files that are not listed."""
@@ -320,7 +353,7 @@ class BackupWriter:
         series = range(own if self._index.points else own - 1, own + 2)
         # It deletes only after it has written an index.
         found = index_names(await list_indexes(self._store, self._cluster, series))
-        known = (names for names in index_names(self._sizes) if names[0].series in series)
+        known = (names for names in index_names(self._listing.named) if names[0].series in series)
         if [names[-1] for names in found] != [names[-1] for names in known]:
             raise StoreError("another program has changed the backup: run only one for each URL")
 
@@ -339,12 +372,9 @@ class BackupWriter:
 
     # Entries.
 
-    def _coverage(self) -> Coverage:
-        return Coverage(file for file in self._index.entries if self._has(file.stored))
-
     async def _copy_entries(self, start: Offset, end: Offset) -> None:
         """Copy the entries in `[start, end)` that the store lacks."""
-        while (gap := self._coverage().first_gap(start, end)) is not None:
+        while (gap := self._coverage.first_gap(start, end)) is not None:
             await self._copy_gap(gap)
 
     async def _copy_gap(self, gap: Range) -> None:
@@ -385,8 +415,9 @@ class BackupWriter:
             large = [each for each in large if each[1] <= tail]
         stored, data = encode_entries(self._cluster, offsets.start, rows)
         await self._put(stored, data)
-        entries = (*self._index.entries, EntryFile(stored, *offsets, tuple(large), lost))
-        self._index = replace(self._index, entries=tuple(dict.fromkeys(entries)))
+        file = EntryFile(stored, *offsets, tuple(large), lost)
+        self._index = replace(self._index, entries=(*self._index.entries, file))
+        self._coverage.add(file)
 
     def _warn_of_loss(self, offsets: list[Offset]) -> None:
         if offsets:
@@ -416,7 +447,8 @@ class BackupWriter:
         for file in () if self._is_listed else map(copy_of, files):
             if not self._has(file):
                 # An interrupted backup may have copied it.
-                self._sizes |= await self._store.sizes(file.name)
+                for name, size in (await self._store.sizes(file.name)).items():
+                    self._listing.add(name, size)
         missing = [file for file in files if not self._has(copy_of(file))]
         done, total = 0, size_text(sum(file.size for file in missing))
         # The newest files are the first that the worker replaces.
@@ -437,7 +469,7 @@ class BackupWriter:
             data = await read_checked(self._store, own)
         except BackupFileError as error:
             self._warn(f"{error}: the current manifest is copied")
-            del self._sizes[own.name]
+            self._listing.discard(own.name, own.size)
             return None
         manifest = Manifest.decode(own, data)
         if manifest.end < trim_mark or not all(

@@ -16,7 +16,6 @@ from corfu.sequencer.state.groups import highest_fence, restart_groups
 from corfu.sequencer.state.machine import LOST_RANGES_MAX, join_ranges
 from corfu.sequencer.state.marks import ARCHIVED, log_start_of
 from corfu.sequencer.state.model import RESTORED_SLOT
-from corfu.tools.backup.catalog import index_names
 from corfu.tools.backup.directory import drop_keys, gateway_era
 from corfu.tools.backup.files import (
     PREFIX,
@@ -29,6 +28,7 @@ from corfu.tools.backup.files import (
     encode_image,
     encode_index,
 )
+from corfu.tools.backup.listing import index_names
 from corfu.tools.backup.rows import parts_of_row
 from corfu.types import Offset, Position, Range
 

@@ -15,6 +15,7 @@ from corfu.archiver.store import ArchiveStore
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text, exact_time_text, size_text, timestamp_text
 from corfu.keys import Role
+from corfu.messages import StoredFile
 from corfu.runtime.serving import locked
 from corfu.tools.backup.catalog import Catalog, Progress, read_catalog, verify
 from corfu.tools.backup.files import PREFIX, RestorePoint
@@ -208,9 +209,9 @@ backup's indexes; corfu backup verify reads everything. It exits with 1 if a fil
 @output_option
 def show(url: str, output: str) -> None:
     """Show the offsets and times to which a backup can be restored."""
-    catalog = run(open_backup(url))[1]
-    missing = [name for name, file in catalog.files().items() if not catalog.has(file)]
-    missing += [problem.name for problem in catalog.problems]
+    with progress_line() as progress:
+        catalog = run(open_backup(url, progress))[1]
+    missing = sorted(catalog.missing.union(problem.name for problem in catalog.problems))
     if output == "json":
         click.echo(json.dumps(_as_json(catalog, missing)))
     else:
@@ -220,14 +221,14 @@ def show(url: str, output: str) -> None:
 
 
 async def open_backup(
-    url: str, *, allows_only_damage: bool = False
+    url: str, progress: Progress = lambda _: None, *, allows_only_damage: bool = False
 ) -> tuple[ArchiveStore, Catalog]:
     """Return a backup's store and contents. Raises CommandError if it has no restore point."""
     store = open_store(url)
-    catalog = await read_catalog(store)
+    catalog = await read_catalog(store, progress)
     if catalog.points() or (allows_only_damage and catalog.problems):
         return store, catalog
-    why = "its first backup has not finished" if catalog.sizes else "check the URL"
+    why = "its first backup has not finished" if catalog.listing.count else "check the URL"
     raise CommandError(
         f"{url} has no restore point: {next(iter(catalog.problems), why)}", Status.NO
     )
@@ -238,7 +239,7 @@ def _lines(catalog: Catalog, missing: list[str]) -> Iterator[str]:
     newest = points[-1].time_ms / 1000
     yield (
         f"backup of cluster {catalog.cluster.hex()}: {counted(len(points), 'restore point')}, "
-        f"{size_text(sum(catalog.sizes.values()))} in {counted(len(catalog.sizes), 'file')}"
+        f"{size_text(catalog.listing.size)} in {counted(catalog.listing.count, 'file')}"
     )
     age = duration_text(max(0.0, time.time() - newest))
     yield f"newest: offset {points[-1].end}, at {points[-1].time_text}, {age} ago"
@@ -264,7 +265,7 @@ def _as_json(catalog: Catalog, missing: list[str]) -> dict[str, object]:
         "points": len(points),
         "offset": points[-1].end,
         "time": points[-1].time_ms / 1000,
-        "bytes": sum(catalog.sizes.values()),
+        "bytes": catalog.listing.size,
         "ranges": [
             {"first": first, "last": last, "first_time": since / 1000, "last_time": until / 1000}
             for first, last, since, until in Planner(catalog).ranges()
@@ -299,17 +300,24 @@ def verify_(url: str, output: str) -> None:
 
 
 async def _verify(url: str, output: str, progress: Progress) -> None:
-    store, catalog = await open_backup(url, allows_only_damage=True)
-    problems, files = await verify(store, catalog, progress), catalog.files().values()
-    size = sum(file.size for file in files)
+    store, catalog = await open_backup(url, progress, allows_only_damage=True)
+    count = size = 0
+
+    def on_file(file: StoredFile) -> None:
+        nonlocal count, size
+        progress(f"verifying: {size_text(size)} of about {size_text(catalog.listing.size)}")
+        count += 1
+        size += file.size
+
+    problems = await verify(store, catalog, on_file)
     progress("")
     if output == "json":
         found = [{"file": problem.name, "problem": str(problem)} for problem in problems]
-        click.echo(json.dumps({"files": len(files), "bytes": size, "problems": found}))
+        click.echo(json.dumps({"files": count, "bytes": size, "problems": found}))
     else:
         for problem in problems:
             click.echo(problem)
         result = counted(len(problems), "problem") if problems else "all are intact"
-        click.echo(f"verified {counted(len(files), 'file')} with {size_text(size)}: {result}")
+        click.echo(f"verified {counted(count, 'file')} with {size_text(size)}: {result}")
     if problems:
         raise SilentExit(Status.NO)

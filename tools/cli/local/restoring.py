@@ -93,9 +93,9 @@ def check_restore_options(url: str | None, end: RestoreEnd | None) -> None:
 async def plan_restore(url: str, end: RestoreEnd | None, progress: Progress) -> Restorer:
     """Open a backup, and decide what to restore. Raises CommandError and UsageError."""
     progress("reading the backup")
-    store, catalog = await open_backup(url)
+    store, catalog = await open_backup(url, progress)
     for problem in catalog.problems:
-        warn(f"{problem}, so the restore points that only it lists cannot be used")
+        warn(f"{problem}, so the restore points and entries that only it lists cannot be used")
     selector, (offset, time, ambiguous) = Selector(store, catalog, progress), end or RestoreEnd()
     if ambiguous and float(ambiguous) < catalog.points()[-1].end + 1:
         raise CommandError(

@@ -63,6 +63,7 @@ class SimulatedBackups:
             series_s=rng.choice((0, 2, 3600)),
             file_bytes=rng.choice((10_000, 1 << 20)),
             small_files_max=rng.choice((2, 1000)),
+            list_length_min=2,
         )
         self.added: list[AddedPoint] = []
         self._processes = ClientProcesses(world, "backup")

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from corfu.archiver.store import BadFileError, StoreError
+from corfu.archiver.store import BadFileError, FileFilter, StoreError, any_file
 
 from .randomness import generator
 from .world import World
@@ -53,10 +53,14 @@ class SimObjectStore:
             raise BadFileError(name, "is missing, or too short")
         return data[position : position + length]
 
-    async def sizes(self, prefix: str = "") -> dict[str, int]:
+    async def sizes(self, prefix: str = "", *, where: FileFilter = any_file) -> dict[str, int]:
         """See `ArchiveStore`."""
         objects = await self._read("list")
-        return {name: len(data) for name, data in objects.items() if name.startswith(prefix)}
+        return {
+            name: len(data)
+            for name, data in objects.items()
+            if name.startswith(prefix) and where(name, len(data))
+        }
 
     async def _read(self, doing: str) -> dict[str, bytes]:
         """Return the objects as they were at some time during the request."""
