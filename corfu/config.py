@@ -16,6 +16,9 @@ ENTRY_BYTES_MAX = 1 << 20
 BURST_BYTES_MAX = 64 << 10
 """A message up to this size is sent in one burst. Larger ones use an acknowledged transfer."""
 
+LAYOUT_POLL_S = 10.0
+"""Interval at which clients and spares ask for the current replicas: `clients-know-a-replica`."""
+
 PART_BYTES_MAX = BURST_BYTES_MAX - 256
 """The maximum payload of one part of a Read reply, so that the part fits in one burst.
 

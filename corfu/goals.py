@@ -47,6 +47,10 @@ class GoalKind(enum.IntEnum):
     """Set the number of units per chain and `min_replicas` to the two `parameters`."""
 
 
+REPLICA_GOAL_KINDS = (GoalKind.ADD_REPLICA, GoalKind.REMOVE_REPLICA, GoalKind.REPLACE_REPLICA)
+"""The kinds of goal that change the set of sequencer replicas."""
+
+
 class GoalStatus(enum.IntEnum):
     """Whether a goal is in progress, done or cancelled."""
 

@@ -18,7 +18,7 @@ from corfu.types import Address, Ballot, ReplicaId
 
 from .leader.context import ReplicaDriver
 from .replica import ReplicaCore
-from .state.machine import find_replica
+from .state.membership import find_replica
 from .state.model import MoveReplica
 
 _VERIFY_S = 1.0

@@ -79,7 +79,9 @@ _REDIRECT_S = 0.5
 
 _DOUBT_TEXTS = {
     AcceptorDoubt.BLANK: "a new folder: it asks the other replicas before it votes",
-    AcceptorDoubt.JOINING: "a new folder: it votes once it is a member (corfu sequencer replace)",
+    AcceptorDoubt.JOINING: (
+        "a new folder: it votes once it is a member (corfu sequencer add, or replace)"
+    ),
     AcceptorDoubt.TORN: (
         "its journal does not end whole: it asks the other replicas before it votes"
     ),
@@ -120,7 +122,7 @@ def format_joining(
     *,
     required: bool = False,
 ) -> None:
-    """Format an empty folder for a replica that will replace one in a running cluster.
+    """Format an empty folder for a replica that will join a running cluster.
 
     `state` and `directory` come from a running replica, as of `slot`. The identity's incarnation
     must be new, because it distinguishes this folder from all that ever voted. With `required`, the

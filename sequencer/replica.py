@@ -144,8 +144,8 @@ from .settings import SequencerSettings
 from .state.directory import Directory
 from .state.dropped_tables import dropped_tables
 from .state.guarded_rows import has_mirrors
-from .state.machine import find_replica
 from .state.marks import log_start_of
+from .state.membership import find_replica, is_only_replica
 from .state.model import (
     ApplyResult,
     Command,
@@ -953,7 +953,11 @@ class ReplicaCore:
         if not self._paxos.leads:
             self.not_leader(message.request, sender)
             return
-        feature = None if message.dry_run or message.undo else message.goal.feature
+        feature = message.goal.feature
+        if is_only_replica(self.state, message.goal.replaced):
+            feature = ClusterFeature.CHAINS
+        if message.dry_run or message.undo:
+            feature = None
         if feature is None or self.directory_handler.require(feature, message, sender, now):
             self._out.notify(GoalRequested(message, sender))
 

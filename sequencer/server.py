@@ -94,7 +94,7 @@ exit status:
   {STATUS_USAGE}   invalid arguments
   {STATUS_FOLDER}   the data folder cannot be used: not formatted, in use, damaged, foreign,
       of a newer format, or not writable
-  {STATUS_REPLACED}   this replica has been replaced, or a recovery has left it out
+  {STATUS_REPLACED}   this replica has been replaced or removed, or a recovery has left it out
   {STATUS_DISK_FAILED}  a write or fsync failed; no request that depended on it was acknowledged
 
 examples:
@@ -108,9 +108,10 @@ examples:
 
 With keys, add --key cluster.key to each command, and omit --cluster.
 
-To replace a replica of a running cluster:
+To add a replica to a running cluster, or to replace one:
   corfu-sequencer format /data/replica-4 --id 4 --join 10.0.0.1:9700,10.0.0.2:9700
   corfu-sequencer start /data/replica-4 --listen 10.0.0.4:9700
+  corfu sequencer add 10.0.0.4:9700
   corfu sequencer replace 3 10.0.0.4:9700
 """
 
@@ -153,7 +154,7 @@ def parser() -> argparse.ArgumentParser:
         "--join",
         type=lambda text: tuple(map(server_address, text.split(","))),
         metavar="HOST:PORT,...",
-        help="fetch the state from these running replicas, to replace one; the id must be new",
+        help="fetch the state from these running replicas, to join them; the id must be new",
     )
     _add_start(
         commands.add_parser(
@@ -383,7 +384,7 @@ def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -
         format_joining(disk, identity, slot, state, directory, SequencerSettings())
     print_result(
         f"formatted {folder}: replica {options.id} of cluster {state.cluster.hex()}, which is to "
-        "take the place of another (start it, then corfu sequencer replace)"
+        "join it (start it, then corfu sequencer add, or corfu sequencer replace)"
     )
 
 
@@ -470,7 +471,7 @@ def _own_address(folder: Path) -> Address:
     with contextlib.closing(FileDisk(folder)) as disk:
         identity = read_identity(disk)
         _, state = read_snapshot(disk)
-    for replica in state.replicas:
+    for replica in (*state.replicas, *state.removed):
         if (replica.id, replica.incarnation) == (identity.replica, identity.incarnation):
             return replica.address
     raise UsageError("this replica is not in the cluster (yet): pass --listen HOST:PORT")

@@ -10,11 +10,10 @@ from functools import partial
 from typing import NamedTuple
 
 from corfu.cluster_features import NEWEST_VERSION, ClusterFeature
-from corfu.goals import GoalKind
 from corfu.messages import DirectoryIs, GetDirectory, Message
 from corfu.sequencer.events import PendingEffects
 from corfu.sequencer.state.directory import required_version
-from corfu.sequencer.state.machine import active_goals
+from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import ApplyResult, enabling_command
 from corfu.types import Address, Incarnation, RequestId
 
@@ -112,8 +111,7 @@ class FeatureHandler:
     def _replicas(self) -> dict[Incarnation, Address]:
         """Return the replicas, including any that may already have passed its admission check."""
         core = self._core
-        goals = active_goals(core.state, GoalKind.REPLACE_REPLICA, GoalKind.ADD_REPLICA)
-        joining = {goal.replica.incarnation: goal.replica.address for goal in goals if goal.replica}
+        joining = {each.incarnation: each.address for each in joining_replicas(core.state)}
         return joining | {e.incarnation: core.paxos.address_of(e) for e in core.state.replicas}
 
     def send_version(self, message: Message, sender: Address, _now: float) -> None:

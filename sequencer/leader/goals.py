@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import (
     GoalIs,
     Rejected,
@@ -29,7 +29,7 @@ from corfu.types import Address, RequestId
 from .context import TermContext
 from .credentials import KeyDistributor
 from .goal_drivers import AbandonmentDriver, GoalDriver, LayoutGoalDriver
-from .membership import ReplicaReplacer
+from .membership import MembershipDriver
 
 _POLL_S = 0.05
 _DRAINS = (GoalKind.DRAIN_UNIT, GoalKind.REPLACE_UNIT)
@@ -46,7 +46,7 @@ class GoalHandler:
         self._drivers: dict[GoalKind, GoalDriver] = {
             **dict.fromkeys(GoalKind, LayoutGoalDriver(context, survey)),
             GoalKind.ABANDON_CHAIN: AbandonmentDriver(context, survey),
-            GoalKind.REPLACE_REPLICA: ReplicaReplacer(context, keys),
+            **dict.fromkeys(REPLICA_GOAL_KINDS, MembershipDriver(context, keys)),
         }
         self._requests: dict[RequestId, asyncio.Task[None]] = {}
 

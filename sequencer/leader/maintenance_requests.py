@@ -28,7 +28,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.events import MaintenanceChanged
 from corfu.sequencer.handlers.maintenance import left_ms
-from corfu.sequencer.state.machine import find_replica
+from corfu.sequencer.state.membership import find_replica
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.units.planner import UnitSurvey
 from corfu.sequencer.units.tracker import known_units

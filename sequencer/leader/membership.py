@@ -1,118 +1,193 @@
-"""The leader's driver for the replacement of a sequencer replica."""
+"""The leader's driver for the goals that add, remove or replace sequencer replicas."""
 
 from __future__ import annotations
 
-from corfu.cluster_features import first_missing
+from typing import NamedTuple
+
+from corfu.cluster_features import ClusterFeature, first_missing
+from corfu.config import LAYOUT_POLL_S
 from corfu.generations import generation_of
-from corfu.goals import Goal
+from corfu.goals import REPLICA_GOAL_KINDS, Goal
 from corfu.layout import Replica
-from corfu.messages import (
-    DirectoryIs,
-    GetDirectory,
-    GetLogBounds,
-    GetStatus,
-    StatusIs,
-)
+from corfu.messages import DirectoryIs, GetDirectory, GetLogBounds, GetStatus, StatusIs
 from corfu.sequencer.paxos.proposer import majority
-from corfu.sequencer.state.machine import (
-    apply,
-    find_replaceable,
+from corfu.sequencer.state.goal_rules import active_goals
+from corfu.sequencer.state.machine import apply
+from corfu.sequencer.state.membership import (
+    MembershipChange,
+    PlannedChange,
     is_listed,
+    is_only_replica,
+    planned_changes,
 )
-from corfu.sequencer.state.model import AddGoal, ReplaceReplica
+from corfu.sequencer.state.model import AddGoal, AddReplica, EndGoal, RemoveReplica, ReplicaState
 from corfu.sequencer.units.planner import GoalPreview
+from corfu.types import NO_INCARNATION, ReplicaId, Slot
 
 from .context import TermContext
 from .credentials import KeyDistributor
 
 _REACHABLE_S = 1.0
-"""A replica counts as reachable if it was heard from within this time."""
+"""A replica counts as live if it has acknowledged a heartbeat within this time."""
+
+_ROUND_S = 0.5
+"""Duration of a round of checks. It also keeps an append from waiting for two changes."""
+
+_KNOWN_AFTER_S = 1.2 * LAYOUT_POLL_S
+"""Time after its admission by which idle clients and spares know a replica."""
 
 
-class ReplicaReplacer:
-    """Checks and carries out the replacement of a sequencer replica, for one leader term."""
+class _Round(NamedTuple):
+    """A round of checks before a change, with its start and the leader's applied slot then.
+
+    The remaining replicas must acknowledge a heartbeat during the round, and a new replica must
+    store that slot. Source: Ongaro, Consensus: Bridging Theory and Practice (2014), section 4.2.1.
+    """
+
+    command: MembershipChange
+    began_at: float
+    slot: Slot
+
+
+class MembershipDriver:
+    """Checks and carries out membership changes, one at a time, for one leader term."""
 
     def __init__(self, context: TermContext, keys: KeyDistributor) -> None:
         self._context = context
         self._keys = keys
-        self._logged = ""
+        self._round: _Round | None = None
+        self._waiting: tuple[Goal, str] | None = None
+        """The goal whose next change was last postponed, and the reason."""
 
     async def preview_goal(self, goal: Goal) -> GoalPreview:
-        """Return the steps that a new replacement goal would take, or why it is refused."""
-        state = self._context.state
-        _, outcome = apply(state, AddGoal(goal))
+        """Return the steps that a new goal would take, or why it is refused."""
+        state, outcome = apply(self._context.state, AddGoal(goal))
         if not outcome.accepted:
             return GoalPreview(outcome.reason, ())
-        refusal = self._majority_refusal(goal) or await self._newcomer_refusal(goal)
-        return GoalPreview(refusal, self.steps_left(goal))
+        first = next(change for change in planned_changes(state) if change.goal == goal)
+        refusal = self._majority_refusal(first, _REACHABLE_S)
+        if refusal is None and goal.replica is not None:
+            refusal = await self._newcomer_refusal(goal, Slot(0))
+        return GoalPreview(refusal, self._steps(state, goal))
 
-    def steps_left(self, goal: Goal) -> tuple[str, ...]:
-        """Return the remaining steps of a replacement goal, as text."""
-        assert goal.replica is not None
-        state, old, new = self._context.state, goal.replaced, goal.replica
-        steps: list[str] = []
-        if not is_listed(state.replicas, new):
-            if old == self._context.core.identity.replica:
-                steps.append(f"replica {old} is the leader, and transfers leadership first")
-            steps.append(f"replica {new.id} at {new.address} takes the place of replica {old}")
-            steps.append(f"replica {old} stops when it learns of the change")
-        if not is_listed(state.active.replicas, new):
-            steps.append("a new epoch informs clients and units; appends pause for well under 1 s")
-        return (*steps, f"replica {new.id} copies the state and starts to vote")
-
-    async def advance(self, goal: Goal) -> None:
-        """Take the next step of a replacement goal that is not yet reached."""
-        context, new = self._context, goal.replica
-        assert new is not None
-        state = context.state
-        old = find_replaceable(state, goal.replaced)
-        if old is None or is_listed(state.replicas, new):
-            return  # the next term's epoch publishes the change
-        if old.id == context.core.identity.replica:
-            # The change would end this replica's own term, so another replica must carry it out.
-            context.driver.run(context.core.hand_over(context.now()))
-            return
-        reason = self._majority_refusal(goal) or await self._newcomer_refusal(goal)
-        if reason is not None:
-            self._log_once(f"the {goal} waits: {reason}")
-            return
-        await context.decide(ReplaceReplica(old.id, old.incarnation, new))
-
-    def is_complete(self, goal: Goal) -> bool:
-        """Return True once the new replica votes."""
-        assert goal.replica is not None
-        return self.is_voting(goal.replica)
-
-    def is_voting(self, new: Replica) -> bool:
-        """Return True if a replica votes: it is this leader, or has recently acknowledged it."""
-        core, now = self._context.core, self._context.now()
-        own = new.id == core.identity.replica
-        return own or core.paxos.is_followed_by(new.id, now, _REACHABLE_S)
-
-    def _majority_refusal(self, goal: Goal) -> str | None:
-        """Return why the change could leave the cluster without a majority; else None."""
+    def steps_left(self, goal: Goal, /) -> tuple[str, ...]:
+        """Return the remaining steps of a goal, after the reason why the changes wait, if any."""
         state = self._context.state
-        own = self._context.core.identity.replica
-        others = [replica for replica in state.replicas if replica.id != goal.replaced]
-        reachable = [
-            replica for replica in others if replica.id == own or self._is_reachable(replica)
-        ]
-        # The new replica counts: it is reachable, and needs no vote to fetch the state.
-        if len(reachable) + 1 < majority(len(others) + 1):
-            silent = [replica.id for replica in others if replica not in reachable]
-            return (
-                f"replicas {silent} do not answer: the remaining replicas might not be a majority"
-            )
-        return None
+        steps = self._steps(state, goal)
+        if self._waiting is not None:
+            waiting, reason = self._waiting
+            if waiting in active_goals(state, *REPLICA_GOAL_KINDS):
+                return (f"the {waiting} waits: {reason}", *steps)
+        return steps
 
-    def _is_reachable(self, replica: Replica) -> bool:
+    def _steps(self, state: ReplicaState, goal: Goal) -> tuple[str, ...]:
+        steps: list[str] = []
+        for command in (each.command for each in planned_changes(state) if each.goal == goal):
+            if self._removes_leader(command):
+                steps.append(
+                    f"replica {goal.replaced} is the leader, and transfers leadership first"
+                )
+            steps += _describe(command)
+        if steps or state.replicas != state.active.replicas:
+            steps.append("a new epoch informs clients and units; appends pause for well under 1 s")
+        elif goal.replica is not None:
+            steps.append(f"replica {goal.replica.id} starts to vote")
+        return tuple(steps)
+
+    async def advance(self, goal: Goal, /) -> None:
+        """Propose the next change of a goal, if earlier goals have none and the checks pass."""
         context = self._context
-        heard = context.core.paxos.heard_at.get(replica.id)
-        return heard is not None and context.now() - heard < _REACHABLE_S
+        change = next(planned_changes(context.state), None)
+        if change is None or change.goal != goal:
+            return
+        if not change.result.accepted:
+            # The goal relied on an earlier one that was cancelled.
+            await context.decide(EndGoal(goal.id, done=False, detail=change.result.reason))
+            return
+        if self._round is None or self._round.command != change.command:
+            self._begin_round(change.command, context.core.paxos.applied)
+        elif context.now() - self._round.began_at >= _ROUND_S:
+            await self._end_round(change, self._round)
 
-    async def _newcomer_refusal(self, goal: Goal) -> str | None:
-        """Return why the new replica cannot join; None if it can."""
-        context, new = self._context, goal.replica
+    def is_complete(self, goal: Goal, /) -> bool:
+        """Return True if the old replica may be stopped, and the new one votes or has left."""
+        context = self._context
+        if not context.core.paxos.is_membership_durable:
+            return False
+        if goal.replica is None or not is_listed(context.state.replicas, goal.replica):
+            return True
+        return self._is_voting(goal.replica.id, _REACHABLE_S)
+
+    def _begin_round(self, command: MembershipChange, slot: Slot) -> None:
+        self._round = _Round(command, self._context.now(), slot)
+
+    async def _end_round(self, change: PlannedChange, round_: _Round) -> None:
+        context = self._context
+        command = change.command
+        reason = self._discovery_refusal(command)
+        if reason is None and not isinstance(command, RemoveReplica):
+            reason = await self._newcomer_refusal(change.goal, round_.slot)
+        within_s = min(context.now() - round_.began_at, _REACHABLE_S)
+        reason = reason or self._majority_refusal(change, within_s)
+        # The slot stays, because a replica with slow snapshots might never store a later one.
+        self._begin_round(command, round_.slot)
+        if reason is not None:
+            if self._waiting != (change.goal, reason):
+                self._waiting = change.goal, reason
+                context.log(f"the {change.goal} waits: {reason}")
+        elif self._removes_leader(command):
+            # The change would end this replica's own term, so another replica must carry it out.
+            context.driver.run(context.core.hand_over(context.now(), self._successor(within_s)))
+        elif context.core.paxos.is_membership_durable:
+            await context.decide(command)
+
+    def _removes_leader(self, command: MembershipChange) -> bool:
+        own = self._context.core.identity.replica
+        return not isinstance(command, AddReplica) and command.old == own
+
+    def _successor(self, within_s: float) -> ReplicaId | None:
+        """Return a live replica that no goal removes; None if any follower has to do."""
+        state = self._context.state
+        leaving = {goal.replaced for goal in active_goals(state, *REPLICA_GOAL_KINDS)}
+        staying = (each.id for each in state.replicas if each.id not in leaving)
+        return next((id_ for id_ in staying if self._is_voting(id_, within_s)), None)
+
+    def _is_voting(self, id_: ReplicaId, within_s: float) -> bool:
+        """Return True if a replica is this leader, or has recently acknowledged it."""
+        core = self._context.core
+        now = self._context.now()
+        return id_ == core.identity.replica or core.paxos.is_followed_by(id_, now, within_s)
+
+    def _majority_refusal(self, change: PlannedChange, within_s: float) -> str | None:
+        """Return why a change could leave no live majority (rule `live-majority-remains`)."""
+        members = self._context.state.replicas
+        after = change.state.replicas
+        # A new replica counts as live here, because `_newcomer_refusal` checks it.
+        silent = [
+            each.id
+            for each in after
+            if is_listed(members, each) and not self._is_voting(each.id, within_s)
+        ]
+        if len(after) - len(silent) >= majority(len(after)):
+            return None
+        return (
+            f"replicas {silent} do not answer: the remaining replicas might not be a majority; "
+            "start them, or remove or replace them first"
+        )
+
+    def _discovery_refusal(self, command: MembershipChange) -> str | None:
+        """Return why clients may still need a live replica (rule `clients-know-a-replica`)."""
+        if isinstance(command, AddReplica) or not self._is_voting(command.old, _REACHABLE_S):
+            return None
+        core = self._context.core
+        if self._context.now() - core.paxos.joined_at >= _KNOWN_AFTER_S:
+            return None
+        return f"idle clients need {_KNOWN_AFTER_S:g} s to learn of replica {core.identity.replica}"
+
+    async def _newcomer_refusal(self, goal: Goal, slot: Slot) -> str | None:
+        """Return why the new replica, which must have stored `slot`, cannot join; else None."""
+        context = self._context
+        new = goal.replica
         assert new is not None
         answer = await context.ask(
             new.address, GetStatus(context.driver.new_request()), context.settings.seal_s
@@ -121,21 +196,44 @@ class ReplicaReplacer:
             return f"replica {new.id} does not answer at {new.address}"
         if (answer.replica, answer.incarnation) != (new.id, new.incarnation):
             return f"another replica answers at {new.address}"
+        refusal = await self._version_refusal(goal, new) or await self._keys.refusal(new)
+        if refusal is None and answer.snapshot < slot:
+            # Rule `caught-up-before-admission`.
+            return f"replica {new.id} has not stored the state yet"
+        return refusal
+
+    async def _version_refusal(self, goal: Goal, new: Replica) -> str | None:
+        context = self._context
         if generation_of(context.state.last_epoch):
             bounds = GetLogBounds(context.driver.new_request())
             if await context.ask(new.address, bounds, context.settings.seal_s) is None:
                 return f"replica {new.id} runs a version without recovery: upgrade it first"
         # Rule `replicas-know-all-commands`. While the goal is active, polls include its replica.
-        if required := context.core.feature_handler.admission_version:
+        required = context.core.feature_handler.admission_version
+        if goal.feature is not None or is_only_replica(context.state, goal.replaced):
+            # A dry run has not enabled the feature.
+            required = max(required, ClusterFeature.CHAINS.version)
+        if required:
             ask = GetDirectory(context.driver.new_request())
             answer = await context.ask(new.address, ask, context.settings.seal_s)
             version = answer.version if isinstance(answer, DirectoryIs) else 0
             if version < required:
                 missing = first_missing(version).title
                 return f"replica {new.id} runs a version without {missing}: upgrade it first"
-        return await self._keys.refusal(new)
+        return None
 
-    def _log_once(self, text: str) -> None:
-        if text != self._logged:
-            self._logged = text
-            self._context.log(text)
+
+def _describe(command: MembershipChange) -> list[str]:
+    """Return the steps of one command, for a plan."""
+    steps: list[str] = []
+    if isinstance(command, RemoveReplica):
+        steps.append(f"replica {command.old} leaves the cluster")
+    else:
+        new = command.new
+        steps.append(f"replica {new.id} copies the state, without voting")
+        if isinstance(command, AddReplica):
+            return [*steps, f"replica {new.id} at {new.address} becomes a voting member"]
+        steps.append(f"replica {new.id} at {new.address} takes the place of replica {command.old}")
+    if command.incarnation != NO_INCARNATION:
+        steps.append(f"replica {command.old} stops when it learns of the change")
+    return steps

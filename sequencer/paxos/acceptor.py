@@ -23,7 +23,7 @@ class AcceptorDoubt(enum.Enum):
     BLANK = 2
     """Newly formatted, possibly replacing a folder of the same incarnation that had voted."""
     JOINING = 3
-    """Formatted to replace another replica, with a state fetched from the cluster.
+    """Formatted to join a running cluster, with a state fetched from it.
 
     It has never voted, and starts only once a state that admits it is durable here.
     """

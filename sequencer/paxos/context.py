@@ -15,6 +15,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.events import Alarm, PendingEffects
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import ReplicaState
 from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
@@ -177,6 +178,17 @@ class PaxosContext:
         """The other replicas of the cluster."""
         return [known for known in self.state.replicas if known.id != self.id]
 
+    @property
+    def joining(self) -> list[Replica]:
+        """The replicas that learn the chosen values without voting, before their admission."""
+        state = self.learner.state
+        return joining_replicas(state) if state.goals else []
+
+    @property
+    def is_membership_durable(self) -> bool:
+        """Whether a durable snapshot has the current membership: rule `membership-is-stored`."""
+        return self.learner.reconfigured_at <= self.acceptor.snapshot
+
     def is_in_cluster(self, id_: ReplicaId, incarnation: Incarnation) -> bool:
         """Return True if the membership list has this replica id with this incarnation."""
         return any(m.id == id_ and m.incarnation == incarnation for m in self.state.replicas)
@@ -187,9 +199,9 @@ class PaxosContext:
             self.admitted_at = self.applied
 
     @property
-    def was_replaced(self) -> bool:
+    def was_removed(self) -> bool:
         """Whether the applied state has removed this replica from the cluster."""
-        return self.admitted_at is not None and not self.is_in_cluster(self.id, self.incarnation)
+        return any(each.incarnation == self.incarnation for each in self.state.removed)
 
     @property
     def may_vote(self) -> bool:
@@ -247,10 +259,14 @@ class PaxosContext:
         return RequestId(self._session, self._sequence)
 
     def send(self, to: ReplicaId, message: PaxosMessage, *, ordered: bool = True) -> None:
-        """Send a message to a replica of the cluster, which may be this one."""
+        """Send a message to a member, which may be this replica, or to a joining replica."""
         for known in self.state.replicas:
             if known.id == to:
                 self._out.send(self.address_of(known), message, ordered=ordered)
+                return
+        for known in self.joining:
+            if known.id == to:
+                self._out.send(known.address, message, ordered=ordered)
 
     def address_of(self, known: Replica) -> Address:
         """Return a replica's current address, which differs from the listed one if it moved."""

@@ -108,7 +108,8 @@ class Election:
             # for a slot after the membership change. Old and new majorities may not intersect, so
             # no promise reports such a value. If it arrived late, it would replace a vote for the
             # value that the new replicas chose. Those ballots were started before the change was
-            # chosen, by replicas that had applied fewer slots than this one has.
+            # chosen, by replicas that had applied fewer slots than this one has. Additions alone
+            # need no jump, because the majorities before and after each one intersect.
             context.round_seen = max(context.round_seen, context.applied * ROUNDS_PER_SLOT)
         ballot = Ballot(context.round_seen + 1, context.id)
         replicas = context.state.replicas
@@ -121,7 +122,8 @@ class Election:
         """
         context = self._context
         self.attempt = self._new_attempt(now)
-        self.attempt.granted.add(context.id)
+        if context.may_vote:
+            self.attempt.granted.add(context.id)
         context.phase = PaxosPhase.PRE_VOTING
         if len(self.attempt.granted) >= context.quorum:
             self._prepare(now)
@@ -131,7 +133,7 @@ class Election:
     def on_pre_vote(self, message: PreVote, now: float) -> None:
         """Reply whether this replica would promise. It would not while a leader is alive."""
         context = self._context
-        if context.was_replaced:
+        if context.was_removed:
             # This may be the only remaining replica that knows that the change was chosen, while
             # the candidate looks in vain for a majority of the old replicas.
             self._catchup.send_progress(message.replica, message.request)
@@ -163,7 +165,8 @@ class Election:
         context.round_seen = max(context.round_seen, message.promised.round)
         if context.phase is not PaxosPhase.PRE_VOTING or attempt is None:
             return
-        if message.request != attempt.request or not message.granted:
+        # A removed replica asks for pre-votes only to be expelled.
+        if message.request != attempt.request or not message.granted or not context.may_vote:
             return
         attempt.granted.add(message.replica)
         if len(attempt.granted) >= context.quorum:
@@ -266,7 +269,10 @@ class Election:
         # torn record was never acknowledged. Waiting would then block forever, because no other
         # replica votes.
         majority_intact = majority_without_doubt(attempt.promises, len(context.others))
-        if majority_intact and attempt.has_membership_change(context.applied):
+        # In a cluster of even size, a majority of the others may be less than a quorum.
+        doubtful = len(attempt.promises) - attempt.votes()
+        waits = majority_intact and (blank or others - doubtful >= context.quorum)
+        if waits and attempt.has_membership_change(context.applied):
             return
         reported = list(attempt.highest(context.acceptor.snapshot).values())
         if not context.has_room(sum(128 + len(vote.value) for vote in reported)):

@@ -37,6 +37,8 @@ class Learner:
         self.state = state
         self.directory = directory
         self.applied = applied
+        self.reconfigured_at = Slot(0)
+        """The slot of the last membership change that this process has applied or installed."""
         self._take_digest()
         self._keep_slots = keep_slots
         self._kept: dict[Slot, bytes] = {}
@@ -102,6 +104,7 @@ class Learner:
         replicas has then chosen nothing after it: only the new replicas can decide those slots.
         """
         if self.state.replicas != replicas:
+            self.reconfigured_at = self.applied
             self._waiting.clear()
 
     def missed(self, from_slot: Slot, bytes_max: int) -> tuple[ChosenValue, ...] | None:

@@ -6,6 +6,7 @@ between them.
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
 from typing import Any
@@ -30,7 +31,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.events import PendingEffects, ReplicaRemoved, TermStarted
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.machine import is_listed
+from corfu.sequencer.state.membership import is_listed, is_only_replica
 from corfu.sequencer.state.model import Command, ReplicaState, decode
 from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
@@ -138,6 +139,8 @@ class PaxosNode:
         self._term = PaxosTerm(self._context, self._catchup, self._vote_handler, self)
         self.foreign = 0
         """The number of messages received from replicas that are not in the cluster."""
+        self.joined_at = -math.inf
+        """When this process learned of its admission; minus infinity if it started as a member."""
         self.heard_at: dict[ReplicaId, float] = {}
         self._hosts: dict[ReplicaId, str] = {}
         """The host from which each replica, including this one, last sent a message."""
@@ -234,6 +237,11 @@ class PaxosNode:
     def admitted(self) -> bool:
         """Whether the applied state lists, or once listed, this replica in the cluster."""
         return self._context.admitted_at is not None
+
+    @property
+    def is_membership_durable(self) -> bool:
+        """Whether a durable snapshot has the current membership."""
+        return self._context.is_membership_durable
 
     @property
     def doubt(self) -> AcceptorDoubt:
@@ -335,6 +343,8 @@ class PaxosNode:
         urgent = context.installed > context.acceptor.snapshot or not context.acceptor.votes
         # Likewise, only a snapshot keeps old versions out of a folder whose directory is open.
         urgent |= context.learner.directory.opened_at > context.acceptor.snapshot
+        # Without a snapshot, a restart may find an earlier membership, whose majority is gone.
+        urgent |= not context.is_membership_durable
         urgent |= context.votes_bytes > VOTES_BYTES_MAX // 2
         if behind >= context.settings.snapshot_slots or (behind and urgent):
             return context.applied, context.state
@@ -413,18 +423,46 @@ class PaxosNode:
         context = self._context
         for gone in self.state.removed:
             if (gone.id, gone.incarnation) == (message.replica, message.incarnation):
-                # The sender was replaced, and would campaign forever. But until the new replicas
+                # The sender was removed, and would campaign forever. But until the new replicas
                 # have created an epoch, it may be the only one left that knows the new membership.
-                if not is_listed(self.state.active.replicas, gone):
+                if context.is_membership_durable and not is_listed(
+                    self.state.active.replicas, gone
+                ):
                     reply = Expelled(
                         message.request, context.id, context.incarnation, gone.incarnation
                     )
                     context.send_to(gone.address, reply)
                 return
+        if isinstance(message, Catchup):
+            if any(each.incarnation == message.incarnation for each in context.joining):
+                self._catchup.on_catchup(message, now)
+        elif is_only_replica(self.state, context.id):
+            self._check_only_replica(message, sender)
+        else:
+            self._learn_from_unlisted(message, sender, now)
         if message.replica in {known.id for known in self.state.replicas}:
             # A joining replica has a new id, and a replica that lost its folder gets the same
             # incarnation again. So the cluster can never use this sender.
             self._alarm_bootstrap(message, sender)
+
+    def _check_only_replica(self, message: PaxosMessage, sender: Address) -> None:
+        """Raise an alarm if the cluster has grown, and this folder has forgotten that.
+
+        Rule `only-replica-recovers-alone`: every change of a cluster of one needs this replica's
+        vote, so it recovers the change from its own journal before it leads.
+        """
+        if (
+            self.leads
+            and isinstance(message, Heartbeat)
+            and message.formatted == self.state.formatted
+        ):
+            self._context.alarm(
+                f"this folder predates the addition of replica {message.replica} at {sender}: "
+                "stop this replica, and replace it with corfu sequencer replace"
+            )
+
+    def _learn_from_unlisted(self, message: PaxosMessage, sender: Address, now: float) -> None:
+        context = self._context
         # The sender may have joined since. Any replica may report chosen values, since they never
         # change, but its votes and promises count only once it is listed here too. Catch up from a
         # candidate as well if no leader is alive, because its majority may need this replica.
@@ -563,7 +601,9 @@ class PaxosNode:
             done = self._term.finish(each.slot, each.value)
             if done is not None:
                 done(each.outcome)
-        self._context.check_admission()
+        if not self.admitted:
+            self._context.check_admission()
+            self.joined_at = now
         self._election.membership_changed(now)
         if self._term.overtaken():
             # A late catch-up reply can reveal a successor before the successor's own messages do.

@@ -319,7 +319,7 @@ class PaxosTerm:
             self.heartbeat_round,
             context.applied,
         )
-        for other in context.others:
+        for other in context.others + context.joining:
             # A heartbeat reports only chosen slots, which no crash can undo.
             context.send(other.id, heartbeat, ordered=False)
         if context.acceptor.promised == self.ballot:

@@ -62,10 +62,12 @@ _HEADER = struct.Struct("<8sHQ")
 
 
 class ExpelledError(CorfuError):
-    """This replica has been replaced by another, so its data folder is obsolete."""
+    """This replica has been replaced or removed, so its data folder is obsolete."""
 
     def __init__(self) -> None:
-        super().__init__("this replica is no member of its cluster any more: it was replaced")
+        super().__init__(
+            "this replica is no member of its cluster any more: it was replaced or removed"
+        )
 
 
 class ReplicaIdentity(Struct, frozen=True):
@@ -346,7 +348,7 @@ def format_folder(
 ) -> None:
     """Format an empty folder for a replica: a snapshot at `slot`, a journal, the identity.
 
-    `made` is BLANK for a replica of a new cluster, and JOINING for one that will replace another.
+    `made` is BLANK for a replica of a new cluster, and JOINING for one of a running cluster.
     With `required`, the replica refuses requests without a key.
 
     Raises:
@@ -388,8 +390,12 @@ def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) 
         doubt = AcceptorDoubt.TORN
         # See `replay`: a missing vote makes every hint unreliable.
         replayed.hint = Slot(0)
+    # A joining replica has cast no vote before a snapshot lists it, so it cannot have lost one.
+    may_have_voted = recovered.doubt and any(
+        each.incarnation == identity.incarnation for each in (*state.replicas, *state.removed)
+    )
     if replayed.made is AcceptorDoubt.BLANK or (
-        replayed.made is AcceptorDoubt.JOINING and doubt is AcceptorDoubt.NONE
+        replayed.made is AcceptorDoubt.JOINING and not may_have_voted
     ):
         doubt = replayed.made
     accepted = {slot: vote for slot, vote in replayed.accepted.items() if slot > snapshot}

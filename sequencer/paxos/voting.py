@@ -16,6 +16,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.state.model import opens_directory
 
+from .acceptor import AcceptorDoubt
 from .catchup import CatchupHandler
 from .context import NodeEvents, PaxosContext
 
@@ -35,6 +36,9 @@ class VoteHandler:
         if not context.may_vote:
             # Promise nothing. Only report the remaining votes, for another acceptor in doubt.
             context.send(message.replica, self._promise(message, doubt=True))
+            if acceptor.doubt is AcceptorDoubt.JOINING:
+                # The candidate has admitted this replica, and may need its vote.
+                self._catchup.catch_up(message.replica, now)
             return
         if message.ballot < acceptor.promised:
             context.nack(message.replica, message.ballot)

@@ -1,32 +1,33 @@
 """The replicated state machine: the effect of each command on the state.
 
 `apply` is a pure function of (state, command), so replicas that applied the same commands hold
-equal states. The file has the rules for membership, then for layouts (`propose` and `activate`),
-then for goals, and finally `apply`, with one case per command.
+equal states. The file has the rules for layouts (`propose` and `activate`), then for goals, and
+finally `apply`, with one case per command.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import assert_never
 
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.layout import Layout, Replica, Segment, Unit, merged, problems
-from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, ReplicaId, UnitId
+from corfu.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.layout import Layout, Segment, Unit, merged, problems
+from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, UnitId
 
 from .copies import copy_problems, with_copies
 from .goal_rules import GoalRules
 from .goal_rules import active_goals as active_goals
 from .goal_rules import goal_record as goal_record
+from .membership import MembershipRules, change_membership, move_replica
 from .model import (
     ACCEPTED,
     ActivateLayout,
     ActivateLiveChains,
     AddGoal,
+    AddReplica,
     ApplyResult,
     CloseUntil,
     DeclareLost,
@@ -40,6 +41,7 @@ from .model import (
     Rebuilt,
     RecordRebuilt,
     RegisterUnit,
+    RemoveReplica,
     ReplaceReplica,
     ReplicaState,
     ReserveOffsets,
@@ -50,95 +52,6 @@ from .model import (
 )
 from .restriping import may_restripe
 from .unsealed import units_to_seal
-
-# Membership: the set of replicas and their addresses change only through Paxos commands.
-#
-# The effect of a change on votes, terms and slots is handled in `paxos/`. Source: Lamport, Malkhi,
-# Zhou, Reconfiguring a State Machine (2010), section 2: the membership is part of the state, and
-# the replicas as of one slot choose the next.
-
-REMOVED_MAX = 64
-"""Maximum number of replaced replicas that are remembered, to tell them of their removal."""
-
-
-def replace_replica(
-    state: ReplicaState, command: ReplaceReplica
-) -> tuple[ReplicaState, ApplyResult]:
-    """Apply ReplaceReplica."""
-    old = find_replaceable(state, command.old)
-    if old is None or old.incarnation != command.incarnation:
-        return rejected(state, f"replica {command.old} is not a member, or has another incarnation")
-    reason = replacement_problem(state, command.old, command.new) or _cancelled(state, command.new)
-    if reason is not None:
-        return rejected(state, reason)
-    others = [replica for replica in state.replicas if replica != old]
-    replicas = tuple(sorted((*others, command.new), key=lambda replica: replica.id))
-    removed = (*state.removed, old)[-REMOVED_MAX:]
-    if old in state.vacancies:
-        removed = tuple(each for each in state.removed if each != old)
-    return replace(state, replicas=replicas, removed=removed), ACCEPTED
-
-
-def move_replica(state: ReplicaState, command: MoveReplica) -> tuple[ReplicaState, ApplyResult]:
-    """Apply MoveReplica."""
-    old = find_replica(state, command.replica)
-    if old is None or old.incarnation != command.incarnation:
-        return rejected(
-            state, f"replica {command.replica} is not a member, or has another incarnation"
-        )
-    if any(other.address == command.address for other in state.replicas if other != old):
-        return rejected(state, f"another member is at {command.address}")
-    moved = replace(old, address=command.address)
-    replicas = tuple(moved if replica == old else replica for replica in state.replicas)
-    return replace(state, replicas=replicas), ACCEPTED
-
-
-def find_replica(state: ReplicaState, id_: ReplicaId) -> Replica | None:
-    """Return the replica with this id; None if the cluster has none."""
-    return next((replica for replica in state.replicas if replica.id == id_), None)
-
-
-def find_replaceable(state: ReplicaState, id_: ReplicaId) -> Replica | None:
-    """Return the replica or the vacancy with this id; None if there is neither."""
-    return next((each for each in (*state.replicas, *state.vacancies) if each.id == id_), None)
-
-
-def replacement_problem(state: ReplicaState, old: ReplicaId, new: Replica) -> str | None:
-    """Return why `new` cannot replace the replica `old`; None if it can."""
-    if find_replaceable(state, old) is None:
-        return f"replica {old} is not a member"
-    if [replica.id for replica in state.replicas] == [old]:
-        # Once it stepped down, no replica would be left to tell the new one what was chosen.
-        return "the only replica cannot be replaced"
-    # Require a new id and a new incarnation, so that no vote, ballot or message of a removed or
-    # reformatted replica is ever mistaken for the new replica's.
-    known = (*state.replicas, *state.removed)
-    if any(new.id == replica.id or new.incarnation == replica.incarnation for replica in known):
-        return f"replica id {new.id}, or its incarnation, was used before: use a new id"
-    if any(new.address == replica.address and replica.id != old for replica in state.replicas):
-        return f"another member is at {new.address}"
-    return None
-
-
-def _cancelled(state: ReplicaState, new: Replica) -> str | None:
-    """Return a rejection reason if the replacement's goal has been cancelled; else None."""
-    stated = [record.status for record in state.goals if record.goal.replica == new]
-    if stated and all(status is GoalStatus.CANCELLED for status in stated):
-        return f"replica {new.id} is no longer being added as a member"
-    return None
-
-
-def is_published(state: ReplicaState, new: Replica) -> bool:
-    """Return True if a replica is in the cluster, and the active layout lists it too."""
-    return is_listed(state.replicas, new) and is_listed(state.active.replicas, new)
-
-
-def is_listed(replicas: Iterable[Replica], one: Replica | None) -> bool:
-    """Return True if `one` is among `replicas`, comparing id and incarnation but not address."""
-    return one is not None and any(
-        (each.id, each.incarnation) == (one.id, one.incarnation) for each in replicas
-    )
-
 
 # Layout succession: the rules for ProposeLayout and ActivateLayout.
 #
@@ -431,7 +344,9 @@ _COUNTS: dict[GoalKind, tuple[int, int]] = {
 }
 """The minimum and maximum number of units that a goal of each kind names."""
 
-_RULES: dict[GoalKind, GoalRules] = {}
+_RULES: dict[GoalKind, GoalRules] = {
+    **dict.fromkeys(REPLICA_GOAL_KINDS, MembershipRules()),
+}
 """The rules of the goal kinds that have their own modules."""
 
 
@@ -465,7 +380,7 @@ def _conflict(state: ReplicaState, goal: Goal) -> str | None:
         shared = sorted({*goal.units} & {*other.units})
         if shared:
             return f"unit {shared[0]} is part of an active goal: {other}"
-        single = goal.kind not in _DRAINS
+        single = goal.kind not in (*_DRAINS, GoalKind.ADD_REPLICA, GoalKind.REMOVE_REPLICA)
         if single and other.kind is goal.kind:
             return f"only one such goal can be active: wait for the {other}"
     return None
@@ -477,10 +392,6 @@ def _goal_problem(state: ReplicaState, goal: Goal) -> str | None:
         return rules.problem(state, goal)
     if goal.feature is not None:
         return "this version does not support such a goal"
-    if goal.kind is GoalKind.REPLACE_REPLICA:
-        if goal.units or goal.replica is None:
-            return "it names units, or no replica"
-        return replacement_problem(state, goal.replaced, goal.replica)
     least, most = _COUNTS[goal.kind]
     if not least <= len(goal.units) <= most or len({*goal.units}) != len(goal.units):
         return "it names the wrong number of units, or one unit twice"
@@ -567,9 +478,6 @@ def cancel_problem(state: ReplicaState, record: GoalRecord) -> str | None:
     if goal.kind is GoalKind.ADD_CHAIN:
         if any(len(each.open_segment.chains) >= state.wanted_chains for each in pending):
             return "the chain exists, or is about to be activated"
-    elif goal.kind is GoalKind.REPLACE_REPLICA:
-        if is_listed(state.replicas, goal.replica):
-            return "the new replica is a member already"
     elif intent is not None and not {*intent.abandoned}.isdisjoint(goal.units):
         return "the layout without these units is about to be active"
     return None
@@ -585,8 +493,6 @@ def reached(state: ReplicaState, goal: Goal) -> bool:
             return len(state.active.open_segment.chains) >= state.wanted_chains
         case GoalKind.ABANDON_CHAIN:
             return not _still_listed(state, goal)
-        case GoalKind.REPLACE_REPLICA:
-            return goal.replica is not None and is_published(state, goal.replica)
         case _:
             return _RULES[goal.kind].is_reached(state, goal)
 
@@ -606,8 +512,6 @@ def still_holds(state: ReplicaState, goal: Goal) -> bool:
             return any({*goal.units} <= {*chain} for chain in state.active.open_segment.chains)
         case GoalKind.ABANDON_CHAIN:
             return (listed | registered).isdisjoint(goal.units)
-        case GoalKind.REPLACE_REPLICA:
-            return is_listed(state.replicas, goal.replica)
         case _:
             return _RULES[goal.kind].still_holds(state, goal)
 
@@ -706,8 +610,8 @@ def apply(state: ReplicaState, command: StateCommand) -> tuple[ReplicaState, App
             return add_goal(state, command)
         case EndGoal():
             return end_goal(state, command)
-        case ReplaceReplica():
-            return replace_replica(state, command)
+        case AddReplica() | RemoveReplica() | ReplaceReplica():
+            return change_membership(state, command)
         case MoveReplica():
             return move_replica(state, command)
         case _:

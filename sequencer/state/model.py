@@ -121,7 +121,7 @@ class ReplicaState(Struct, frozen=True):
         cluster: The cluster id.
         formatted: Digest of the state at slot 0, computed with this field set to 0.
         replicas: The current membership.
-        removed: The most recently replaced replicas, which can never return. A forced recovery
+        removed: The most recently removed replicas, which can never return. A forced recovery
             adds the `vacancies`.
         registered: Units that have registered but were never in an activated layout.
         active: The active layout. At epoch 0 it is the bootstrap layout, which is the base of the
@@ -426,6 +426,19 @@ class ReplaceReplica(Struct, frozen=True):
     new: Replica
 
 
+class AddReplica(Struct, frozen=True):
+    """Command that admits `new`, from the next slot. It needs `ClusterFeature.CHAINS`."""
+
+    new: Replica
+
+
+class RemoveReplica(Struct, frozen=True):
+    """Command that removes a replica or a vacancy. It needs `ClusterFeature.CHAINS`."""
+
+    old: ReplicaId
+    incarnation: Incarnation
+
+
 class MoveReplica(Struct, frozen=True):
     """Command that changes the address of the replica (`replica`, `incarnation`)."""
 
@@ -459,6 +472,8 @@ StateCommand = (
     | AddGoal
     | EndGoal
     | ReplaceReplica
+    | AddReplica
+    | RemoveReplica
     | MoveReplica
 )
 Command = StateCommand | LoseOffsets | DirectoryCommand
@@ -518,11 +533,15 @@ KINDS: dict[int, type[Command]] = {
     66: OpenChains,
     67: ActivateLiveChains,
     70: ProposeWithCopies,
+    74: AddReplica,
+    75: RemoveReplica,
     90: LoseOffsets,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 
-_OF_MEMBERS = frozenset({KIND_OF[ReplaceReplica], KIND_OF[MoveReplica]})
+_OF_MEMBERS = frozenset(
+    KIND_OF[each] for each in (AddReplica, RemoveReplica, ReplaceReplica, MoveReplica)
+)
 _OPENINGS = frozenset(feature.command for feature in ClusterFeature)
 
 

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from corfu.generations import generation_of
 from corfu.goals import GoalStatus
 from corfu.layout import Leader, Replica, Segment, merged
-from corfu.sequencer.state.machine import REMOVED_MAX, join_ranges
+from corfu.sequencer.state.machine import join_ranges
+from corfu.sequencer.state.membership import REMOVED_MAX
 from corfu.sequencer.state.model import LeftUnit, ReplicaState, SealedFor, past_layouts
 from corfu.types import NO_INCARNATION, OFFSET_MAX, Ballot, Epoch, Offset, Range
 
@@ -120,7 +121,11 @@ class ClusterView:
         state = self._state
         places = (*self.layout.replicas, *state.replicas, *state.vacancies)
         others = {each.id: each for each in places if each.id != own.id}
-        count = len(state.replicas) + len(state.vacancies) - 1
+        size = len(state.replicas) + len(state.vacancies)
+        if self.layout.epoch > state.active.epoch:
+            # The survivor may have missed additions and removals. A layout lists no vacancies.
+            size = max(len(self.layout.replicas), size if state.vacancies else 0)
+        count = size - 1
         vacancies = [replace(each, incarnation=NO_INCARNATION) for each in others.values()][:count]
         former = dict.fromkeys((*state.removed, *places))
         gone = [

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corfu.layout import Replica, Unit
 from corfu.sequencer.address_updater import AddressUpdater
 from corfu.sequencer.process import ReplicaProcess
-from corfu.sequencer.state.machine import is_listed
+from corfu.sequencer.state.membership import is_listed
 from corfu.sequencer.state.model import MoveReplica, changes_membership, encode
 from corfu.sequencer.units.tracker import UnitLocator
 from corfu.tools.lab.sim.disk_worker import SimDiskWorker
