@@ -62,8 +62,6 @@ def _encoded(value):
     return model.encode(model.AddReplica(_replica(value)) if is_change else model.Noop())
 
 
-
-
 @cache
 def _members_after(first, log):
     state = replace(fresh(((1, 2, 3),)), replicas=tuple(map(_replica, first)))
@@ -204,6 +202,6 @@ def half_is_a_quorum():
 
 MEMBERSHIP_BUGS = {
     "membership-term-outlives-change": ("membership-grows", term_outlives_change),
-    "membership-proposed-behind-change": ("membership-shrinks", proposed_behind_change),
+    "membership-proposed-behind-change": ("membership-moves", proposed_behind_change),
     "membership-half-is-a-quorum": ("membership-pair", half_is_a_quorum),
 }

@@ -15,6 +15,7 @@ from .disasters import DISASTER_BUGS
 from .explorer import Explorer
 from .fan_out.planted import FAN_OUT_BUGS
 from .key_shared import KEY_SHARED_BUGS
+from .membership import MEMBERSHIP_BUGS
 from .mirrors import MIRROR_BUGS
 from .model import Model, Report
 from .models import models
@@ -80,6 +81,7 @@ PLANTED = {
         | FAN_OUT_BUGS
         | TRANSACTION_BUGS
         | TABLE_BUGS
+        | MEMBERSHIP_BUGS
         | TRIMMED_BUGS
         | RESTRIPING_BUGS
         | OPEN_TOKEN_BUGS
