@@ -4,6 +4,7 @@
 #
 #   sh install.sh                       for the first installation, and after adding a key file or s3.env
 #   sh install.sh --replace SERVER...   after the disk of these servers was lost, such as storage-3
+#   sh install.sh --only SERVER...      leaves the other servers and existing service files alone
 #
 #   CORFU   where corfu-log is installed (/opt/corfu)
 set -eu
@@ -31,9 +32,17 @@ format() (
 # shellcheck source=/dev/null
 . ./install.env
 
-replaced=
-if [ $# -gt 0 ]; then
-    { [ "$1" = --replace ] && [ $# -gt 1 ]; } || refuse "usage: sh install.sh [--replace SERVER...]"
+export CORFU_CLUSTER="${CLUSTER:-}"
+
+replaced='' only=
+if [ $# -gt 1 ] && [ "$1" = --only ]; then
+    for server in $SERVERS; do
+        case "$* " in *" ${server%%:*} "*) only="$only $server" ;; esac
+    done
+    [ -n "$only" ] || refuse "$2 is not a server of this machine, which has: $SERVERS"
+    SERVERS=$only
+elif [ $# -gt 0 ]; then
+    { [ "$1" = --replace ] && [ $# -gt 1 ]; } || refuse "usage: sh install.sh [--replace SERVER... | --only SERVER...]"
     shift
     for name in "$@"; do
         case " $SERVERS" in
@@ -110,6 +119,7 @@ sysctl --quiet --load /etc/sysctl.d/60-corfu.conf || echo "install: could not ap
 for file in services/*.service services/*.service.d/*.conf; do
     [ -e "$file" ] || continue
     target=/etc/systemd/system/${file#services/}
+    case $file in *.service) [ -z "$only" ] || [ ! -e "$target" ] || continue ;; esac
     mkdir -p "$(dirname "$target")"
     sed "/^ExecStart=/s|=/opt/corfu/|=$corfu/|" "$file" > "$target"
 done

@@ -99,6 +99,7 @@ archivers (archiver = true), consoles (console = true) and a backup (backup = tr
 \b
 Other settings, above [machines]:
   sync = "os"           # acknowledge entries without waiting for the disk
+  min_replicas = 2      # the fewest units with which a chain accepts appends
   journal_mb = 32       # size of a unit's journal files
   together = true       # units of a chain may share a machine
   image = "corfu-log"   # the container image

@@ -7,7 +7,7 @@ import re
 import secrets
 import textwrap
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -28,7 +28,7 @@ FIRST_START_HOURS = 24
 """How long after they were generated the manifests can found a cluster."""
 
 _NAME = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")
-_SET_NAME_CHARACTERS_MAX = 52
+SET_NAME_CHARACTERS_MAX = 52
 """Kubernetes appends 11 characters to a StatefulSet's name to form a label of at most 63."""
 _UNUSED = (
     "data",
@@ -50,7 +50,7 @@ _VOLUME = "\n        - name: {0}\n          {1}"
 
 
 @dataclass(frozen=True, slots=True)
-class _StatefulSet:
+class StatefulSet:
     """Pods with consecutive ids in one zone.
 
     Attributes:
@@ -84,7 +84,7 @@ def pods(plan: ClusterPlan, name: str) -> Placement:
     found: dict[str, dict[int, Address]] = {"sequencer": {}, "storage": {}}
     zones: dict[str, str] = {}
     for group in _stateful_sets(plan, name):
-        if len(group.name) > _SET_NAME_CHARACTERS_MAX:
+        if len(group.name) > SET_NAME_CHARACTERS_MAX:
             raise UsageError(
                 f"the name {group.name} is too long for Kubernetes: choose a shorter one with -o"
             )
@@ -141,32 +141,47 @@ def write_for_kubernetes(
         OSError: `folder` already exists or cannot be written.
     """
     _, bootstrap = create_cluster(plan, placement, folder)
+    sets = _stateful_sets(plan, folder.name)
+    text = manifests(plan, placement, folder.name, sets, encode_bootstrap(bootstrap), source)
+    (folder / "kubernetes.yaml").write_text(text)
+    return bootstrap.cluster
+
+
+def manifests(
+    plan: ClusterPlan,
+    placement: Placement,
+    name: str,
+    sets: Iterable[StatefulSet],
+    bootstrap: str,
+    source: RestoreSource | None = None,
+) -> str:
+    """Return the manifests of the cluster `name`, with these sets of replicas and units."""
     until = datetime.now(UTC) + timedelta(hours=FIRST_START_HOURS)
     values: dict[str, object] = {
-        "name": folder.name,
+        "name": name,
         "namespace": plan.kubernetes.namespace,
         "image": plan.image,
         "cluster": placement.cluster,
         "replica_port": plan.replica_port,
         "unit_port": plan.unit_port,
         "journal_mb": plan.journal_mb,
-        "bootstrap": textwrap.indent(with_restore(encode_bootstrap(bootstrap), source), " " * 4),
+        "bootstrap": textwrap.indent(with_restore(bootstrap, source), " " * 4),
         "first_start_until": until.isoformat(timespec="seconds"),
         "token": secrets.token_urlsafe(24),
         "is_open": json.dumps(not plan.keys),
-        "restore_env": _RESTORE_ENV.format(folder.name) if source else "",
+        "restore_env": _RESTORE_ENV.format(name) if source else "",
         "keys_flag": "--require-keys, " if plan.keys else "",
         "wildcard": _wildcard(plan),
         "loopback": "[::1]" if plan.is_ipv6 else "127.0.0.1",
         "ip_family": "  ipFamilies: [IPv6]\n" if plan.is_ipv6 else "",
     }
     text = template("kubernetes/shared").substitute(values | _console_values(plan))
-    for group in _stateful_sets(plan, folder.name):
-        own = _template_values(plan, placement, group, _domain(plan, folder.name))
+    for group in sets:
+        own = _template_values(plan, placement, group, _domain(plan, name))
         text += template("kubernetes/servers").substitute(values | own)
     if placement.gateways:
         text += template("kubernetes/gateways").substitute(
-            values | _security_values(plan, "gateway", folder.name),
+            values | _security_values(plan, "gateway", name),
             count=len(placement.gateways),
             port=plan.gateway_port,
             probe=_probe(plan, plan.gateway_port),
@@ -179,23 +194,22 @@ def write_for_kubernetes(
             probe=_probe(plan, plan.kinesis_port),
         )
     if placement.pulsar:
-        own = _pulsar_values(plan, placement) | _security_values(plan, "pulsar", folder.name)
+        own = _pulsar_values(plan, placement) | _security_values(plan, "pulsar", name)
         text += template("kubernetes/pulsar").substitute(values | own)
     if placement.archivers:
-        own = _archiver_values(plan, placement, folder.name)
+        own = _archiver_values(plan, placement, name)
         text += template("kubernetes/archivers").substitute(values | own)
-    for name, mirror in plan.mirrors.items():
+    for mirror_name, mirror in plan.mirrors.items():
         text += template("kubernetes/mirror").substitute(
             values,
-            server=f"mirror-{name}",
-            command=json.dumps(["corfu", "mirror", "run", *mirror.arguments(name)]),
-            is_source_open=json.dumps(not plan.needs_source_key(name)),
+            server=f"mirror-{mirror_name}",
+            command=json.dumps(["corfu", "mirror", "run", *mirror.arguments(mirror_name)]),
+            is_source_open=json.dumps(not plan.needs_source_key(mirror_name)),
         )
     if plan.backup_store:
         command = ["corfu", "backup", "create", plan.backup_store, *plan.backup_options]
         text += template("kubernetes/backup").substitute(values, command=json.dumps(command))
-    (folder / "kubernetes.yaml").write_text(text)
-    return bootstrap.cluster
+    return text
 
 
 def _wildcard(plan: ClusterPlan) -> str:
@@ -263,7 +277,7 @@ def _storage_class(plan: ClusterPlan) -> str:
     return f"        storageClassName: {name}\n" if name else ""
 
 
-def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[_StatefulSet]:
+def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[StatefulSet]:
     """Return a set for the replicas, each chain and the spares, split by zone if there are any.
 
     A pod cannot read its node's zone, so each set is bound to one zone and states it.
@@ -288,7 +302,7 @@ def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[_StatefulSet]:
             ids = range(next_id[role], next_id[role] + counts[zone])
             next_id[role] = ids.stop
             suffix = f"-z{number}" if zone else ""
-            yield _StatefulSet(f"{name}-{group}{suffix}", f"{name}-{group}", role, ids, zone, about)
+            yield StatefulSet(f"{name}-{group}{suffix}", f"{name}-{group}", role, ids, zone, about)
 
 
 def _spare_id_step(machines: Placement) -> int:
@@ -306,7 +320,7 @@ def _port(plan: ClusterPlan, role: str) -> int:
 
 
 def _template_values(
-    plan: ClusterPlan, placement: Placement, group: _StatefulSet, domain: str
+    plan: ClusterPlan, placement: Placement, group: StatefulSet, domain: str
 ) -> dict[str, object]:
     """Return the template values that differ between StatefulSets."""
     is_unit = group.role == "storage"

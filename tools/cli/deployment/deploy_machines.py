@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from importlib import resources
 from importlib.resources.abc import Traversable
 from pathlib import Path, PurePosixPath
@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from corfu.addresses import is_name
+from corfu.addresses import is_name, parse_reachable
 from corfu.errors import UsageError
 from corfu.keys import ClusterKey
 from corfu.runtime.key_files import write_key_file
@@ -43,13 +43,15 @@ FIRST_START_FOLDER = "first-start"
 _GATEWAY_COMMANDS = {"gateway": "kafka", "kinesis": "kinesis", "pulsar": "pulsar"}
 """The subcommand of `corfu gateway` for each role."""
 
+_ROLES = ("sequencer", "storage", "archiver", *_GATEWAY_COMMANDS, "mirror", "console", "backup")
+
 _FILES = resources.files("corfu.deploy")
-_SYSTEMD_DATA = "/var/lib/corfu"
+SYSTEMD_DATA = "/var/lib/corfu"
 _HIDDEN_BY_SYSTEMD = ("/home", "/root", "/run/user", "/tmp", "/var/tmp", "/dev")  # noqa: S108
 """Folders that the sandbox of the service files hides from the servers."""
 
 
-class _Server(NamedTuple):
+class Process(NamedTuple):
     """One process on a machine.
 
     Attributes:
@@ -139,46 +141,58 @@ def write_for_systemd(
     """
     cluster, machines = _write_common(plan, placement, folder, source)
     for machine, servers in machines.items():
-        services = machine / "services"
-        services.mkdir()
-        (machine / "etc").mkdir()
-        _copy(_FILES / "install.sh", machine)
-        _copy(_FILES / "sysctl.d" / "60-corfu.conf", services)
-        lines = []
-        for server in servers:
-            _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", services)
-            options = f"CORFU_OPTIONS={' '.join(server.all_options(plan, '/etc/corfu'))}\n"
-            if server.role not in ("sequencer", "storage"):
-                options = f"CORFU_CLUSTER={placement.cluster}\n{options}"
-            (machine / "etc" / f"{server.name}.env").write_text(options)
-            data = server.folder(_SYSTEMD_DATA) if server.has_folder else ""
-            lines.append(f"{server.name}:{data}")
-            if server.data:
-                drop_in = services / f"corfu-{server.role}@{server.name}.service.d"
-                drop_in.mkdir()
-                text = Template((_FILES / "systemd" / "data.conf").read_text())
-                command = " ".join(server.command)
-                (drop_in / "data.conf").write_text(text.substitute(command=command, folder=data))
-        uses_s3 = bool(plan.archive_store) and any(each.role == "archiver" for each in servers)
-        uses_s3 |= any(each.role == "backup" and not each.data for each in servers)
-        source_keys = [
-            source_key_file(name)
-            for name in plan.machines[machine.name].mirrors
-            if plan.needs_source_key(name)
-        ]
-        login_files = " ".join(plan.logins.files.values())
-        (machine / "install.env").write_text(
-            "# Read by install.sh. SERVERS lists NAME:DATA-FOLDER.\n"
-            f"SERVERS='{' '.join(lines)}'\n"
-            f"JOURNAL_MB={plan.journal_mb}\n"
-            f"KEYS={json.dumps(bool(plan.keys))}\n"
-            f"S3={json.dumps(uses_s3)}\n"
-            + (f"SOURCE_KEYS='{' '.join(source_keys)}'\n" if source_keys else "")
-            + "".join(f"{each.role.upper()}_TLS=true\n" for each in servers if each.tls_file(plan))
-            + (f"LOGIN_FILES='{login_files}'\n" if login_files else "")
-            + ("RESTORE_S3=true\n" if source and source.is_from_s3 else "")
-        )
+        write_systemd_machine(plan, placement.cluster, machine, servers, source)
     return cluster
+
+
+def write_systemd_machine(
+    plan: ClusterPlan,
+    cluster: str,
+    machine: Path,
+    servers: Sequence[Process],
+    source: RestoreSource | None = None,
+) -> None:
+    """Write the systemd files into `machine`, a folder that is named after its host."""
+    services = machine / "services"
+    services.mkdir()
+    (machine / "etc").mkdir()
+    _copy(_FILES / "install.sh", machine)
+    _copy(_FILES / "sysctl.d" / "60-corfu.conf", services)
+    lines = []
+    for server in servers:
+        _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", services)
+        options = f"CORFU_OPTIONS={' '.join(server.all_options(plan, '/etc/corfu'))}\n"
+        if server.role not in ("sequencer", "storage"):
+            options = f"CORFU_CLUSTER={cluster}\n{options}"
+        (machine / "etc" / f"{server.name}.env").write_text(options)
+        data = server.folder(SYSTEMD_DATA) if server.has_folder else ""
+        lines.append(f"{server.name}:{data}")
+        if server.data:
+            drop_in = services / f"corfu-{server.role}@{server.name}.service.d"
+            drop_in.mkdir()
+            text = Template((_FILES / "systemd" / "data.conf").read_text())
+            command = " ".join(server.command)
+            (drop_in / "data.conf").write_text(text.substitute(command=command, folder=data))
+    uses_s3 = bool(plan.archive_store) and any(each.role == "archiver" for each in servers)
+    uses_s3 |= any(each.role == "backup" and not each.data for each in servers)
+    source_keys = [
+        source_key_file(name)
+        for name in plan.machines[machine.name].mirrors
+        if plan.needs_source_key(name)
+    ]
+    login_files = " ".join(plan.logins.files.values())
+    (machine / "install.env").write_text(
+        "# Read by install.sh. SERVERS lists NAME:DATA-FOLDER.\n"
+        f"SERVERS='{' '.join(lines)}'\n"
+        f"CLUSTER='{cluster}'\n"
+        f"JOURNAL_MB={plan.journal_mb}\n"
+        f"KEYS={json.dumps(bool(plan.keys))}\n"
+        f"S3={json.dumps(uses_s3)}\n"
+        + (f"SOURCE_KEYS='{' '.join(source_keys)}'\n" if source_keys else "")
+        + "".join(f"{each.role.upper()}_TLS=true\n" for each in servers if each.tls_file(plan))
+        + (f"LOGIN_FILES='{login_files}'\n" if login_files else "")
+        + ("RESTORE_S3=true\n" if source and source.is_from_s3 else "")
+    )
 
 
 def write_for_compose(
@@ -191,40 +205,49 @@ def write_for_compose(
     """
     cluster, machines = _write_common(plan, placement, folder, source)
     for machine, servers in machines.items():
-        _copy(_FILES / "sysctl.d" / "60-corfu.conf", machine)
-        # Compose has no optional secrets, so the files must exist even without keys.
-        secrets = {"corfu.key": CLUSTER_KEY_FILE}
-        if any(server.role in _GATEWAY_COMMANDS for server in servers):
-            secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
-        for server in servers:
-            key = f"{server.role}.key" if server.role in ("console", "backup") else None
-            secrets |= {name: name for name in (key, *server.files(plan)) if name}
-        for mirror in plan.machines[machine.name].mirrors:
-            secrets |= {name: name for name in (MIRROR_KEY_FILE, source_key_file(mirror))}
-        for name in secrets.values():
-            (machine / name).touch(0o600)
-        if source or any(server.role in ("archiver", "backup") for server in servers):
-            (machine / S3_ENVIRONMENT_FILE).touch(0o600)
-        stateful = [server for server in servers if server.has_folder]
-        owned = [f"./{name}:/owned/{name}" for name in secrets.values()]
-        owned += [f"{server.folder('./data')}:/owned/{server.name}" for server in stateful]
-        formatted = {"condition": "service_completed_successfully"}
-        formats = [
-            f"format-{server.name}"
-            for server in stateful
-            if server.role in ("sequencer", "storage")
-        ]
-        text = template("compose/machine").substitute(
-            image=plan.image,
-            cluster=placement.cluster,
-            secrets=json.dumps({name: {"file": f"./{file}"} for name, file in secrets.items()}),
-            formats=json.dumps(dict.fromkeys(formats, formatted)),
-            owned=json.dumps(owned),
-            restore_env=f"  env_file: [./{S3_ENVIRONMENT_FILE}]\n" if source else "",
-        )
-        text += "".join(_compose_service(plan, server) for server in servers)
-        (machine / "compose.yaml").write_text(text)
+        write_compose_machine(plan, placement.cluster, machine, servers, source)
     return cluster
+
+
+def write_compose_machine(
+    plan: ClusterPlan,
+    cluster: str,
+    machine: Path,
+    servers: Sequence[Process],
+    source: RestoreSource | None = None,
+) -> None:
+    """Write the Compose files into `machine`, a folder that is named after its host."""
+    _copy(_FILES / "sysctl.d" / "60-corfu.conf", machine)
+    # Compose has no optional secrets, so the files must exist even without keys.
+    secrets = {"corfu.key": CLUSTER_KEY_FILE}
+    if any(server.role in _GATEWAY_COMMANDS for server in servers):
+        secrets[GATEWAY_KEY_FILE] = GATEWAY_KEY_FILE
+    for server in servers:
+        key = f"{server.role}.key" if server.role in ("console", "backup") else None
+        secrets |= {name: name for name in (key, *server.files(plan)) if name}
+    for mirror in plan.machines[machine.name].mirrors:
+        secrets |= {name: name for name in (MIRROR_KEY_FILE, source_key_file(mirror))}
+    for name in secrets.values():
+        (machine / name).touch(0o600)
+    if source or any(server.role in ("archiver", "backup") for server in servers):
+        (machine / S3_ENVIRONMENT_FILE).touch(0o600)
+    stateful = [server for server in servers if server.has_folder]
+    owned = [f"./{name}:/owned/{name}" for name in secrets.values()]
+    owned += [f"{server.folder('./data')}:/owned/{server.name}" for server in stateful]
+    formatted = {"condition": "service_completed_successfully"}
+    formats = [
+        f"format-{server.name}" for server in stateful if server.role in ("sequencer", "storage")
+    ]
+    text = template("compose/machine").substitute(
+        image=plan.image,
+        cluster=cluster,
+        secrets=json.dumps({name: {"file": f"./{file}"} for name, file in secrets.items()}),
+        formats=json.dumps(dict.fromkeys(formats, formatted)),
+        owned=json.dumps(owned),
+        restore_env=f"  env_file: [./{S3_ENVIRONMENT_FILE}]\n" if source else "",
+    )
+    text += "".join(_compose_service(plan, server) for server in servers)
+    (machine / "compose.yaml").write_text(text)
 
 
 def template(name: str) -> Template:
@@ -250,7 +273,7 @@ def tcp_probe(address: Address) -> str:
     return f"import socket; s = {connect}; s.shutdown(1); s.recv(1)"
 
 
-def _compose_service(plan: ClusterPlan, server: _Server) -> str:
+def _compose_service(plan: ClusterPlan, server: Process) -> str:
     if server.role == "backup":
         folder = ["/data"] if server.data else []
         return template("compose/backup").substitute(
@@ -301,23 +324,24 @@ def create_cluster(
         sync=plan.sync,
         key=key,
     )
+    bootstrap = structs.replace(bootstrap, min_replicas=plan.chain_units_min)
     bootstrap.check()
     return key, bootstrap
 
 
 def _write_common(
     plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None
-) -> tuple[ClusterId, dict[Path, list[_Server]]]:
+) -> tuple[ClusterId, dict[Path, list[Process]]]:
     """Write the keys and what formatting needs. Return the cluster id, and servers by folder."""
     key, bootstrap = create_cluster(plan, placement, folder)
     text = with_restore(encode_bootstrap(structs.replace(bootstrap, keys=key is not None)), source)
-    found: dict[Path, list[_Server]] = {}
+    found: dict[Path, list[Process]] = {}
     token = token_urlsafe(24)
     for host in plan.machines:
-        machine, stateful = folder / host, list(_replicas_and_units(plan, placement, host))
-        archivers = list(_archivers(plan, placement, host))
-        servers = [*stateful, *archivers, *_gateways(plan, placement, host), *_mirrors(plan, host)]
-        servers += _console_and_backup(plan, host)
+        machine = folder / host
+        servers = list(_first_processes(plan, placement, host))
+        stateful = [each for each in servers if each.role in ("sequencer", "storage")]
+        archivers = [each for each in servers if each.role == "archiver"]
         if not servers:
             continue
         machine.mkdir()
@@ -336,66 +360,78 @@ def _write_common(
     return bootstrap.cluster, found
 
 
-def _on_host(servers: Mapping[int, Address], host: str) -> list[tuple[int, Address]]:
+def _first_processes(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[Process]:
+    """Return a machine's processes in a new cluster, whose ids follow the order of the file."""
     own = address_of(host, 1).host
-    return [(id_, address) for id_, address in servers.items() if address.host == own]
+    units = [(id_, address) for id_, address in placement.units.items() if address.host == own]
+    for role in _ROLES:
+        if role == "storage":
+            for (id_, address), data in zip(units, unit_parents(plan, host), strict=True):
+                yield unit_process(plan, placement.cluster, host, id_, address.port, data)
+        elif role == "mirror":
+            for name in dict.fromkeys(plan.machines[host].mirrors):
+                yield process_of(plan, host, f"mirror-{name}")
+        elif host in (hosts := plan.hosts_with(setting_of(role))):
+            yield process_of(plan, host, f"{role}-{hosts.index(host) + 1}")
 
 
-def _replicas_and_units(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:
+def setting_of(role: str) -> str:
+    """Return the name of a role in the cluster file."""
+    return {"sequencer": "replica", "storage": "unit"}.get(role, role)
+
+
+def role_address(plan: ClusterPlan, host: str, role: str) -> Address:
+    """Return the address of a machine's server with this role, or that of its first unit."""
+    setting = f"{setting_of(role)}_port"
+    return address_of(host, getattr(plan.machines[host], setting) or getattr(plan, setting))
+
+
+def unit_parents(plan: ClusterPlan, host: str) -> Sequence[str | None]:
+    """Return the parent of each unit's data folder. None is the platform's default."""
     machine = plan.machines[host]
-    data = machine.data or plan.data
-    for id_, address in _on_host(placement.replicas, host):
-        yield _Server("sequencer", f"sequencer-{id_}", *_listen(plan, address, address), data)
-    shared = ("--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb))
-    zone = ("--zone", machine.zone) if machine.zone else ()
-    for number, (id_, address) in enumerate(_on_host(placement.units, host)):
-        options, local = _listen(plan, address, address)
-        parent = machine.unit_data[number] if machine.unit_data else data
-        yield _Server("storage", f"storage-{id_}", (*options, *shared, *zone), local, parent)
+    return machine.unit_data or [machine.data or plan.data] * machine.units
 
 
-def _archivers(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:
+def unit_process(
+    plan: ClusterPlan, cluster: str, host: str, id_: int, port: int, data: str | None
+) -> Process:
+    """Return the process of a storage unit."""
+    address = address_of(host, port)
+    options, local = _listen(plan, address, address)
+    options += ("--sequencers", cluster, "--journal-mb", str(plan.journal_mb))
+    if zone := plan.machines[host].zone:
+        options += ("--zone", zone)
+    return Process("storage", f"storage-{id_}", options, local, data)
+
+
+def process_of(plan: ClusterPlan, host: str, name: str) -> Process:
+    """Return the process with a name such as `gateway-2`. It must not be a storage unit."""
     machine = plan.machines[host]
-    data = machine.archiver_data or machine.data or plan.data
-    for id_, address in _on_host(placement.archivers, host):
-        yield _Server("archiver", f"archiver-{id_}", *_listen(plan, address, address), data)
-
-
-def _gateways(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[_Server]:
-    hosts = [each for each, machine in plan.machines.items() if machine.gateway]
-    if host in hosts:
-        id_ = hosts.index(host) + 1
-        address = address_of(host, plan.machines[host].gateway_port or plan.gateway_port)
-        yield _Server("gateway", f"gateway-{id_}", *_listen(plan, address, placement.gateways[id_]))
-    for id_, address in _on_host(placement.kinesis, host):
-        yield _Server("kinesis", f"kinesis-{id_}", *_listen(plan, address, address))
-    for id_, address in _on_host(placement.pulsar, host):
-        options, local = _listen(plan, address, address)
-        http = address_of(host, plan.machines[host].pulsar_http_port or plan.pulsar_http_port)
+    role, _, suffix = name.partition("-")
+    assert role != "storage"
+    if role == "mirror":
+        return Process(role, name, plan.mirrors[suffix].arguments(suffix), None)
+    if role == "backup":
+        assert plan.backup_store
+        url = () if plan.backup_folder else (plan.backup_store,)
+        return Process(role, name, (*url, *plan.backup_options), None, plan.backup_folder)
+    address = advertised = role_address(plan, host, role)
+    if role == "gateway" and machine.gateway_advertise:
+        advertised = parse_reachable(machine.gateway_advertise)
+    options, local = _listen(plan, address, advertised)
+    data = None
+    if role == "sequencer":
+        data = machine.data or plan.data
+    elif role == "archiver":
+        data = machine.archiver_data or machine.data or plan.data
+    elif role == "console":
+        options = options[:2]
+    elif role == "pulsar":
+        http = role_address(plan, host, "pulsar_http")
         (_, http_listen, *_), _ = _listen(plan, http, http)
         plaintext = ("--plaintext-tokens",) if plan.keys and not plan.has_pulsar_tls else ()
         options += ("--http-listen", http_listen, *plaintext)
-        yield _Server("pulsar", f"pulsar-{id_}", options, local)
-
-
-def _mirrors(plan: ClusterPlan, host: str) -> Iterator[_Server]:
-    for name in dict.fromkeys(plan.machines[host].mirrors):
-        yield _Server("mirror", f"mirror-{name}", plan.mirrors[name].arguments(name), None)
-
-
-def console_address(plan: ClusterPlan, host: str) -> Address:
-    """Return the address of a machine's console."""
-    return address_of(host, plan.machines[host].console_port or plan.console_port)
-
-
-def _console_and_backup(plan: ClusterPlan, host: str) -> Iterator[_Server]:
-    if host in (hosts := plan.hosts_with("console")):
-        address = console_address(plan, host)
-        options, local = _listen(plan, address, address)
-        yield _Server("console", f"console-{hosts.index(host) + 1}", options[:2], local)
-    if plan.machines[host].backup and plan.backup_store:
-        url = () if plan.backup_folder else (plan.backup_store,)
-        yield _Server("backup", "backup-1", (*url, *plan.backup_options), None, plan.backup_folder)
+    return Process(role, name, options, local, data)
 
 
 def _listen(

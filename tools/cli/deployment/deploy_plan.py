@@ -10,6 +10,7 @@ import msgspec
 
 from corfu.addresses import parse_addresses, parse_reachable
 from corfu.tools.cli.common.tables import counted
+from corfu.tools.cli.local.formatting import CHAIN_UNITS_MIN
 from corfu.types import Address, SyncMode
 
 from .deploy_hosts import address_of
@@ -167,6 +168,12 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ipv6: bool | None = None
     gateway_tls: bool | None = None
     logins: LoginPlan = LoginPlan()
+    min_replicas: int | None = None
+
+    @property
+    def chain_units_min(self) -> int:
+        """The fewest units that a chain needs to accept appends: `min_replicas` or its default."""
+        return self.min_replicas or min(CHAIN_UNITS_MIN, self.copies)
 
     @property
     def is_ipv6(self) -> bool:
@@ -271,6 +278,9 @@ def parse_plan(text: str) -> ClusterPlan:
             "there is an archive_store but no archiver: set archiver = true on two machines",
             ("archive_store",),
         )
+    if plan.chain_units_min > plan.copies:
+        text = f"min_replicas is {plan.min_replicas}, but cannot exceed copies ({plan.copies})"
+        raise PlanError(text, ("min_replicas",))
     _check_mirrors(plan)
     _check_backup(plan)
     _check_logins(plan)

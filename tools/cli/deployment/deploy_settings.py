@@ -108,6 +108,7 @@ _DEFAULTS = {
 _CLUSTER = {
     "chains": _integer(1),
     "copies": _integer(1),
+    "min_replicas": _integer(1),
     "gateway_tls": _BOOLEAN,
     "pulsar_tls": _BOOLEAN,
     "console_tls": _BOOLEAN,
@@ -243,6 +244,7 @@ _SECTIONS = (
 _SYNONYMS = {
     "replicas": "copies",
     "replication_factor": "copies",
+    "min_insync_replicas": "min_replicas",
     "sequencer": "replica",
     "storage": "units",
     "kafka": "gateway",

@@ -18,7 +18,7 @@ from .deploy_machines import (
     MIRROR_KEY_FILE,
     PULSAR_TLS_FILE,
     S3_ENVIRONMENT_FILE,
-    console_address,
+    role_address,
     source_key_file,
 )
 from .deploy_plan import ClusterPlan, Placement
@@ -63,7 +63,7 @@ def _console_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Pa
         tls += " --cert=FILE --key=FILE"
     elif hosts:
         scheme = "https" if plan.console_tls else "http"
-        urls = ", ".join(f"{scheme}://{console_address(plan, host)}" for host in hosts)
+        urls = ", ".join(f"{scheme}://{role_address(plan, host, 'console')}" for host in hosts)
         token = folder / hosts[0] / CONSOLE_TOKEN_FILE
         lines = [f"the console and /metrics are at {urls}; the token is in {token}"]
         tls = f"copy both, as {CONSOLE_TLS_FILE}, into its folder, and run {_START[how]} again"
