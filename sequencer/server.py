@@ -360,10 +360,12 @@ def _format(options: argparse.Namespace) -> None:
     print_result(f"formatted {folder}: replica {options.id} of cluster {bootstrap.cluster.hex()}")
 
 
-def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -> None:
-    folder: Path = options.folder
+def fetch_state(
+    replicas: tuple[Address, ...], keys: tuple[ClusterKey, ...]
+) -> tuple[Slot, ReplicaState, Directory]:
+    """Fetch the state that a joining replica is formatted with. Raises ExitError or UsageError."""
     try:
-        found = asyncio.run(_state_under_any(options.join, keys))
+        found = asyncio.run(_state_under_any(replicas, keys))
     except WireError as error:
         raise UsageError(f"the cluster runs another version: {error}") from error
     except DeniedError as error:
@@ -372,11 +374,17 @@ def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -
         text = "a replica stopped sending its directory: try again"
         raise ExitError(text, STATUS_REFUSED) from error
     if found is None:
-        where = ", ".join(map(str, options.join))
+        where = ", ".join(map(str, replicas))
         raise ExitError(f"no replica answers at {where}", STATUS_REFUSED)
     slot, state, directory = found
     if rules_of(directory) is not None and not keys:
         raise UsageError("this cluster uses keys: add --key cluster.key")
+    return slot, state, directory
+
+
+def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -> None:
+    folder: Path = options.folder
+    slot, state, directory = fetch_state(options.join, keys)
     # The incarnation must be unique, to distinguish this folder from all that ever voted.
     incarnation = Incarnation(secrets.token_bytes(16))
     identity = ReplicaIdentity(state.cluster, options.id, incarnation)

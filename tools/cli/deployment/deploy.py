@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from corfu.addresses import parse_addresses
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units.settings import JOURNAL_MB, JOURNAL_MB_DEFAULT
 from corfu.tools.cli.common.arguments import POINT_IN_TIME
@@ -271,6 +272,13 @@ and becomes a spare, and a replica is formatted only while a majority of the oth
     show_default=True,
     help="Set the size of a unit's first journal file, in MiB.",
 )
+@click.option(
+    "--cluster",
+    metavar="HOST:PORT,...",
+    envvar="CORFU_CLUSTER",
+    show_envvar=True,
+    help="Also ask these replicas. A replica that the bootstrap does not list joins them.",
+)
 @key_option
 @output_option
 def format_(
@@ -282,6 +290,7 @@ def format_(
     replace: bool,
     first_start_until: float | None,
     journal_mb: int,
+    cluster: str | None,
     output: str,
 ) -> None:
     """Format the data folder of one server from a bootstrap, unless already formatted."""
@@ -300,6 +309,7 @@ def format_(
         empty=empty,
         journal_mb=journal_mb,
         source=restore_in(text),
+        replicas=parse_addresses(cluster) if cluster else (),
         # Manifests of earlier releases pass neither option, and must keep starting their pods.
         check_identity=replace or first_start is not None,
     )

@@ -18,10 +18,13 @@ from pathlib import Path
 
 from corfu.messages import StatusIs
 from corfu.runtime.disk import FileDisk
+from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.portability import sync_folder
+from corfu.runtime.server_command import ExitError
 from corfu.runtime.serving import LOCK_NAME, formatting, locked
 from corfu.sequencer.paxos import storage as replica_storage
-from corfu.sequencer.process import format_replica
+from corfu.sequencer.process import format_joining, format_replica
+from corfu.sequencer.server import fetch_state
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import Bootstrap
 from corfu.storage_units.process import format_unit
@@ -76,6 +79,7 @@ def format_server(
     journal_mb: int = JOURNAL_MB_DEFAULT,
     check_identity: bool = False,
     source: RestoreSource | None = None,
+    replicas: tuple[Address, ...] = (),
 ) -> FormatResult:
     """Format the folder of `sequencer-N` or `storage-N`, unless it is already formatted.
 
@@ -85,7 +89,8 @@ def format_server(
 
     With `check_identity`, the command's key must belong to this cluster, and an already formatted
     folder to this server. With `source`, a founding member is restored from a backup, and so is the
-    folder of `archiver-N`.
+    folder of `archiver-N`. `replicas` are the current replicas, which are asked in addition to the
+    bootstrap's. With them, a replica that the bootstrap does not list is formatted to join.
 
     Raises:
         CommandError: Formatting would be unsafe, the folder is in use or belongs to another server,
@@ -98,7 +103,8 @@ def format_server(
     if found is None:
         raise CommandError(f"{server!r} is neither sequencer-N nor storage-N", Status.USAGE)
     is_replica, id_ = found[1] == "sequencer", int(found[2])
-    if is_replica and id_ not in {replica.id for replica in bootstrap.replicas}:
+    is_joining = is_replica and id_ not in {replica.id for replica in bootstrap.replicas}
+    if is_joining and not replicas:
         raise CommandError(f"the bootstrap lists no replica {id_}", Status.USAGE)
     if check_identity and (key := own_key()) is not None and key.cluster != bootstrap.cluster:
         raise CommandError(
@@ -119,10 +125,15 @@ def format_server(
             Status.LOCAL,
         )
     required = required or bootstrap.keys
+    if is_joining:
+        return _format_joining(bootstrap, ReplicaId(id_), folder, replicas, required=required)
+    replicas = tuple(dict.fromkeys((*(each.address for each in bootstrap.replicas), *replicas)))
     if is_replica:
-        return _format_replica(bootstrap, ReplicaId(id_), folder, empty, source, required=required)
+        return _format_replica(
+            bootstrap, ReplicaId(id_), folder, empty, source, replicas, required=required
+        )
     return _format_unit(
-        bootstrap, UnitId(id_), folder, empty, journal_mb, source, required=required
+        bootstrap, UnitId(id_), folder, empty, journal_mb, source, replicas, required=required
     )
 
 
@@ -151,10 +162,11 @@ def _format_replica(
     folder: Path,
     empty: EmptyFolder,
     source: RestoreSource | None,
+    replicas: tuple[Address, ...],
     *,
     required: bool,
 ) -> FormatResult:
-    statuses = _ask_replicas(bootstrap, tuple(each.address for each in bootstrap.replicas))
+    statuses = _ask_replicas(bootstrap, replicas)
     role = "a founding member"
     if empty is EmptyFolder.LOST_DISK or _has_started(statuses):
         _require_majority(bootstrap, id_, statuses)
@@ -184,6 +196,38 @@ def _format_replica(
     return FormatResult(done=True, spare=None, text=text)
 
 
+def _format_joining(
+    bootstrap: Bootstrap,
+    id_: ReplicaId,
+    folder: Path,
+    replicas: tuple[Address, ...],
+    *,
+    required: bool,
+) -> FormatResult:
+    try:
+        slot, state, directory = fetch_state(replicas, find_cluster_keys(warn=warn))
+    except ExitError as error:
+        raise CommandError(
+            f"the bootstrap lists no replica {id_}, and it cannot join: {error}", Status.UNAVAILABLE
+        ) from error
+    if state.cluster != bootstrap.cluster:
+        text = f"the bootstrap lists no replica {id_}, and --cluster names another cluster"
+        raise CommandError(text, Status.USAGE)
+    if id_ in {each.id for each in state.replicas}:
+        raise CommandError(
+            f"replica {id_} has joined the cluster before, and needs a new id if its disk is lost: "
+            f"run corfu sequencer remove {id_}, and then corfu deploy apply",
+            Status.NO,
+        )
+    identity = replica_storage.ReplicaIdentity(state.cluster, id_, Incarnation(os.urandom(16)))
+    with _empty_disk(folder) as disk:
+        format_joining(
+            disk, identity, slot, state, directory, SequencerSettings(), required=required
+        )
+    text = f"formatted {folder}: replica {id_} of cluster {state.cluster.hex()}, not yet a member"
+    return FormatResult(done=True, spare=None, text=text)
+
+
 def _format_unit(
     bootstrap: Bootstrap,
     id_: UnitId,
@@ -191,11 +235,11 @@ def _format_unit(
     empty: EmptyFolder,
     journal_mb: int,
     source: RestoreSource | None,
+    replicas: tuple[Address, ...],
     *,
     required: bool,
 ) -> FormatResult:
     first = next((unit.incarnation for unit in bootstrap.units if unit.id == id_), None)
-    replicas = tuple(each.address for each in bootstrap.replicas)
     if first is None:
         role = "a spare"
     elif empty is EmptyFolder.LOST_DISK or _has_started(_ask_replicas(bootstrap, replicas)):
