@@ -144,7 +144,7 @@ def assess(
         *rebuild_problems(best),
     ]
     lost = lost_texts(best, best.trim_mark)
-    remarks = _stale_addresses(asked, best)
+    remarks = _stale_addresses(asked, best) + even_size_remarks(len(replicas))
     return Health(
         best,
         leader,
@@ -455,6 +455,15 @@ def _replicas(answers: Sequence[StatusIs], best: StatusIs) -> tuple[ReplicaHealt
     return tuple(
         ReplicaHealth(replica.id, replica.address, by_id.get(replica.id))
         for replica in best.layout.replicas
+    )
+
+
+def even_size_remarks(replicas: int) -> tuple[str, ...]:
+    """Return a remark if the number of replicas is even."""
+    if replicas % 2:
+        return ()
+    return (
+        f"{replicas} replicas tolerate no more failures than {replicas - 1}: add or remove one",
     )
 
 

@@ -4,10 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import StatusIs
 
-_PROGRESS: dict[GoalKind, Callable[[StatusIs, Goal], str | None]] = {}
+
+def _membership_progress(status: StatusIs, goal: Goal) -> str | None:
+    members = [each.replica for each in status.replicas]
+    if goal.replica is not None and goal.replica.id not in members:
+        return f"waiting for replica {goal.replica.id} to copy the state"
+    if goal.replaced in members:
+        return f"waiting until the replicas and clients no longer need replica {goal.replaced}"
+    return None
+
+
+_PROGRESS: dict[GoalKind, Callable[[StatusIs, Goal], str | None]] = {
+    **dict.fromkeys(REPLICA_GOAL_KINDS, _membership_progress),
+}
 """The progress texts of single goal kinds. With None, the general text is shown."""
 
 

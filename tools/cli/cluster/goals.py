@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import click
 
@@ -45,38 +45,55 @@ def run_goal(
     confirm: Callable[[], None] = lambda: None,
 ) -> None:
     """Print a goal's plan, submit the goal and wait for it. Raises CommandError if rejected."""
+    run_goals((goal,), opts, no_wait=no_wait, undo=undo, confirm=confirm)
 
-    def submit(*, dry_run: bool) -> GoalIs:
+
+def run_goals(
+    goals: Sequence[Goal],
+    opts: CommonOptions,
+    *,
+    no_wait: bool,
+    undo: bool = False,
+    confirm: Callable[[], None] = lambda: None,
+    json_fields: Mapping[str, object] | None = None,
+) -> None:
+    """Like `run_goal`, but plan all goals, then submit all, and then wait for all.
+
+    With `json_fields`, the JSON output has them too, and lists all goals.
+    """
+
+    def submit(goal: Goal, *, dry_run: bool) -> GoalIs:
         reply = run_at_leader(
             opts, lambda cluster: set_goal(cluster, goal, opts.timeout, dry_run=dry_run, undo=undo)
         )
         if not reply.accepted:
-            _report(reply, opts)
+            _report([reply], [], opts, None)
             raise CommandError(f"refused: {reply.reason}", Status.NO)
         return reply
 
-    plan = submit(dry_run=True)
+    plans = [submit(goal, dry_run=True) for goal in goals]
     if not opts.as_json:
-        _print_plan(goal, plan, undo=undo)
+        for goal, plan in zip(goals, plans, strict=True):
+            _print_plan(goal, plan, undo=undo)
     if opts.dry_run:
-        _report(plan, opts)
+        _report(plans, [], opts, json_fields)
         return
-    record = None if undo else plan.record
-    if record is None:
+    known = [None if undo else plan.record for plan in plans]
+    if None in known:
         confirm()
     try:
-        if record is None:
-            plan = submit(dry_run=False)
-            record = plan.record
-        assert record is not None
-        if record.status is GoalStatus.ACTIVE and not (no_wait or undo):
-            record = _wait(record, opts)
+        for index in [index for index, record in enumerate(known) if record is None]:
+            plans[index] = submit(goals[index], dry_run=False)
+            known[index] = plans[index].record
+        records = [each if no_wait or undo else _wait(each, opts) for each in known if each]
     except KeyboardInterrupt:
-        click.echo(_interruption_text(goal, record), err=True)
+        click.echo("\n".join(map(_interruption_text, goals, known)), err=True)
         raise
-    _report(plan, opts, record)
-    if record.status is GoalStatus.CANCELLED and not undo:
-        raise CommandError(f"{record.goal}: cancelled: {record.detail}", Status.NO)
+    assert len(records) == len(goals)
+    _report(plans, records, opts, json_fields)
+    for record in records:
+        if record.status is GoalStatus.CANCELLED and not undo:
+            raise CommandError(f"{record.goal}: cancelled: {record.detail}", Status.NO)
 
 
 def run_at_leader(opts: CommonOptions, work: Callable[[Cluster], Awaitable[Result]]) -> Result:
@@ -109,6 +126,8 @@ def _interruption_text(goal: Goal, record: GoalRecord | None) -> str:
 
 
 def _wait(record: GoalRecord, opts: CommonOptions) -> GoalRecord:
+    if record.status is not GoalStatus.ACTIVE:
+        return record
     with spinner("...") as show:
 
         def on_status(status: StatusIs) -> None:
@@ -133,17 +152,22 @@ def _print_plan(goal: Goal, plan: GoalIs, *, undo: bool) -> None:
         click.echo(numbered_steps(plan.steps))
 
 
-def _report(plan: GoalIs, opts: CommonOptions, record: GoalRecord | None = None) -> None:
-    if opts.as_json:
-        click.echo(json.dumps(_as_json(plan, record), indent=2))
-    elif record is not None:
-        click.echo(outcome_text(record))
-
-
-def _as_json(plan: GoalIs, record: GoalRecord | None) -> dict[str, object]:
-    return {
-        "accepted": plan.accepted,
-        "reason": plan.reason or None,
-        "steps": list(plan.steps),
-        "goal": None if record is None else goal_as_json(record),
+def _report(
+    plans: list[GoalIs],
+    records: list[GoalRecord],
+    opts: CommonOptions,
+    json_fields: Mapping[str, object] | None,
+) -> None:
+    if not opts.as_json:
+        for record in records:
+            click.echo(outcome_text(record))
+        return
+    result: dict[str, object] = {
+        "accepted": plans[-1].accepted,
+        "reason": plans[-1].reason or None,
+        "steps": [step for plan in plans for step in plan.steps],
+        "goal": goal_as_json(records[-1]) if records else None,
     }
+    if json_fields is not None:
+        result |= {"goals": list(map(goal_as_json, records)), **json_fields}
+    click.echo(json.dumps(result, indent=2))

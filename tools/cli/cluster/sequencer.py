@@ -1,48 +1,33 @@
-"""`corfu sequencer`: show the replicas, transfer leadership, replace a replica, and upgrade."""
+"""`corfu sequencer`: show and change the replicas, transfer leadership, and upgrade."""
 
 from __future__ import annotations
 
 import json
-import os
 
 import click
 
-from corfu.addresses import parse_reachable
 from corfu.cluster_features import NEWEST_VERSION
-from corfu.errors import UsageError
-from corfu.goals import Goal, GoalKind
 from corfu.health import Health
 from corfu.keys import Role
-from corfu.layout import Replica
-from corfu.messages import StatusIs
-from corfu.tools.cli.clients.admin_client import ask_replicas, cluster_health
+from corfu.tools.cli.clients.admin_client import cluster_health
 from corfu.tools.cli.clients.sequencer_client import (
     ReplicaRow,
     replica_rows,
     transfer_leadership,
     transfer_plan,
 )
-from corfu.tools.cli.common.arguments import ParsedType
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
     dry_run_option,
     request_deadline,
 )
-from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import plain_table, short, table_console
-from corfu.types import Address, GoalId, ReplicaId
+from corfu.types import ReplicaId
 
-from .goals import GOAL_HELP, goal_options, run_goal
-
-
-def _parse_address(text: str) -> Address:
-    try:
-        return parse_reachable(text)
-    except UsageError as error:
-        raise ValueError(f"{error} (such as 10.0.0.4:9700)") from None
+from .membership import add, remove, replace
 
 
 @click.group(
@@ -51,12 +36,18 @@ def _parse_address(text: str) -> Address:
 Examples:
   corfu sequencer status                     show the leader and each replica's progress
   corfu sequencer transfer 2                 make replica 2 the leader
+  corfu sequencer add 10.0.0.4:9700          add the replica at that address
+  corfu sequencer remove 4 5                 remove two replicas
   corfu sequencer replace 3 10.0.0.4:9700    replace replica 3 with the one at that address
   corfu sequencer upgrade                    enable the features of a new release
 """
 )
 def sequencer() -> None:
-    """Inspect the replicas, transfer leadership, or replace a replica."""
+    """Inspect, add, remove or replace replicas, or transfer leadership."""
+
+
+for _command in (add, remove, replace):
+    sequencer.add_command(_command)
 
 
 @sequencer.command(
@@ -154,47 +145,6 @@ def _leader_text(leader: ReplicaId | None, heard_ms: int | None, own: ReplicaId)
     if leader is None or heard_ms is None:
         return "none"
     return "itself" if leader == own else f"{leader}, {heard_ms} ms ago"
-
-
-@sequencer.command(
-    "replace",
-    epilog=f"""\
-\b
-Examples:
-  corfu-sequencer format /data/replica-4 --id 4 --join 10.0.0.1:9700,10.0.0.2:9700
-  corfu-sequencer start /data/replica-4 --listen 10.0.0.4:9700
-  corfu sequencer replace 3 10.0.0.4:9700 --dry-run
-  corfu sequencer replace 3 10.0.0.4:9700
-
-The new replica must already be running, formatted with --join and an id that has never been used.
-Only one replica can be replaced at a time. The old replica leaves the cluster; if it is still
-running, it exits with status 4. Update the options of clients and units that list the old address.
-
-{GOAL_HELP}
-""",
-)
-@click.argument("old", type=click.IntRange(1))
-@click.argument("address", type=ParsedType("address", _parse_address), metavar="NEW-ADDRESS")
-@click.option(
-    "--undo", is_flag=True, help="Cancel the replacement if the new replica has not joined."
-)
-@goal_options
-def replace(old: int, address: Address, undo: bool, no_wait: bool, opts: CommonOptions) -> None:
-    """Replace the replica OLD with the replica that runs at NEW-ADDRESS."""
-    answer = run(_new_replica_status(address, opts.status_timeout_s))
-    new = Replica(answer.replica, answer.incarnation, address)
-    goal = Goal(GoalId(os.urandom(16)), GoalKind.REPLACE_REPLICA, (), new, ReplicaId(old))
-    run_goal(goal, opts, undo=undo, no_wait=no_wait)
-
-
-async def _new_replica_status(address: Address, budget_s: float) -> StatusIs:
-    answers = await ask_replicas((address,), budget_s)
-    if not answers:
-        raise CommandError(
-            f"no replica answers at {address}: format one with --join and start it (see --help)",
-            Status.UNAVAILABLE,
-        )
-    return answers[0]
 
 
 @sequencer.command(
