@@ -38,6 +38,7 @@ from corfu.ports import (
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager, rules_operations
+from corfu.runtime.known_replicas import KnownReplicas
 from corfu.runtime.resolver import Resolver
 from corfu.types import Address, ClusterId, Incarnation, Offset, SyncMode, UnitId
 
@@ -263,6 +264,9 @@ class UnitProcess:
         """
         identity = self._identity = read_identity(self._disk)
         self._version = identity_version(self._disk)
+        self._known_replicas = KnownReplicas(
+            self._settings.sequencers, self._disk, self._worker, self._log
+        )
         self._key_manager = KeyManager(
             self._keys, identity.cluster, identity.incarnation, disk=self._disk,
             worker=self._worker, log=self._log, had_rules=self._version == WITH_KEYS_VERSION,
@@ -504,7 +508,12 @@ class UnitProcess:
 
     def _new_registrar(self) -> Registrar:
         return Registrar(
-            self.driver, self._settings, self._describe_unit, replicas=self._replicas, log=self._log
+            self.driver,
+            self._settings,
+            self._describe_unit,
+            replicas=self._replicas,
+            save_replicas=self._known_replicas.save,
+            log=self._log,
         )
 
     def _describe_unit(self) -> Unit:
@@ -602,7 +611,7 @@ class UnitProcess:
     def _replicas(self) -> tuple[Address, ...]:
         layout = self._layout()
         known = () if layout is None else tuple(replica.address for replica in layout.replicas)
-        return (*known, *self._settings.sequencers)
+        return (*known, *self._known_replicas.addresses)
 
 
 __all__ = [

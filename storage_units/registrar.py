@@ -7,9 +7,11 @@ the layout, after which it can start a new one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Awaitable, Callable, Mapping
 
 from corfu.addresses import is_unspecified
+from corfu.config import LAYOUT_POLL_S
 from corfu.errors import UsageError
 from corfu.generations import generation_of, is_other_generation
 from corfu.layout import Unit
@@ -50,6 +52,7 @@ class Registrar:
         own: Callable[[], Unit],
         *,
         replicas: Callable[[], tuple[Address, ...]],
+        save_replicas: Callable[[tuple[Address, ...]], Awaitable[None]],
         log: Callable[[str], None],
     ) -> None:
         """Create a registrar.
@@ -59,12 +62,14 @@ class Registrar:
             settings: Registration intervals.
             own: Returns the unit's id, incarnation and address.
             replicas: Returns the addresses of the currently known replicas.
+            save_replicas: Stores the addresses of the current replicas.
             log: Logs one line for the operator.
         """
         self._driver = driver
         self._settings = settings
         self._describe_unit = own
         self._replicas = replicas
+        self._save_replicas = save_replicas
         self._log = log
         self._turn = 0
         self._members: tuple[Address, ...] = ()
@@ -98,6 +103,8 @@ class Registrar:
                 # A replica from before a recovery has no say any more.
                 await self._driver.sleep(self._settings.register_s / 4)
                 continue
+            if isinstance(reply, Registered):
+                await self._save_replicas(self._members)
             if isinstance(reply, Registered) and reply.left:
                 return reply.bound
             self._log_reply(reply)
@@ -190,7 +197,10 @@ class Registrar:
             # any replica may become leader, and would look for the unit at its old address.
             await driver.sleep(settings.register_s / 4)
             return
-        while driver.now() - since < settings.register_again_s:
+        # A spare gets no layouts, so only registrations tell it of new replicas.
+        again_s = min(settings.register_again_s, math.inf if member else LAYOUT_POLL_S / 2)
+        known = {*self._candidates()}
+        while driver.now() - since < again_s and known.issuperset(self._replicas()):
             await driver.sleep_coalesced(settings.register_s)
             probed = probed_at()
             if driver.now() - (since if probed is None else max(since, probed)) >= (

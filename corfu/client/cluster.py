@@ -7,6 +7,7 @@ to an older epoch, so it ignores replicas that lag.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -19,6 +20,7 @@ from msgspec import Struct
 from corfu.addresses import UDP_HINT, format_tried
 from corfu.client.server_features import ResolvingEndpoint, ServerFeatures
 from corfu.client.settings import ClientSettings
+from corfu.config import LAYOUT_POLL_S
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.formats.compression import EntryCodec
 from corfu.layout import Layout, problems
@@ -198,6 +200,7 @@ class Cluster:
         """Replicas that refuse this client."""
         self._refreshing = SharedRound(self._ask_layout)
         self._background: list[asyncio.Task[None]] = []
+        self._polling: asyncio.Task[None] | None = None
         self._tails = SharedRound(self._ask_tail)
 
     @property
@@ -272,6 +275,22 @@ class Cluster:
                     )
                 await self.endpoint.sleep(backoff.next_s())
         await self._check_seeds()
+        self._polling = self._polling or self.run_until_closed(self._poll_layout())
+
+    async def _poll_layout(self) -> None:
+        """Learn of new replicas while the known ones still run: rule `clients-know-a-replica`."""
+        for turn in itertools.count():
+            await self.endpoint.sleep(LAYOUT_POLL_S)
+            self._has_reply = False
+            await self.refresh(self._leader or self._leader_by_layout())
+            if not self._has_reply and (units := self.layout.units):
+                # All known replicas may have been removed while this process was suspended.
+                request = GetLayout(self.endpoint.new_request(), self.layout.epoch)
+                to = units[turn % len(units)].address
+                with suppress(UnansweredError):
+                    reply = await self.endpoint.ask(to, request, self.settings.replica_budget_s)
+                    if isinstance(reply, LayoutIs):
+                        self._learn_layout(reply)
 
     async def _check_seeds(self) -> None:
         """Raise UsageError if a seed address belongs to a different cluster.
@@ -644,6 +663,7 @@ class Cluster:
         self.features.clear()
         if current is not None:
             self.failovers += 1
+            self._drop_removed_seeds(current)
             chains = layout.open_segment.chains
             LOG.info(
                 "epoch %d: replica %d leads, chains %s",
@@ -654,6 +674,15 @@ class Cluster:
         # Offsets below the epoch's first offset were granted or never will be.
         self.tail = max(self.tail, layout.first_offset)
         self.on_change()
+
+    def _drop_removed_seeds(self, before: Layout) -> None:
+        """Stop asking removed replicas, each of which would cost a timeout in every failover."""
+        members = self.layout.replicas
+        ids = {each.id for each in members}
+        removed = {self._resolved(each.address) for each in before.replicas if each.id not in ids}
+        if removed:
+            removed -= {self._resolved(each.address) for each in members}
+            self._seeds = tuple(each for each in self._seeds if self._resolved(each) not in removed)
 
     async def _ask_tail(self) -> TailIs | None:
         """Request a confirmed tail once. Return None if the request must be repeated."""

@@ -180,9 +180,11 @@ class MembershipDriver:
         if isinstance(command, AddReplica) or not self._is_voting(command.old, _REACHABLE_S):
             return None
         core = self._context.core
-        if self._context.now() - core.paxos.joined_at >= _KNOWN_AFTER_S:
+        own = core.state.replica(core.identity.replica)
+        is_new = any(not is_listed(layout.replicas, own) for layout in core.state.history)
+        if not is_new or self._context.now() - core.paxos.joined_at >= _KNOWN_AFTER_S:
             return None
-        return f"idle clients need {_KNOWN_AFTER_S:g} s to learn of replica {core.identity.replica}"
+        return f"idle clients need {_KNOWN_AFTER_S:g} s to learn of replica {own.id}"
 
     async def _newcomer_refusal(self, goal: Goal, slot: Slot) -> str | None:
         """Return why the new replica, which must have stored `slot`, cannot join; else None."""

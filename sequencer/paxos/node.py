@@ -6,7 +6,6 @@ between them.
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Callable
 from typing import Any
@@ -139,8 +138,8 @@ class PaxosNode:
         self._term = PaxosTerm(self._context, self._catchup, self._vote_handler, self)
         self.foreign = 0
         """The number of messages received from replicas that are not in the cluster."""
-        self.joined_at = -math.inf
-        """When this process learned of its admission; minus infinity if it started as a member."""
+        self.joined_at = now
+        """When this process learned of its admission, or else when it started."""
         self.heard_at: dict[ReplicaId, float] = {}
         self._hosts: dict[ReplicaId, str] = {}
         """The host from which each replica, including this one, last sent a message."""

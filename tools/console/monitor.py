@@ -88,7 +88,6 @@ class ClusterMonitor:
 
     def __init__(self, cluster: str, dictionaries: tuple[bytes, ...] = ()) -> None:
         """Store the cluster string. Nothing is polled before the first request."""
-        self.cluster = cluster
         self.closing = asyncio.Event()
         """Set at shutdown, to end the event streams of open pages."""
         self._poller = ClusterPoller(cluster)
@@ -117,6 +116,11 @@ class ClusterMonitor:
         self._mirrors: list[MirrorStatus] = []
         self._mirrors_until = 0.0
         self._backlogs = BacklogMonitor(self.log)
+
+    @property
+    def cluster(self) -> str:
+        """The cluster string, including the replicas that were added since the start."""
+        return self._poller.cluster
 
     async def snapshots(self) -> tuple[ClusterSnapshot, ...]:
         """Return the recent snapshots, oldest first. The newest is less than a second old.

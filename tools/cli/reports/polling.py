@@ -179,12 +179,20 @@ _GAP_S_MAX = 15.0
 """Longest gap between kept snapshots. A rate over a longer gap would not be current."""
 
 
+def _with_members(cluster: str, at: ClusterSnapshot) -> str:
+    """Extend a cluster string by the running replicas, so that it outlasts the given ones."""
+    running = (each.address for each in at.health.replicas if each.answer is not None)
+    return ",".join(map(str, dict.fromkeys((*parse_addresses(cluster), *running))))
+
+
 class ClusterPoller:
     """Takes snapshots of a cluster on demand, across outages and cluster replacements."""
 
     def __init__(self, cluster: str) -> None:
         """Store the cluster string. The socket is opened by the first poll."""
+        self._given = cluster
         self.cluster = cluster
+        """The given addresses, and those of the replicas that were added since."""
         self.snapshots: deque[ClusterSnapshot] = deque(maxlen=_SNAPSHOTS_MAX)
         """Recent snapshots, oldest first. All are of one cluster, with no long gap."""
         self._open: tuple[AdminClient, contextlib.AsyncExitStack] | None = None
@@ -211,6 +219,7 @@ class ClusterPoller:
         ):
             self.snapshots.clear()
         self.snapshots.append(newest)
+        self.cluster = _with_members(self._given, newest)
         return newest
 
     async def client(self) -> AdminClient:
@@ -262,7 +271,7 @@ class GatewayPoller:
             return GatewaySnapshot(problem=at.health.no_leader_text)
         if self._open is None:
             connecting = corfu.connect(
-                self._cluster,
+                _with_members(self._cluster, at),
                 timeout=STATUS_TIMEOUT_S,
                 key=key,
                 dictionary=self._dictionaries or None,
