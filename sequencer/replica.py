@@ -119,6 +119,7 @@ from .events import (
 from .handlers import grants as fallback
 from .handlers.archive import ArchiveHandler
 from .handlers.backup import BackupHandler
+from .handlers.capacity import CapacityReport
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
 from .handlers.features import FeatureHandler
@@ -208,6 +209,7 @@ class ReplicaCore:
         """The free disk space that units need before the leader can move copies to them."""
         self.rebuild_copied_bytes = 0
         self.slow_disk_counts: dict[str, int] = {}
+        self.capacity = CapacityReport()
         """The leader's counters about degraded units."""
         self.disk_check = DiskCheck()
         self._settings = settings
@@ -923,7 +925,13 @@ class ReplicaCore:
                 if self.disk_check.begin(now):
                     self._out.notify(DiskCheckDue())
                 return status_of(
-                    message.request, self._paxos, self.tracker, self.tail, self.log_start, now
+                    message.request,
+                    self._paxos,
+                    self.tracker,
+                    self.tail,
+                    self.log_start,
+                    now,
+                    self.capacity.targets(self.state),
                 )
             case GetHistory():
                 return history_of(message.request, self.state)

@@ -15,6 +15,7 @@ from corfu.messages import (
     ReplicaStatus,
     StatusIs,
 )
+from corfu.placement import Chain
 from corfu.sequencer.paxos.context import PaxosPhase
 from corfu.sequencer.paxos.node import PaxosNode
 from corfu.sequencer.paxos.storage import EpochHistory
@@ -53,6 +54,7 @@ def status_of(
     tail: Offset | None,
     log_start: Offset,
     now: float,
+    targets: tuple[Chain, ...] = (),
 ) -> StatusIs:
     """Return this replica's status; `tail` is None unless it grants tokens."""
     state = paxos.state
@@ -86,7 +88,7 @@ def status_of(
         ),
         wanted_chains=state.wanted_chains,
         wanted_replicas=state.wanted_replicas,
-        rebuilds=tuple(_rebuild_status(each, state.trim_mark) for each in rebuilds(state)),
+        rebuilds=tuple(_rebuild_status(each, state.trim_mark) for each in rebuilds(state, targets)),
         goals=tuple(map(wrap_for_status, state.goals)),
         drained=state.drained,
     )

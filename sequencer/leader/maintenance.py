@@ -23,7 +23,8 @@ from corfu.sequencer.state.machine import active_goals
 from corfu.sequencer.state.model import ProposeLayout, ReplicaState
 from corfu.sequencer.units.admission import without_faulty_units
 from corfu.sequencer.units.detached import held_chains, returning_spares
-from corfu.sequencer.units.planner import UnitSurvey, plan, rebuilds
+from corfu.sequencer.units.planner import UnitSurvey, plan, planned_chains, rebuilds
+from corfu.sequencer.units.read_only import joining_units
 from corfu.types import Incarnation, UnitId
 
 from .context import TermContext
@@ -56,6 +57,7 @@ class MaintenancePolicy:
         """Return the survey with the units that leave, return, or are no longer waited for."""
         state = self._context.state
         detached = detached_units(state.active)
+        joining = joining_units(state)
         expired = frozenset(unit.id for unit in detached if self._has_expired(unit, survey))
         ready = [
             unit for unit in detached if unit.id not in expired and self.responds(unit, survey)
@@ -72,7 +74,7 @@ class MaintenancePolicy:
             returning=frozenset(
                 unit.id
                 for unit in ready
-                if (self.is_settled and not self.has_window(unit.id))
+                if ((self.is_settled or unit.id in joining) and not self.has_window(unit.id))
                 or _has_last_copy(state, survey, unit)
             ),
         )
@@ -150,7 +152,10 @@ class MaintenancePolicy:
         # Rule `os-mode-reboot`: such a unit answers no probe until it has been dropped.
         is_waiting = context.core.tracker.registering_s(unit) >= _UNSERVING_S
         is_late = self.is_settled and context.now() >= self.expiry(unit)
-        return (is_waiting or is_late) and not _has_last_copy(context.state, survey, unit)
+        has_failed = unit.id in joining_units(context.state) and not self.has_window(unit.id)
+        return (is_waiting or is_late or has_failed) and not _has_last_copy(
+            context.state, survey, unit
+        )
 
     def _units_to_leave(self, lossy: Collection[UnitId]) -> list[Unit]:
         """Return the units that should hand over, beginning with those that have started to."""
@@ -210,7 +215,9 @@ def open_chains(state: ReplicaState, survey: UnitSurvey) -> tuple[Chain, ...]:
 
 
 def _chain_count(state: ReplicaState, survey: UnitSurvey) -> int:
-    return len(open_chains(state, survey))
+    """Return the number of open and read-only chains; 0 if none is open."""
+    planned = planned_chains(state, survey)
+    return len(planned.newest) if planned.opened else 0
 
 
 def _all_served(chains: Iterable[Chain], without: Collection[UnitId]) -> bool:
@@ -232,13 +239,16 @@ def maintenance_step(
     copied = {task.unit for task in tasks} if all(t.reached >= t.end for t in tasks) else set()
     joining = {id_ for chain in proposal.open_chains for id_ in chain} - opened
     returning = {unit.id for unit in returning_spares(state, survey.spares, survey.retained)}
+    copying = joining_units(state)
     steps = {
         "have the last copy of entries": {copy.unit for copy in copies_of(proposal)},
         "return with their entries": returning & joining,
         "hand over for maintenance": survey.leaving & opened,
         "are detached for maintenance": survey.leaving - kept,
-        "return from maintenance": survey.returning,
-        "did not return from maintenance": survey.expired,
+        "return from maintenance": survey.returning - copying,
+        "did not return from maintenance": survey.expired - copying,
+        "have copied a read-only chain": copying & kept,
+        "failed while they copied a read-only chain": copying & survey.expired,
         "have caught up": {unit.id for unit in copied} & survey.returned,
         "join during a maintenance": joining if detached_units(layout) else set(),
     }

@@ -31,6 +31,7 @@ from corfu.sequencer.handlers.maintenance import left_ms
 from corfu.sequencer.state.membership import find_replica
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.units.planner import UnitSurvey
+from corfu.sequencer.units.read_only import joining_units
 from corfu.sequencer.units.tracker import known_units
 from corfu.types import Address, ReplicaId, RequestId, UnitId
 
@@ -106,7 +107,8 @@ class MaintenanceRequests:
     def _report(self, request: Message, survey: UnitSurvey) -> MaintenanceIs:
         context, policy, state = self._context, self._policy, self._context.state
         known = {unit.id: unit for unit in known_units(state)}
-        ids = {unit.id for unit in detached_units(state.active)} | policy.leaving
+        ids = {unit.id for unit in detached_units(state.active)} - joining_units(state)
+        ids |= policy.leaving
         ids.update(filter(policy.has_window, self._windows.expiries))
         units = tuple(self._unit_report(id_, known.get(id_), survey) for id_ in sorted(ids))
         return MaintenanceIs(

@@ -58,6 +58,8 @@ class LocationTracker:
         """Each unit's session and address. Until a move is accepted, another unit may be there."""
         self.locations: dict[UnitId, UnitLocation] = {}
         """The location of each unit, unless it has restarted since it reported one."""
+        self.counters: dict[UnitId, Counters] = {}
+        """The counters that each unit has reported last."""
 
     def refresh(self) -> None:
         """Start to query the units that are new, or have restarted or moved."""
@@ -85,6 +87,7 @@ class LocationTracker:
                 return
             if counters is not None:
                 self.locations[id_] = location_of(address, counters)
+                self.counters[id_] = counters
                 return
             await backoff.wait()
 

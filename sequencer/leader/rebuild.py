@@ -127,8 +127,8 @@ class Rebuilder:
         """Rebuild until nothing is left to copy. Cancelled when the epoch ends."""
         context = self._context
         backoff = RetryBackoff(context)
-        # The set of rebuilds changes only with the layout, which starts a new `Rebuilder`.
-        while todo := [each for each in rebuilds(context.state) if each.reached < each.end]:
+        # The set of rebuilds changes only with the layout or its targets, which restart this.
+        while todo := [each for each in self._tasks() if each.reached < each.end]:
             moved, closed = False, context.state.closed_until
             for task in todo:
                 while (at := self._reached(task)) < task.end:
@@ -145,12 +145,16 @@ class Rebuilder:
                 paused = list(filter(self._is_paused, todo))
                 await backoff.wait(until=partial(self._may_continue, closed, paused))
 
+    def _tasks(self) -> tuple[RebuildTask, ...]:
+        state = self._context.state
+        return rebuilds(state, self._context.core.capacity.targets(state))
+
     def _may_continue(self, closed: Offset, paused: list[RebuildTask]) -> bool:
         return self._context.state.closed_until > closed or not all(map(self._is_paused, paused))
 
     def _reached(self, task: RebuildTask) -> Offset:
         place = (task.unit, task.start, task.chain)
-        for now in rebuilds(self._context.state):
+        for now in self._tasks():
             if (now.unit, now.start, now.chain) == place:
                 return now.reached
         return task.end

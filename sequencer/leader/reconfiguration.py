@@ -39,6 +39,7 @@ from .placement import PlacementRepair, with_move
 from .retained import RetainedTracker
 from .return_grace import ReturnGrace
 from .seal_check import LOST_OWN_STATE, seal_problems
+from .space_monitor import SpaceMonitor
 
 _PLAN_POLL_S = 0.02
 """How often a wait for silent units checks whether the plan still includes them."""
@@ -55,7 +56,9 @@ class Reconfigurator:
         detector: FailureDetector,
         placement: PlacementRepair,
         retained: RetainedTracker,
+        space: SpaceMonitor,
     ) -> None:
+        self._space = space
         self._placement = placement
         self._context = context
         self._detector = detector
@@ -79,6 +82,7 @@ class Reconfigurator:
     def survey(self) -> UnitSurvey:
         """Return the current assessment of the units."""
         survey = replace(self._detector.survey(), locations=self._placement.tracker.locations)
+        survey = replace(survey, spaces=self._space.spaces(survey.dead))
         survey = self.maintenance.apply(self.retained.apply(survey))
         return with_down_chains(self._context, survey, self._detector.has_lost_state)
 

@@ -36,8 +36,15 @@ from corfu.sequencer.events import (
 from corfu.sequencer.state.machine import (
     active_goals,
 )
+from corfu.sequencer.state.model import ProposeLayout
 from corfu.sequencer.state.unsealed import unsealed_units
-from corfu.sequencer.units.planner import RebuildTask, changes
+from corfu.sequencer.units.planner import (
+    RebuildTask,
+    UnitSurvey,
+    changes,
+    planned_chains,
+    rebuild_targets,
+)
 from corfu.sequencer.units.tracker import ProbeReply, UnitKey
 from corfu.types import Address, RequestId, UnitId
 
@@ -58,6 +65,7 @@ from .repair import DoubtResolver
 from .retained import RetainedTracker
 from .retention import RetentionManager
 from .slow_disks import SlowDiskMonitor
+from .space_monitor import SpaceMonitor
 from .transfer import LeadershipTransfer
 from .trim import OffsetCloser, TrimOperation, heads_of
 
@@ -113,6 +121,9 @@ class EpochRunner:
         self._resolved_at: dict[UnitId, float] = {}
         self._doubted_at: dict[UnitId, float] = {}
         self._tasks: list[asyncio.Task[None]] = []
+        self._rebuilder: asyncio.Task[None] | None = None
+        self._read_only: set[UnitId] = set()
+        """The units that have been in a read-only chain during this epoch."""
 
     async def run(self) -> str:
         """Serve the epoch, and return the reason why a new one is needed."""
@@ -125,7 +136,7 @@ class EpochRunner:
             context.driver.run(context.core.begin_granting(context.now()))
             self._start(self.closer.run(), "close")
             self._start(self.closer.watch(), "look what to close")
-            self._start(Rebuilder(context, self.layout, self._is_rebuild_paused).run(), "rebuild")
+            self._restart_rebuilds()
             for number, chain in enumerate(self.layout.open_segment.chains):
                 if chain:
                     self._start(sample_held_offsets(context, self.layout, number), "held offsets")
@@ -143,6 +154,36 @@ class EpochRunner:
         """Whether every unit of a chain answers Reads below its trim mark with a stop entry."""
         keys = ((unit.id, unit.incarnation) for unit in attached_units(self.layout))
         return self._has_archive and all(key in self._installed_at for key in keys)
+
+    def _restart_rebuilds(self) -> None:
+        if self._rebuilder is not None:
+            self._rebuilder.cancel()
+            self._tasks.remove(self._rebuilder)
+        rebuilder = Rebuilder(self._context, self.layout, self._is_rebuild_paused)
+        self._rebuilder = self._start(rebuilder.run(), "rebuild")
+
+    def _update_targets(self, survey: UnitSurvey) -> None:
+        """Follow the plan for the read-only chains, which can change within an epoch."""
+        state, report = self._context.state, self._context.core.capacity
+        targets = rebuild_targets(state, survey)
+        if targets != report.targets(state):
+            report.record_targets(state.active.epoch, targets)
+            opened = self.layout.open_segment.chains
+            self._read_only.update(*(chain for chain in targets if chain not in opened))
+            self._restart_rebuilds()
+
+    def _space_step(self, survey: UnitSurvey, proposal: ProposeLayout) -> str | None:
+        """Describe the chains that become read-only or return in a changed layout, if any."""
+        before = {id_ for chain in self.layout.open_segment.chains for id_ in chain}
+        after = {id_ for chain in proposal.open_chains for id_ in chain}
+        kept = {
+            id_ for chain in planned_chains(self._context.state, survey).newest for id_ in chain
+        }
+        if leaving := sorted(before & kept - after):
+            return f"the chains of units {leaving} become read-only"
+        if returning := sorted(after & self._read_only):
+            return f"the chains of units {returning} have room again"
+        return None
 
     def _is_handing_over(self) -> bool:
         return bool(self._reconfigurator.maintenance.leaving)
@@ -206,13 +247,13 @@ class EpochRunner:
     async def _watch(self) -> str:
         """Monitor goals and units until a new epoch is needed, and return the reason."""
         context = self._context
-        units = [unit for unit in attached_units(self.layout) if unit.id not in self._unsealed]
+        attached = attached_units(self.layout)
         while True:
             await self._goals.advance()
             self._wakeup.clear()
             if context.core.directory.has_archive and not self._has_archive:
                 return "the archive is on"
-            for unit in units:
+            for unit in (u for u in self._units if u in attached or u.id in self._read_only):
                 reason = self._needs_epoch(unit)
                 if reason is not None:
                     return reason
@@ -230,6 +271,7 @@ class EpochRunner:
         """Return why the chains should change now; None if they should not, or not yet."""
         context = self._context
         survey, proposal = self._reconfigurator.plan()
+        self._update_targets(survey)
         if back := sorted((self._unsealed & survey.answering) - survey.down):
             return f"units {back} answer again"
         if not changes(context.state, proposal):
@@ -246,6 +288,8 @@ class EpochRunner:
             return f"units {list(proposal.abandoned)} are abandoned"
         if down := sorted(survey.down & opened):
             return f"the chains of units {down} are down"
+        if (step := self._space_step(survey, proposal)) is not None:
+            return step
         if not survey.leaving and self._reconfigurator.retained.refresh():
             # The place of a returning unit depends on what it retains.
             return None
@@ -311,7 +355,10 @@ class LeaderTerm:
             context, lambda spare: keys.may_join(spare) and archive.may_join(spare), self._network
         )
         self._retained = RetainedTracker(context, self._wakeup.set)
-        self._reconfigurator = Reconfigurator(context, detector, placement, self._retained)
+        self._space = SpaceMonitor(context, placement.tracker, self._wakeup.set)
+        self._reconfigurator = Reconfigurator(
+            context, detector, placement, self._retained, self._space
+        )
         self._goals = GoalHandler(context, self._reconfigurator.survey, keys)
         self._maintenance = MaintenanceRequests(
             context, self._reconfigurator.maintenance, self._reconfigurator.survey
@@ -330,6 +377,7 @@ class LeaderTerm:
         monitors = (
             context.spawn(SlowDiskMonitor(context, reconfigurator.survey).run(), "slow disks"),
             context.spawn(self._network.run(), "network"),
+            context.spawn(self._space.run(), "disk space"),
             context.spawn(self._transfer.run(), "leadership transfer"),
         )
         try:

@@ -15,6 +15,7 @@ from xxhash import xxh3_64_intdigest
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.layout import Layout, Segment, Unit, merged, problems
+from corfu.lineages import outside_chains
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, UnitId
 
 from .copies import copy_problems, with_copies
@@ -509,7 +510,9 @@ def still_holds(state: ReplicaState, goal: Goal) -> bool:
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
             return goal.units[0] in state.drained
         case GoalKind.ADD_CHAIN:
-            return any({*goal.units} <= {*chain} for chain in state.active.open_segment.chains)
+            outside = outside_chains(state.active, state.wanted_chains, state.drained)
+            chains = state.active.open_segment.chains + outside
+            return any({*goal.units} <= {*chain} for chain in chains)
         case GoalKind.ABANDON_CHAIN:
             return (listed | registered).isdisjoint(goal.units)
         case _:
@@ -563,18 +566,21 @@ def _still_listed(state: ReplicaState, goal: Goal) -> set[UnitId]:
     return {unit.id for unit in state.active.units} & {*goal.units}
 
 
-def replacements(state: ReplicaState) -> dict[UnitId, UnitId]:
+def replacements(
+    state: ReplicaState, joining: frozenset[UnitId] = frozenset()
+) -> dict[UnitId, UnitId]:
     """Return the designated spare for each unit that is being replaced.
 
     A spare that is already in the layout is omitted: it has that place, or was needed for another.
-    So is a spare that has left again, in which case any spare will do.
+    So is a spare that has left again, in which case any spare will do. The `joining` units are
+    listed, but still count as spares.
     """
     registered = {unit.id for unit in state.registered}
     listed = {unit.id for unit in state.active.units}
     return {
         goal.units[0]: goal.units[1]
         for goal in active_goals(state, GoalKind.REPLACE_UNIT)
-        if goal.units[1] in registered - listed
+        if goal.units[1] in (registered - listed) | joining
     }
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
-from functools import partial
 
 from corfu.layout import Layout
+from corfu.lineages import distinct_open_chains
 from corfu.placement import Chain
 from corfu.sequencer.state.model import (
     ReplicaState,
@@ -27,38 +26,17 @@ def open_chain_indexes(
         if len(opened) < max(len(chains), state.wanted_chains) or not free:
             # While an open chain is missing, this chain may belong to the missing one.
             break
-        found[index] = free.pop(free.index(index) if index in free else 0)
+        likely = free
+        if len(chains) < len(opened):
+            # The segment lacks some lineages, so its indexes are not those of the open chains.
+            others = _parallel_units(state.active, chains[index])
+            likely = [number for number in free if others.isdisjoint(opened[number])] or free
+        found[index] = number = index if index in likely else likely[0]
+        free.remove(number)
     return found
 
 
-def distinct_open_chains(
-    layout: Layout, chains: Sequence[Chain], opened: Sequence[Sequence[UnitId]]
-) -> list[int | None]:
-    """Match the chains of a segment with connected open chains, using each at most once.
-
-    After an exchange, a chain shares units with two open chains, so the most shared units decide.
-    """
-    found: list[int | None] = [None] * len(chains)
-    place = {id_: number for number, each in enumerate(opened) for id_ in each}
-    for widen in (set, partial(connected_units, layout)):
-        shared = Counter(
-            (index, place[id_])
-            for index, chain in enumerate(chains)
-            if found[index] is None
-            for id_ in widen(chain)
-            if id_ in place
-        )
-        for index, number in sorted(shared, key=lambda at: (-shared[at], at[0] != at[1], at)):
-            if found[index] is None and number not in found:
-                found[index] = number
-    return found
-
-
-def connected_units(layout: Layout, chain: Chain) -> set[UnitId]:
-    """Return all units that are connected to `chain` through shared chains, transitively."""
-    connected, chains = set(chain), [set(c) for segment in layout.segments for c in segment.chains]
-    while more := [
-        each for each in chains if not each.isdisjoint(connected) and not each <= connected
-    ]:
-        connected.update(*more)
-    return connected
+def _parallel_units(layout: Layout, chain: Chain) -> set[UnitId]:
+    """Return the units of the other chains in the segments that have `chain`."""
+    segments = (segment for segment in layout.segments if chain in segment.chains)
+    return {id_ for segment in segments for each in segment.chains for id_ in each} - {*chain}

@@ -4,10 +4,10 @@ No I/O. A plan is only a proposal: `propose` in `state/machine.py` decides wheth
 active layout.
 
 Units that have shared a chain stay together. The chains, over all segments, that are connected by
-shared units form a *lineage*, whose newest chain is in the open segment. Rebuilds make the older
-chains of a lineage equal to the newest one, and segments with equal chains are then merged. A unit
-that is drained, or is not in the newest chain, leaves a closed segment only when the wanted number
-of other units hold all of its entries.
+shared units form a *lineage*, whose newest chain is in the open segment, or else is read-only
+(`read_only.py`). Rebuilds make the older chains of a lineage equal to the newest one, and segments
+with equal chains are then merged. A unit that is drained, or is not in the newest chain, leaves a
+closed segment only when the wanted number of other units hold all of its entries.
 
 After placement repair has exchanged units between two chains, a unit belongs to one chain in the
 open segment and to another in the closed ones. It copies its new chain while it still serves the
@@ -23,8 +23,10 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.capacity import SpaceLevel
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.layout import Layout, Leader, Segment, Unit
+from corfu.lineages import connected_units, distinct_open_chains, locate_outside_chains
 from corfu.maintenance import detached_units
 from corfu.messages import OffsetRun
 from corfu.placement import Chain, Overlap, UnitLocation, location_of, overlap_of
@@ -53,7 +55,8 @@ from corfu.types import Offset, Range, UnitId
 
 from .detached import held_chains, returning_spares, substitutes, with_returned
 from .last_copies import lost_runs, with_last_copies
-from .lineages import connected_units, distinct_open_chains, open_chain_indexes
+from .lineages import open_chain_indexes
+from .read_only import Spaces, chains_to_open, joining_units, size_rank, space_levels
 from .retained import final_ranges
 from .trimmed import merged_chains
 
@@ -79,6 +82,7 @@ class UnitSurvey(Struct, frozen=True):
         knows_retained: Whether every running unit has had time to report those.
         is_upgraded: Whether all replicas can apply `ProposeWithCopies` and merge trimmed segments.
         down: The dead units of the chains that the next epoch leaves unsealed.
+        spaces: The disk space of the live units and the spares.
     """
 
     dead: frozenset[UnitId]
@@ -96,6 +100,7 @@ class UnitSurvey(Struct, frozen=True):
     knows_retained: bool = True
     is_upgraded: bool = True
     down: frozenset[UnitId] = frozenset()
+    spaces: Spaces = {}
 
 
 # The chains of the next open segment, from T on: the surviving units of the old chains, plus
@@ -107,8 +112,16 @@ class UnitSurvey(Struct, frozen=True):
 # serving its old entries until other units hold them.
 
 
+class PlannedChains(NamedTuple):
+    """The newest chain of each lineage, those of them that take appends, and the spares used."""
+
+    newest: tuple[Chain, ...]
+    opened: tuple[Chain, ...]
+    joined: frozenset[UnitId]
+
+
 class OpenChainPlanner:
-    """Forms the chains of the next open segment.
+    """Forms the chains of the next open segment, and the read-only chains.
 
     `below` holds the chains of each existing segment, without the units that are dropped.
     """
@@ -130,7 +143,11 @@ class OpenChainPlanner:
         barred = kept | given_up | {*state.drained} | self._in_maintenance
         left = [spare.id for spare in survey.spares if spare.id not in barred]
         self._joined = frozenset(left)
-        self._replacements = replacements(state)
+        self._joining = joining_units(state)
+        self._outside: set[UnitId] = set()
+        """The units of the lineages that are not in the active open segment."""
+        self._retiring: frozenset[UnitId] = frozenset()
+        self._replacements = replacements(state, self._joining)
         self._chain_goal = next(iter(active_goals(state, GoalKind.ADD_CHAIN)), None)
         named = {*self._replacements.values()}
         if self._chain_goal is not None:
@@ -143,20 +160,68 @@ class OpenChainPlanner:
             unit.id: survey.locations.get(unit.id) or location_of(unit.address) for unit in units
         }
         # A unit whose designated replacement is unavailable stays until that changes.
-        self._staying = {old for old, new in self._replacements.items() if new not in left}
+        available = survey.returning.union(left)
+        self._staying = {old for old, new in self._replacements.items() if new not in available}
 
-    def chains(self) -> tuple[tuple[Chain, ...], frozenset[UnitId]]:
-        """Return the open chains, and the spares that they use."""
+    def chains(self) -> PlannedChains:
+        """Return the planned chains."""
         state = self._state
+        self._add_outside_chains()
         self._gather_old_holders()
         self._return_detached()
         self._return_failed()
         self._fill()
         self._open_new(state.wanted_chains - len(self._opened) - self._dead_lineages())
         self._fill_from_closed_segments()
-        formed = [self._without_surplus_drained(chain) for chain in self._opened]
-        chosen = tuple(chain for chain in formed if len(chain) >= state.active.min_replicas)
-        return chosen, self._joined & {id_ for chain in chosen for id_ in chain}
+        return self._choose_open_chains()
+
+    def _choose_open_chains(self) -> PlannedChains:
+        newest: list[Chain] = []
+        complete: dict[Chain, SpaceLevel] = {}
+        for units, level in zip(self._opened, self._levels(), strict=True):
+            chain = self._without_surplus_drained(units)
+            if len(chain) >= self._state.active.min_replicas and self._retiring.isdisjoint(units):
+                complete[chain] = level
+            if chain in complete or self._stays_outside(units, level):
+                newest.append(chain)
+        opened = chains_to_open(self._state, complete, self._outside_units())
+        joined = self._joined & {id_ for chain in newest for id_ in chain}
+        return PlannedChains(tuple(newest), opened, joined)
+
+    def _outside_units(self) -> set[UnitId]:
+        """Return the units of the lineages outside the open segment, including new ones."""
+        return {id_ for c in self._opened if not self._outside.isdisjoint(c) for id_ in c}
+
+    def _levels(self) -> list[SpaceLevel]:
+        """Return each chain's level. A unit in maintenance must have room for what it misses."""
+        chains = [self._without_surplus_drained(chain) for chain in self._with_absent_units()]
+        return space_levels(self._state, self._survey.spaces, chains, self._outside_units())
+
+    def _with_absent_units(self) -> list[list[UnitId]]:
+        absent = (self._in_maintenance - self._survey.returning).difference(*self._opened)
+        units = (unit for unit in self._state.active.units if unit.id in absent)
+        return with_returned(self._state, self._opened, units)
+
+    def _stays_outside(self, chain: Sequence[UnitId], level: SpaceLevel) -> bool:
+        lacks_space = level is not SpaceLevel.NORMAL and not self._outside.isdisjoint(chain)
+        return lacks_space or not self._retiring.isdisjoint(chain)
+
+    def _add_outside_chains(self) -> None:
+        """Add the live lineages that are outside the open segment, at their former indexes."""
+        state, survey = self._state, self._survey
+        for each in locate_outside_chains(state.active, state.wanted_chains, state.drained):
+            kept = self._below[each.segment][each.position]
+            if chain := [id_ for id_ in each.units if id_ in kept and id_ not in survey.dead]:
+                self._opened.insert(each.position, chain)
+                self._outside.update(chain)
+        if not self._outside:
+            return
+        # A unit that has rejoined only the older segments still replaces its substitute.
+        holders = {id_ for chains in self._below for chain in chains for id_ in chain}
+        for id_ in sorted(holders.difference(survey.dead, state.drained, *self._opened)):
+            returned = with_returned(state, self._opened, [state.active.unit(id_)])
+            if any(id_ in chain and not self._outside.isdisjoint(chain) for chain in returned):
+                self._opened = returned
 
     def _counts_as_copy(self, id_: UnitId) -> bool:
         return id_ not in self._state.drained or id_ in self._staying
@@ -189,7 +254,8 @@ class OpenChainPlanner:
         state = self._state
         units = [u for u in detached_units(state.active) if u.id in self._survey.returning]
         self._opened = with_returned(state, self._opened, units)
-        self._unused_spares[:0] = sorted({unit.id for unit in units}.difference(*self._opened))
+        unplaced = {unit.id for unit in units}.difference(*self._opened)
+        self._unused_spares[:0] = sorted(unplaced - self._joining.intersection(state.drained))
 
     def _return_failed(self) -> None:
         """Put spares back into the chains whose entries they retain, unless a goal needs them."""
@@ -200,7 +266,7 @@ class OpenChainPlanner:
             known = replace(state, rebuilt=state.rebuilt + survey.retained)
             opened = with_returned(known, self._opened, [unit])
             displaced = {unit.id}.union(*self._opened).difference(*opened)
-            if displaced.isdisjoint({unit.id, *named, *survey.returning}):
+            if displaced.isdisjoint({unit.id, *named, *(survey.returning - self._joining)}):
                 self._opened = opened
                 self._unused_spares.remove(unit.id)
                 self._unused_spares += sorted(displaced & self._joined)
@@ -216,11 +282,16 @@ class OpenChainPlanner:
     def _fill(self) -> None:
         """Add spares to the chains that are too short, shortest chain first."""
         wanted = self._state.wanted_replicas
+        least = self._state.active.min_replicas
         while self._unused_spares and (lacking := [c for c in self._opened if self._shortfall(c)]):
+            read_only = self._read_only_shortfalls()
+            if not (lacking := [chain for chain in lacking if read_only.get(tuple(chain)) != 0]):
+                return
             # A short chain takes priority over one whose drained units still serve.
             short = min(
                 lacking,
                 key=lambda chain: (
+                    len(chain) >= least or tuple(chain) in read_only,
                     min(len(chain), wanted),
                     -self._shortfall(chain),
                     self._added_overlap(chain, self._best_spare(chain)),
@@ -232,6 +303,17 @@ class OpenChainPlanner:
                 spare = self._best_spare(short)
             self._unused_spares.remove(spare)
             short.append(spare)
+
+    def _read_only_shortfalls(self) -> dict[Chain, int]:
+        """Return the units that each read-only chain lacks. It needs no substitutes."""
+        if not self._outside:
+            return {}
+        chains = zip(self._opened, self._with_absent_units(), self._levels(), strict=True)
+        return {
+            tuple(chain): self._shortfall(whole)
+            for chain, whole, level in chains
+            if self._stays_outside(chain, level)
+        }
 
     def _fill_from_closed_segments(self) -> None:
         """Complete the open chains with units of other lineages, if nothing else will.
@@ -265,9 +347,15 @@ class OpenChainPlanner:
 
     def _best_spare(self, chain: Sequence[UnitId]) -> UnitId:
         """Return the best spare for a chain, preferring a zone and a machine without a copy."""
+        peers = list(filter(self._counts_as_copy, chain)) or chain
         return min(
             self._unused_spares,
-            key=lambda id_: (id_ in self._named, self._added_overlap(chain, id_)),
+            key=lambda id_: (
+                id_ in self._named,
+                self._added_overlap(chain, id_),
+                id_ not in self._joining,
+                size_rank(self._survey.spaces, peers, id_),
+            ),
         )
 
     def _added_overlap(self, chain: Sequence[UnitId], spare: UnitId) -> Overlap:
@@ -357,25 +445,50 @@ def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayo
     return extended if is_possible else proposal
 
 
+def planned_chains(state: ReplicaState, survey: UnitSurvey) -> PlannedChains:
+    """Return the open and the read-only chains that a survey leads to."""
+    below = _excluding(_surviving_chains(state, survey), survey.leaving)
+    return OpenChainPlanner(state, survey, below).chains()
+
+
+def rebuild_targets(state: ReplicaState, survey: UnitSurvey) -> tuple[Chain, ...]:
+    """Return the active open chains and the read-only chains; () if no chain is read-only."""
+    layout = state.active
+    if len(layout.open_segment.chains) >= state.wanted_chains:
+        return ()
+    targets = list(layout.open_segment.chains)
+    listed = {unit.id for unit in layout.units}
+    planned = planned_chains(state, replace(survey, spares=()))
+    for number, chain in enumerate(planned.newest):
+        if chain not in planned.opened and listed.difference(*targets).issuperset(chain):
+            targets.insert(number, chain)
+    return tuple(targets) if len(targets) > len(layout.open_segment.chains) else ()
+
+
+def _surviving_chains(state: ReplicaState, survey: UnitSurvey) -> tuple[tuple[Chain, ...], ...]:
+    abandoned = abandoned_units(state, survey.answering)
+    return tuple(
+        tuple(_without(chain, survey, abandoned) for chain in segment.chains)
+        for segment in state.active.segments
+    )
+
+
 def _plan_chains(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayout:
     active = state.active
     abandoned = abandoned_units(state, survey.answering)
-    below = tuple(
-        tuple(_without(chain, survey, abandoned) for chain in segment.chains)
-        for segment in active.segments
-    )
-    opened, joined = OpenChainPlanner(state, survey, _excluding(below, survey.leaving)).chains()
+    below = _surviving_chains(state, survey)
+    newest, opened, joined = planned_chains(state, survey)
     # Rule `detached-once-closed`: above closed_until, the unit could keep a value that loses.
     detaching = survey.leaving - {unit.id for unit in active.chain_units(state.closed_until)}
     below = _excluding(below, detaching)
     spares = {unit.id: unit for unit in survey.spares if unit.id in joined}
     listed = {unit.id: unit for unit in active.units}
     below = tuple(
-        _with_rebuilt_units(state, survey, segment, chains, opened, spares)
+        _with_rebuilt_units(state, survey, segment, chains, newest, spares)
         for segment, chains in zip(active.segments, below, strict=True)
     )
     below_ids = {id_ for chains in below for chain in chains for id_ in chain}
-    ids = below_ids | {id_ for chain in opened for id_ in chain}
+    ids = below_ids | {id_ for chain in newest for id_ in chain}
     ids |= (detaching & listed.keys() | _staying_detached(state, survey)).difference(abandoned)
     return ProposeLayout(
         based_on=active.epoch,
@@ -530,14 +643,17 @@ def _chain_changes(
     return found
 
 
-def rebuilds(state: ReplicaState) -> tuple[RebuildTask, ...]:
-    """Return the rebuilds that the closed segments of the active layout need, in order."""
+def rebuilds(state: ReplicaState, targets: tuple[Chain, ...] = ()) -> tuple[RebuildTask, ...]:
+    """Return the rebuilds that the closed segments of the active layout need, in order.
+
+    Those of read-only chains are included only with the result of `rebuild_targets`.
+    """
     layout = state.active
     found: list[RebuildTask] = []
     for segment in layout.segments:
         if segment.end is None:
             continue
-        changing = _chain_changes(state, segment.chains, layout.open_segment.chains)
+        changing = _chain_changes(state, segment.chains, targets or layout.open_segment.chains)
         found += [
             RebuildTask(
                 layout.unit(id_), segment.start, segment.end,
@@ -642,7 +758,8 @@ def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str |
 
 
 def _peers_refusal(state: ReplicaState, survey: UnitSurvey, outgoing: UnitId) -> str | None:
-    if outgoing in survey.leaving | {unit.id for unit in detached_units(state.active)}:
+    detached = {unit.id for unit in detached_units(state.active)} - joining_units(state)
+    if outgoing in survey.leaving | detached:
         return (
             f"unit {outgoing} is in maintenance: first run corfu maintenance end {outgoing} --force"
         )
@@ -706,6 +823,8 @@ def _simulate(
             for copy in copies_of(proposal)
         ]
         steps += _describe_changes(before, state)
+        joining = joining_units(state) - joining_units(before)
+        survey = replace(survey, returning=survey.returning | joining)
         state = _end_reached(state)
     return state, tuple(steps)
 
@@ -722,7 +841,7 @@ def _rebuild_all(state: ReplicaState, survey: UnitSurvey) -> tuple[ReplicaState,
     """Simulate closing the old offsets and running every rebuild that is possible."""
     steps: list[str] = []
     state, _ = apply(state, CloseUntil(state.active.epoch, state.active.first_offset))
-    for each in rebuilds(state):
+    for each in rebuilds(state, rebuild_targets(state, survey)):
         # Every source is dead, or the target is.
         if survey.dead.issuperset(each.sources) or each.unit.id in survey.dead:
             continue
@@ -768,7 +887,7 @@ def _why_stuck(state: ReplicaState, survey: UnitSurvey, end: ReplicaState, goal:
             )
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
             outgoing = goal.units[0]
-            if any(outgoing in chain for chain in end.active.open_segment.chains):
+            if any(outgoing in chain for chain in planned_chains(end, survey).newest):
                 return f"no spare is available to replace unit {outgoing}"
             for segment, chain in _chains_of(state.active, outgoing):
                 if survey.dead.issuperset(chain):

@@ -1,0 +1,79 @@
+"""Disk space of units and chains: the definitions that servers and tools share. No I/O."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import NamedTuple
+
+FILE_BYTES_COUNTER = "journal_file_bytes"
+"""Counter of a unit: the size of its journal files."""
+
+_OLDER_FILE_BYTES = 32 << 20
+"""The default of the releases that lack that counter."""
+
+JOURNAL_ROOM_COUNTER = "journal_room_bytes"
+"""Counter of a unit: the unused space in its allocated journal files, including the reserve."""
+
+_LOW_SHARE = 0.02
+"""A chain is low on space with less than this share of a unit's capacity left."""
+
+_LOW_HYSTERESIS = 0.05
+_FULL_HYSTERESIS = 0.01
+"""The further shares that a read-only chain needs until it is no longer low, or full."""
+
+
+class SpaceLevel(enum.IntEnum):
+    """How full a unit or a chain is. Only the chains with the lowest level take appends."""
+
+    NORMAL = 0
+    LOW = 1
+    FULL = 2
+
+
+class DiskSpace(NamedTuple):
+    """The space of one unit, in bytes.
+
+    Attributes:
+        capacity: The journal's size plus `free`. Other files on the disk do not count.
+        free: The free space of the file system and of the journal's files, without the reserve.
+        file_bytes: The size of a journal file.
+    """
+
+    capacity: int
+    free: int
+    file_bytes: int
+
+    @property
+    def used(self) -> int:
+        """The approximate size of the journal."""
+        return max(0, self.capacity - self.free)
+
+    @property
+    def room(self) -> int:
+        """The bytes that certainly fit. Free space for less than a whole file may be unusable."""
+        return max(0, self.free - self.file_bytes)
+
+    def after_copying(self, chain_bytes: int) -> DiskSpace:
+        """Return the space that is left once the unit has all entries of a chain of this size."""
+        return self._replace(free=max(0, min(self.free, self.capacity - chain_bytes)))
+
+    def level(self, *, is_open: bool) -> SpaceLevel:
+        """Return the level, with higher thresholds if the unit's chain is read-only."""
+        full = 0.0
+        low = max(_LOW_SHARE * self.capacity, self.file_bytes)
+        if not is_open:
+            full += _FULL_HYSTERESIS * self.capacity
+            low += max(_LOW_HYSTERESIS * self.capacity, 2 * self.file_bytes)
+        if self.room <= full:
+            return SpaceLevel.FULL
+        return SpaceLevel.LOW if self.room <= low else SpaceLevel.NORMAL
+
+
+def disk_space(counters: Mapping[str, int], free_bytes: int) -> DiskSpace:
+    """Return a unit's space, from its counters and the free bytes in its latest `Probed`."""
+    capacity = counters.get("journal_bytes", 0) + counters.get("disk_free_bytes", 0)
+    file_bytes = counters.get(FILE_BYTES_COUNTER, _OLDER_FILE_BYTES)
+    # The room in the journal includes the reserve, and a part of the current file.
+    capacity += max(0, counters.get(JOURNAL_ROOM_COUNTER, 0) - file_bytes)
+    return DiskSpace(max(capacity, free_bytes, file_bytes), free_bytes, file_bytes)

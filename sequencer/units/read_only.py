@@ -1,0 +1,126 @@
+"""Read-only chains: lineages that are kept complete, but left out of the open segment. No I/O.
+
+A read-only chain counts in `wanted_chains`, and the planner forms it like an open chain. No segment
+records the result, so a unit that is *joining* it is listed outside all chains until it is rebuilt.
+The unit's rebuild records tell the next leader its place, as they do for a detached unit.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence, Set
+
+from corfu.capacity import DiskSpace, SpaceLevel
+from corfu.goals import GoalKind
+from corfu.lineages import outside_chains
+from corfu.maintenance import detached_units
+from corfu.placement import Chain
+from corfu.sequencer.state.goal_rules import active_goals
+from corfu.sequencer.state.model import ReplicaState
+from corfu.types import UnitId
+
+from .lineages import open_chain_indexes
+
+SEGMENTS_MAX = 128
+"""With this many segments in the layout, full chains stay in the open segment.
+
+From half as many, a chain leaves only when it is full, and returns only when all open chains are.
+"""
+
+_SIMILAR_SIZE_FACTOR = 1.2
+
+Spaces = Mapping[UnitId, DiskSpace | None]
+"""The space of each unit; None while the leader waits for the unit's first report."""
+
+
+def newest_chains(state: ReplicaState) -> tuple[Chain, ...]:
+    """Return the open chains of the active layout, and the newest chain of each other lineage."""
+    layout = state.active
+    return layout.open_segment.chains + outside_chains(layout, state.wanted_chains, state.drained)
+
+
+def joining_units(state: ReplicaState) -> frozenset[UnitId]:
+    """Return the listed units that have not yet been in a chain, unlike those in maintenance."""
+    unplaced = {(unit.id, unit.incarnation) for unit in detached_units(state.active)}
+    found: set[UnitId] = set()
+    for layout in reversed(state.history):
+        if not unplaced:
+            break
+        found.update(id_ for id_, _ in unplaced - {(u.id, u.incarnation) for u in layout.units})
+        unplaced &= {(unit.id, unit.incarnation) for unit in detached_units(layout)}
+    return frozenset(found)
+
+
+def space_levels(
+    state: ReplicaState, spaces: Spaces, chains: Sequence[Sequence[UnitId]], outside: Set[UnitId]
+) -> list[SpaceLevel]:
+    """Return the level of each lineage's next chain, after the rebuilds that it needs.
+
+    `outside` has the units of the chains that are not in the active open segment.
+    """
+    segment_count = len(state.active.segments)
+    if len(chains) < 2 or not spaces or segment_count >= SEGMENTS_MAX:
+        return [SpaceLevel.NORMAL] * len(chains)
+    levels = []
+    for chain, size in zip(chains, _stored_bytes(state, spaces, chains), strict=True):
+        is_open = outside.isdisjoint(chain)
+        found = (_unit_level(spaces[id_], size, is_open=is_open) for id_ in chain if id_ in spaces)
+        level = max(found, default=SpaceLevel.NORMAL)
+        if 2 * segment_count >= SEGMENTS_MAX and level is not SpaceLevel.FULL:
+            level = SpaceLevel.NORMAL if is_open else SpaceLevel.LOW
+        levels.append(level)
+    return levels
+
+
+def _unit_level(space: DiskSpace | None, chain_bytes: int, *, is_open: bool) -> SpaceLevel:
+    if space is None:
+        # A new leader changes nothing until the units have reported.
+        return SpaceLevel.NORMAL if is_open else SpaceLevel.FULL
+    return space.after_copying(chain_bytes).level(is_open=is_open)
+
+
+def _stored_bytes(
+    state: ReplicaState, spaces: Spaces, chains: Sequence[Sequence[UnitId]]
+) -> list[int]:
+    """Return the size of each lineage's entries in the closed segments."""
+    sizes = [0] * len(chains)
+    for closed in {segment.chains for segment in state.active.segments[:-1]}:
+        for chain, number in zip(closed, open_chain_indexes(state, closed, chains), strict=True):
+            if number is not None:
+                # A unit may also store entries of a chain that it has left.
+                size = min((space.used for space in _known(spaces, chain)), default=0)
+                sizes[number] = max(sizes[number], size)
+    return sizes
+
+
+def _known(spaces: Spaces, units: Iterable[UnitId]) -> list[DiskSpace]:
+    return [space for id_ in units if (space := spaces.get(id_)) is not None]
+
+
+def chains_to_open(
+    state: ReplicaState, levels: Mapping[Chain, SpaceLevel], outside: Set[UnitId]
+) -> tuple[Chain, ...]:
+    """Return those of the complete chains that take appends (rule `full-chain-leaves`)."""
+    if active_goals(state, GoalKind.ADD_CHAIN) and len(levels) >= state.wanted_chains:
+        # The state machine ends this goal only in an epoch in which all chains are open.
+        return tuple(levels)
+    lowest = min(levels.values(), default=SpaceLevel.NORMAL)
+    chosen = tuple(chain for chain, level in levels.items() if level is lowest)
+    if lowest is SpaceLevel.FULL:
+        # The open chains stay: they tell clients that the disks are full, and serve the gateways.
+        return tuple(filter(outside.isdisjoint, chosen)) or chosen
+    return chosen
+
+
+def size_rank(spaces: Spaces, chain: Iterable[UnitId], spare: UnitId) -> tuple[bool, int]:
+    """Return a spare's sort key: the smallest disk that is as large as the chain's comes first.
+
+    The smallest disk limits a chain. A new chain begins with the largest spare.
+    """
+    own = spaces.get(spare)
+    if own is None:
+        return False, 0
+    largest = max(space.capacity for space in _known(spaces, spaces))
+    wanted = min((space.capacity for space in _known(spaces, chain)), default=largest)
+    steps = round(math.log(own.capacity / wanted, _SIMILAR_SIZE_FACTOR))
+    return steps < 0, abs(steps)
