@@ -13,6 +13,12 @@ from msgspec import Struct, structs
 ENTRY_BYTES_MAX = 1 << 20
 """The maximum size of an encoded entry, including its records."""
 
+CHAIN_UNITS_MAX = 64
+"""The maximum number of units in a chain."""
+
+MIN_REPLICAS_DEFAULT = 2
+"""The default number of units that a chain needs to take appends, unless chains are shorter."""
+
 BURST_BYTES_MAX = 64 << 10
 """A message up to this size is sent in one burst. Larger ones use an acknowledged transfer."""
 

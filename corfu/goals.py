@@ -7,7 +7,7 @@ sequencer's replicated state: a new leader continues it, and a repeated command 
 from __future__ import annotations
 
 import enum
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from msgspec import Struct
 
@@ -44,7 +44,7 @@ class GoalKind(enum.IntEnum):
     REMOVE_REPLICA = 8
     """Remove the sequencer replica `replaced`."""
     SET_COPIES = 9
-    """Set the number of units per chain and `min_replicas` to the two `parameters`."""
+    """Set the number of units per chain and `min_replicas`. `parameters` is a `CopiesChange`."""
 
 
 REPLICA_GOAL_KINDS = (GoalKind.ADD_REPLICA, GoalKind.REMOVE_REPLICA, GoalKind.REPLACE_REPLICA)
@@ -57,6 +57,15 @@ class GoalStatus(enum.IntEnum):
     ACTIVE = 1
     DONE = 2
     CANCELLED = 3
+
+
+class CopiesChange(NamedTuple):
+    """The parameters of SET_COPIES. A request has two, and the state machine adds the others."""
+
+    copies: int
+    min_replicas: int
+    previous_copies: int
+    previous_min_replicas: int
 
 
 class Goal(Struct, frozen=True):
@@ -88,7 +97,7 @@ class Goal(Struct, frozen=True):
             self.kind is other.kind
             and units_agree
             and (self.replica, self.replaced) == (other.replica, other.replaced)
-            and self.parameters == other.parameters
+            and self.parameters[:2] == other.parameters[:2]  # the rest is not part of a request
         )
 
     def __str__(self) -> str:

@@ -15,7 +15,7 @@ from msgspec import structs
 
 from corfu import schema
 from corfu.addresses import is_loopback
-from corfu.config import parse_settings
+from corfu.config import MIN_REPLICAS_DEFAULT, parse_settings
 from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
 from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.layout import Unit
@@ -257,7 +257,6 @@ def _chain(text: str) -> tuple[UnitId, ...]:
 
 
 _KEEP_FOLDER = ". If no other replica leads, keep this folder and see corfu recover --help"
-_MIN_REPLICAS = 2
 _ASK_S = 3.0
 
 
@@ -306,7 +305,7 @@ def _caution(text: str) -> None:
 
 def _bootstrap(options: argparse.Namespace) -> None:
     keys = () if options.open else find_cluster_keys(options.key, _caution)
-    shortest = min(_MIN_REPLICAS, *(len(chain) for chain in options.chain))
+    shortest = min(MIN_REPLICAS_DEFAULT, *(len(chain) for chain in options.chain))
     bootstrap = bootstrap_of(
         cluster=cluster_to_make(options, keys),
         replicas=options.replica,

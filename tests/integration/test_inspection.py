@@ -69,7 +69,7 @@ async def test_unit_replaced_by_a_spare_shows_in_units_and_layouts(tmp_path: Pat
         assert [len(row["places"]) for row in rows] == [1, 1, 0]
         before = await run_json(cluster, "layout", "show")
         assert before["segments"][-1]["chains"] == [[1, 2]]
-        assert before["wanted"] == {"chains": 1, "replicas": 2}
+        assert before["wanted"] == {"chains": 1, "replicas": 2, "min_replicas": 2}
         async with ContinuousAppender(cluster) as appending:
             await appending.more(50)
             await cluster.process("storage", 2).kill()

@@ -105,6 +105,10 @@ class ClusterView:
             left=state.left + self._left(),
             rebuilt=(),
             wanted_chains=max(state.wanted_chains, len(layout.open_segment.chains)),
+            # The survivor may have missed a change to more copies.
+            wanted_replicas=max(
+                state.wanted_replicas, layout.min_replicas, *map(len, layout.open_segment.chains)
+            ),
             # A history with a gap would show units in chains for longer than they were.
             history=past_layouts(state) if layout.epoch == state.active.epoch else (),
             goals=tuple(each for each in state.goals if each.status is not GoalStatus.ACTIVE),

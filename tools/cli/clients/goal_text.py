@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.goals import REPLICA_GOAL_KINDS, CopiesChange, Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import StatusIs
 
 
@@ -17,7 +17,18 @@ def _membership_progress(status: StatusIs, goal: Goal) -> str | None:
     return None
 
 
+def _copies_progress(status: StatusIs, goal: Goal) -> str | None:
+    copies = CopiesChange(*goal.parameters).copies
+    if copies < status.wanted_replicas:
+        return "the units are scrubbing their entries"
+    missing = copies * status.wanted_chains - len(
+        {u.unit for u in status.units} - {*status.drained}
+    )
+    return f"waiting for spares: {missing} more" if missing > 0 and not status.rebuilds else None
+
+
 _PROGRESS: dict[GoalKind, Callable[[StatusIs, Goal], str | None]] = {
+    GoalKind.SET_COPIES: _copies_progress,
     **dict.fromkeys(REPLICA_GOAL_KINDS, _membership_progress),
 }
 """The progress texts of single goal kinds. With None, the general text is shown."""
@@ -66,7 +77,7 @@ def goal_as_json(record: GoalRecord) -> dict[str, object]:
 
 def _parameters_json(goal: Goal) -> dict[str, object]:
     if goal.kind is GoalKind.SET_COPIES:
-        return dict(zip(("copies", "min_replicas"), goal.parameters, strict=True))
+        return CopiesChange(*goal.parameters)._asdict()
     return {"move": any(goal.parameters)} if goal.kind is GoalKind.RETIRE_CHAIN else {}
 
 

@@ -106,11 +106,16 @@ def run_at_leader(opts: CommonOptions, work: Callable[[Cluster], Awaitable[Resul
     return run(connected())
 
 
-def wanted_replicas(opts: CommonOptions) -> int:
-    """Return the configured number of units per chain."""
+def current_status(opts: CommonOptions) -> StatusIs:
+    """Return the newest status. Raises CommandError if no replica answers."""
     if (status := run_at_leader(opts, newest_status)) is None:
         raise CommandError("no replica answers", Status.UNAVAILABLE)
-    return status.wanted_replicas
+    return status
+
+
+def wanted_replicas(opts: CommonOptions) -> int:
+    """Return the configured number of units per chain."""
+    return current_status(opts).wanted_replicas
 
 
 def _interruption_text(goal: Goal, record: GoalRecord | None) -> str:

@@ -247,7 +247,11 @@ def as_json(report: StatusReport) -> dict[str, object]:
             for segment in best.layout.segments
         ],
         "misplaced": list(health.misplaced),
-        "wanted": {"chains": best.wanted_chains, "replicas": best.wanted_replicas},
+        "wanted": {
+            "chains": best.wanted_chains,
+            "replicas": best.wanted_replicas,
+            "min_replicas": best.layout.min_replicas,
+        },
         "rebuilds": [
             {"unit": each.unit, "start": each.start, "end": each.end, "reached": each.reached}
             for each in best.rebuilds

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from corfu.display import counted as counted
 from corfu.escaping import escape_name
 from corfu.types import Incarnation, Offset, UnitId
 
@@ -39,11 +40,6 @@ def name_cell(name: str) -> Text:
     from rich.text import Text
 
     return Text(escape_name(name))
-
-
-def counted(count: int, noun: str) -> str:
-    """Return a count with its noun, in singular or plural."""
-    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def plain_table(*headings: str) -> Table:

@@ -19,9 +19,11 @@ from typing import Any
 import click
 
 import corfu
+from corfu.addresses import parse_addresses
 from corfu.display import timestamp_text
-from corfu.messages import ARCHIVERS_MAX
+from corfu.messages import ARCHIVERS_MAX, StatusIs
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
+from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import output_option, use_key
 from corfu.tools.cli.common.tables import counted
@@ -268,9 +270,10 @@ def _shape(folder: Path, known: Shape | None, given: dict[str, Any]) -> Shape:
         existing = getattr(known, name)
         if existing != value:
             option = "--" + name.replace("_", "-")
+            hint = "; corfu chain copies changes a running cluster" if name == "replicas" else ""
             raise CommandError(
                 f"{folder} holds a cluster made with {option} {existing}: "
-                f"{option} {value} needs another --data",
+                f"{option} {value} needs another --data{hint}",
                 Status.USAGE,
             )
     return known
@@ -313,35 +316,41 @@ async def _start_and_run(
         starting.cancel()
         await asyncio.wait({starting})
         return 128 + stopped.result() if command else 0
-    starting.result()
+    status = starting.result()
     # With a COMMAND, stdout is reserved for that command's output.
     if as_json:
         description = {"folder": str(cluster.folder), **cluster.description()}
         click.echo(json.dumps(description), err=bool(command))
     else:
-        _announce(cluster, quiet=bool(command))
+        _announce(cluster, status, quiet=bool(command))
     if command:
         return await _run_command(cluster, command, stopped)
     await stopped
     return Status.OK
 
 
-async def _start(cluster: LocalCluster, change: ArchiveChange | None) -> None:
+async def _start(cluster: LocalCluster, change: ArchiveChange | None) -> StatusIs | None:
+    """Start the cluster, and return its status, since commands may have changed its chains."""
     await cluster.start()
     await cluster.serving()
     if change is not None:
         async with corfu.connect(cluster.cluster, timeout=SERVING_S_MAX) as log:
             await apply_plan(log, await plan_change(log, change, SERVING_S_MAX), SERVING_S_MAX)
+    statuses = await ask_replicas(parse_addresses(cluster.cluster), 1.0)
+    return max(statuses, key=lambda each: each.applied, default=None)
 
 
-def _announce(cluster: LocalCluster, *, quiet: bool) -> None:
+def _announce(cluster: LocalCluster, status: StatusIs | None, *, quiet: bool) -> None:
     shape = cluster.shape
-    spares = f" and {counted(shape.spares, 'spare')}" if shape.spares else ""
+    chains = shape.chains if status is None else status.wanted_chains
+    copies = shape.replicas if status is None else status.wanted_replicas
+    unused = shape.chains * shape.replicas + shape.spares - chains * copies
+    spares = f" and {counted(unused, 'spare')}" if unused > 0 else ""
     count = sum(program.role == "archiver" for program in cluster.programs())
     archivers = f"{counted(count, 'archiver')}, " if count else ""
     click.echo(
         f"cluster {cluster.cluster}: {counted(shape.sequencers, 'replica')}, "
-        f"{counted(shape.chains, 'chain')} of {counted(shape.replicas, 'unit')}{spares}, "
+        f"{counted(chains, 'chain')} of {counted(copies, 'unit')}{spares}, "
         f"{archivers}sync {shape.sync}, data in {cluster.folder}",
         err=quiet,
     )

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 
+from corfu.config import MIN_REPLICAS_DEFAULT
 from corfu.keys import ClusterKey
 from corfu.layout import Replica, Unit
 from corfu.runtime.disk import FileDisk
@@ -19,9 +20,6 @@ from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import read_identity
 from corfu.types import Address, ClusterId, Incarnation, ReplicaId, SyncMode, UnitId
-
-CHAIN_UNITS_MIN = 2
-"""Fewest units with which a chain accepts appends, unless it was created with fewer."""
 
 CLUSTER_KEY_FILE, ADMIN_KEY_FILE = "cluster.key", "admin.key"
 
@@ -111,7 +109,7 @@ def new_bootstrap(
         ),
         chains=tuple(tuple(UnitId(id_) for id_ in chain) for chain in chains),
         sync=sync,
-        min_replicas=min(CHAIN_UNITS_MIN, *(len(chain) for chain in chains)),
+        min_replicas=min(MIN_REPLICAS_DEFAULT, *(len(chain) for chain in chains)),
     )
 
 
