@@ -258,7 +258,7 @@ class StorageUnit:
 
     def counts(self, now: float) -> dict[str, int]:
         """Return the unit's part of the reply to `GetCounts`: location, disk usage, read queues."""
-        files = len(self.journal.live) + 1
+        files = self.journal.file_count
         return {
             **location_counters(self._context.settings.zone, self._context.settings.machine),
             "disk_bytes": self.disk_bytes,

@@ -5,7 +5,8 @@ There is no I/O here. `planner` includes the operations returned here in its com
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct, field
 
@@ -44,7 +45,7 @@ which needs throughput and has a busy disk.
 """
 
 
-class LiveFile(Struct, frozen=True):
+class LiveFile(Struct, frozen=True, gc=False):
     """A finished journal file: what is needed to verify its records and to free it.
 
     `file_bytes` is 0 if the file is missing, in which case there is nothing to free.
@@ -64,12 +65,22 @@ class JournalStart(Struct, frozen=True):
     next_spare: int = 2**63
     doubt: InDoubtTail = field(default_factory=InDoubtTail)
     doubt_serials: tuple[int, int] | None = None
+    has_version_file: bool = False
 
 
 class Spares:
     """The pool of preallocated empty files that can become journal files."""
 
-    def __init__(self, settings: JournalSettings, names: Sequence[str], next_number: int) -> None:
+    def __init__(
+        self,
+        settings: JournalSettings,
+        names: Sequence[str],
+        next_number: int,
+        version_wanted: Callable[[], tuple[DiskOperation, ...]] = tuple,
+    ) -> None:
+        self._version_wanted = version_wanted
+        self.writes_version = False
+        """Whether the last allocation also wrote the version file. Unlike a commit, it may fail."""
         self._settings = settings
         self.names = list(names)
         """File names. The list is shared, so it is changed in place and never replaced."""
@@ -117,7 +128,9 @@ class Spares:
         self._allocating = True
         name = spare_name(self._next_number)
         allocate = Allocate(name, self._settings.file_bytes, self.written)
-        return allocate, Sync(name), SyncFolder()
+        version = self._version_wanted()
+        self.writes_version = bool(version)
+        return allocate, Sync(name), SyncFolder(), *version
 
     def ready(self) -> None:
         """Record that the spare being allocated is durable."""
@@ -152,7 +165,7 @@ class Releases:
         self._released: list[int] = []
         self._stated: list[int] = []
         self._in_commit: list[int] = []
-        self._freed: list[int] = []
+        self._freed: deque[int] = deque()
 
     @property
     def due(self) -> bool:
@@ -186,8 +199,8 @@ class Releases:
         They must run after the sync of a batch or mark that was planned after that commit.
         """
         operations: list[DiskOperation] = []
-        freed, self._freed = self._freed[:_FREED_PER_CUT_MAX], self._freed[_FREED_PER_CUT_MAX:]
-        for serial in freed:
+        for _ in range(min(len(self._freed), _FREED_PER_CUT_MAX)):
+            serial = self._freed.popleft()
             size = self.pending.pop(serial)
             if not size:
                 continue

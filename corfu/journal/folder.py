@@ -11,21 +11,26 @@ from msgspec import Struct
 
 from corfu.journal.files import LiveFile
 from corfu.journal.format import (
+    BATCH_HEADER_BYTES,
     FILE_BYTES_MIN,
     RECORD_HEADER_BYTES,
     SECTOR_BYTES,
+    VERSION_NAME,
     CutFileError,
     ForeignFileError,
     JournalIdentity,
     JournalSettings,
     Origin,
+    body_of,
     decode_file_header,
+    decode_record_header,
     file_seed,
     journal_serial,
     spare_name,
     spare_number,
 )
 from corfu.journal.scan import FoundRecord, ScannedBatch, scan_file
+from corfu.journal.state import RUN_ENDS, STATE_KINDS, JournalState, decode_state
 from corfu.ports import Disk
 from corfu.types import Incarnation
 
@@ -63,6 +68,7 @@ class JournalFolder:
         self.files: dict[int, str] = {}
         self.spares: list[str] = []
         self.next_spare = _SPARE_ALLOCATED
+        self.has_version_file = False
         for name in disk.names():
             serial = journal_serial(name)
             number = spare_number(name)
@@ -71,6 +77,8 @@ class JournalFolder:
             elif number is not None:
                 self.next_spare = max(self.next_spare, number + 1)
                 self._take_spare(name)
+            elif name == VERSION_NAME:
+                self.has_version_file = True
             elif name.endswith(".tmp"):
                 disk.remove(name)
 
@@ -150,6 +158,41 @@ class JournalFolder:
         if writer is None:
             return None
         return LiveFile(None, file_seed(writer[0], serial, writer[1]), self.disk.size(name))
+
+    def ends_of(self, state: JournalState) -> dict[int, int | None]:
+        """Return the end of every live file, reading those that a compact record omits.
+
+        An end is None if all the files that recorded it are missing or damaged.
+        """
+        ends = dict(state.ends)
+        for run in reversed(state.runs):
+            for serial in reversed(run):
+                for successor in range(serial + 1, serial + 1 + RUN_ENDS):
+                    if serial in ends:
+                        break
+                    assert successor in run
+                    for listed, end in self._first_ends(successor).items():
+                        ends.setdefault(listed, end)
+        return {serial: ends.get(serial) for run in state.runs for serial in run}
+
+    def _first_ends(self, serial: int) -> dict[int, int | None]:
+        """Return the ends in the state record that starts a file, or none if it is unreadable."""
+        file = self.header_of(serial) if serial in self.files else None
+        if file is None:
+            return {}
+        name = self.files[serial]
+        position = SECTOR_BYTES + BATCH_HEADER_BYTES
+        try:
+            data = self.disk.read(name, position, RECORD_HEADER_BYTES)
+            header = decode_record_header(memoryview(data), 0, position, file.seed)
+            if header is None or header.kind not in STATE_KINDS:
+                return {}
+            data += self.disk.read(name, position + len(data), header.body_bytes)
+        except OSError:
+            # The caller tries the next file.
+            return {}
+        body = body_of(memoryview(data), 0, header)
+        return {} if body is None else decode_state(bytes(body), header.kind).ends
 
     def _refuse_cut(self, serial: int) -> None:
         """Raise CutFileError if one of the newest files is shorter than when it was created.

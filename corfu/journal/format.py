@@ -32,6 +32,15 @@ FILE_BYTES_MIN = 4096
 
 FORMAT_VERSION = 1
 
+COMPACT_VERSION = 2
+VERSION_NAME = "journal-ffffffffffffffff"
+"""The version file, which exists while the journal writes compact state records.
+
+It is a file header with `COMPACT_VERSION`. A release without such records reads it as the newest
+journal file, and refuses the folder. The journal files keep version 1, so that a clean shutdown can
+make the folder readable for that release again without rewriting them.
+"""
+
 KIND_OWN_MIN = 0xF0
 """Record kinds from this value up belong to the journal, lower ones to its owner."""
 
@@ -226,7 +235,7 @@ def spare_name(number: int) -> str:
 
 def journal_serial(name: str) -> int | None:
     """Return the serial in a journal file's name, None for any other name."""
-    return _number(name, _JOURNAL_PREFIX)
+    return None if name == VERSION_NAME else _number(name, _JOURNAL_PREFIX)
 
 
 def spare_number(name: str) -> int | None:
@@ -256,11 +265,11 @@ def file_seed(incarnation: bytes, serial: int, origin: Origin) -> int:
     return xxh3_64_intdigest(struct.pack("<16sQB", incarnation, serial, origin))
 
 
-def encode_file_header(header: FileHeader) -> bytes:
+def encode_file_header(header: FileHeader, version: int = FORMAT_VERSION) -> bytes:
     """Return the first sector of a journal file."""
     fields = _FILE.pack(
         _FILE_MAGIC,
-        FORMAT_VERSION,
+        version,
         header.owner_kind,
         header.origin,
         0,

@@ -8,14 +8,17 @@ earlier ones, was synced. It serves as a *mark* at no extra cost.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from types import ModuleType
 
 from corfu.journal.files import LARGE_COMMIT_BYTES, JournalStart, LiveFile, Releases, Spares
 from corfu.journal.format import (
     BATCH_HEADER_BYTES,
+    COMPACT_VERSION,
     KIND_OWN_MIN,
     SECTOR_BYTES,
+    VERSION_NAME,
     DamagedRecordError,
     FileHeader,
     JournalFullError,
@@ -33,17 +36,25 @@ from corfu.journal.format import (
     journal_name,
     record_bytes,
 )
+from corfu.journal.live import LiveFiles
 from corfu.journal.state import (
-    KIND_STATE,
-    KIND_STATE_COPY,
+    COMPACT_KINDS,
+    FULL_KINDS,
+    RUN_ENDS,
     InDoubtTail,
     JournalState,
     encode_doubt,
     encode_state,
-    state_bytes_max,
+    state_bytes,
 )
 from corfu.journal.tail import JournalTail
-from corfu.ports import Allocate, DiskOperation, Rename, Sync, SyncFolder, WriteAt
+from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
+
+_FULL_STATE_FILES_MAX = 256
+"""A journal with more live files writes compact state records. Every release reads full ones."""
+
+_NEW_RUNS_MAX = 4
+"""Most runs that releases add between two compact state records, whose space is reserved."""
 
 
 def replace_file(name: str, data: bytes) -> tuple[DiskOperation, ...]:
@@ -88,17 +99,19 @@ class Journal:
         self._identity = identity
         self._settings = settings
         self._opening = opening
-        self._live = dict(start.live)
-        self._spares = Spares(settings, start.spares, start.next_spare)
+        self._live = LiveFiles(start.live)
+        self._stated_runs = len(self._live.runs)
+        self._is_compact = start.has_version_file
+        self._spares = Spares(settings, start.spares, start.next_spare, self.version_wanted)
         # For the caller that allocates spares; see `Spares`.
         self.spare_wanted = self._spares.wanted
-        self.spare_ready = self._spares.ready
         self.spare_failed = self._spares.failed
         self._releases = Releases()
         self._next_serial = start.next_serial
         self._doubt = start.doubt
         self._doubt_serials = start.doubt_serials
         self._pinned_releases: list[int] = []
+        self._deferred_releases: OrderedDict[int, None] = OrderedDict()
 
         self._recovering = True
         self._head_bytes = 0
@@ -223,6 +236,8 @@ class Journal:
             self._releases.committed()
         self._finished += self._closing_in_commit
         self._closing_in_commit = []
+        while self._deferred_releases and self._may_add_run():
+            self.release(next(iter(self._deferred_releases)))
 
     # Marks.
 
@@ -245,7 +260,7 @@ class Journal:
         """
         assert not self.committing
         assert not self.tail.count
-        operations: list[DiskOperation] = []
+        operations = self._write_full_state() if clean and self._is_compact else []
         if (self._unmarked or clean) and self._mark_fits():
             operations += self._take_batch(clean=clean)
             self._unmarked = False
@@ -264,11 +279,16 @@ class Journal:
     @property
     def live(self) -> tuple[int, ...]:
         """Serials of the finished files that are not released, ascending."""
-        return tuple(sorted(self._live))
+        return tuple(sorted(self._live.files))
+
+    @property
+    def file_count(self) -> int:
+        """Number of files in use: those in `live`, and the current one."""
+        return len(self._live.files) + 1
 
     def is_live(self, serial: int) -> bool:
         """Return True if `serial` is in `live`."""
-        return serial in self._live
+        return serial in self._live.files
 
     def drain_finished(self) -> list[int]:
         """Return the serials of the files that became finished and durable since the last call."""
@@ -279,18 +299,23 @@ class Journal:
         """Release a finished file whose records are no longer needed.
 
         The next cut records the release, and the cut or mark after that turns the file into a spare
-        or removes it. A file with doubt records is kept until the doubt is settled.
+        or removes it. A file with doubt records is kept until the doubt is settled. Releases
+        that split many runs of serials are spread over several cuts.
 
         Raises:
             ValueError: No finished live file has that serial.
         """
-        if serial not in self._live:
+        if serial not in self._live.files:
             raise ValueError(f"serial {serial} is not a finished live file")
         if self._pinned(serial):
             if serial not in self._pinned_releases:
                 self._pinned_releases.append(serial)
             return
-        self._releases.add(serial, self._live.pop(serial).file_bytes)
+        if not self._may_add_run():
+            self._deferred_releases[serial] = None
+            return
+        self._deferred_releases.pop(serial, None)
+        self._releases.add(serial, self._live.remove(serial).file_bytes)
         self._set_limit()
 
     @property
@@ -322,6 +347,28 @@ class Journal:
     def spare_refused(self) -> OSError | None:
         """The error of the last spare allocation, or None if it succeeded."""
         return self._spares.refused
+
+    def spare_ready(self) -> None:
+        """Record that the operations of `spare_wanted` have completed."""
+        self._spares.ready()
+        if self._spares.writes_version:
+            self.version_ready()
+
+    def version_wanted(self) -> tuple[DiskOperation, ...]:
+        """Return the operations that write the version file, if it is time for compact records."""
+        # Full records reserve 64 bytes per live file, and may take a quarter of a small file.
+        files_max = min(_FULL_STATE_FILES_MAX, self._settings.file_bytes // 256)
+        if self._is_compact or len(self._live.files) <= files_max:
+            return ()
+        header = self._file_header(0, Origin.ROTATED)
+        return replace_file(VERSION_NAME, encode_file_header(header, COMPACT_VERSION))
+
+    def version_ready(self) -> None:
+        """Record that the version file is durable."""
+        self._is_compact = True
+        self._stated_runs = len(self._live.runs)
+        if self.tail.serial:
+            self._set_limit()
 
     # Records in doubt.
 
@@ -395,14 +442,14 @@ class Journal:
         """
         assert self._recovering
         opening = list(self._opening())
-        state = record_bytes(state_bytes_max(len(self._live) + 1))
+        state = self._state_bytes_max()
         needed = sum(record_bytes(len(record.body)) for record in opening) + state
         if not self.tail.fits(needed):
             self._begin(needed)
         self._head_bytes = needed + state
         for record in opening:
             self._put(record, opening=True)
-        self._put(encode_state(self._state(), KIND_STATE), opening=False)
+        self._put_state(is_copy=False)
         self._recovering = False
 
     def recovered_from(self, serial: int, *, empty: bool) -> None:
@@ -444,7 +491,7 @@ class Journal:
 
         Without them a full journal could not record a release, and so could never free space.
         """
-        state = record_bytes(state_bytes_max(len(self._live) + 1))
+        state = self._state_bytes_max()
         return align_sector(BATCH_HEADER_BYTES + 2 * state) + 2 * SECTOR_BYTES
 
     def _set_limit(self) -> None:
@@ -454,7 +501,7 @@ class Journal:
     def _begin(self, needed: int) -> None:
         """Start a new file with room for `needed` more bytes."""
         opening = [] if self._recovering else list(self._opening())
-        state = record_bytes(state_bytes_max(len(self._live) + 1))
+        state = self._state_bytes_max()
         head = 2 * state + sum(record_bytes(len(record.body)) for record in opening)
         first = SECTOR_BYTES + BATCH_HEADER_BYTES + head
         if first + needed + self._margin() > self._settings.file_bytes:
@@ -467,11 +514,11 @@ class Journal:
             self._close_current()
         self._head_bytes = head
         self._begin_file(self._spares.take())
-        self._put(encode_state(self._state(), KIND_STATE_COPY), opening=False)
+        self._put_state(is_copy=True)
         for record in opening:
             self._put(record, opening=True)
         if not self._recovering:
-            self._put(encode_state(self._state(), KIND_STATE), opening=False)
+            self._put_state(is_copy=False)
         self._releases.stated()
 
     def _close_current(self) -> None:
@@ -480,14 +527,11 @@ class Journal:
             self._rotation_operations += self._take_batch()
         commits = tail.commits_begun + 1 - self._commits_before
         self._spares.written = tail.position < commits * LARGE_COMMIT_BYTES
-        self._live[tail.serial] = LiveFile(tail.position, tail.seed, self._settings.file_bytes)
+        self._live.add(tail.serial, LiveFile(tail.position, tail.seed, self._settings.file_bytes))
         self._closing.append(tail.serial)
 
-    def _begin_file(self, spare: str) -> None:
-        origin = Origin.RECOVERED if self._recovering else Origin.ROTATED
-        serial = self._next_serial
-        self._next_serial += 1
-        header = FileHeader(
+    def _file_header(self, serial: int, origin: Origin) -> FileHeader:
+        return FileHeader(
             self._identity.owner_kind,
             self._identity.owner_id,
             self._identity.cluster,
@@ -496,6 +540,12 @@ class Journal:
             origin,
             self._settings.file_bytes,
         )
+
+    def _begin_file(self, spare: str) -> None:
+        origin = Origin.RECOVERED if self._recovering else Origin.ROTATED
+        serial = self._next_serial
+        self._next_serial += 1
+        header = self._file_header(serial, origin)
         # The name is durable before the first byte with this serial is written. Even after a power
         # cut, the highest name in the folder thus bounds the serials used, so none is reused.
         self._rotation_operations += [Rename(spare, journal_name(serial)), SyncFolder()]
@@ -504,15 +554,48 @@ class Journal:
         self.tail.begin(serial, seed, encode_file_header(header))
         self._set_limit()
 
-    def _state(self) -> JournalState:
-        live = {serial: file.end for serial, file in self._live.items()}
-        return JournalState(live, self._doubt.unknown, self._doubt_serials)
+    def _put_state(self, *, is_copy: bool) -> None:
+        runs = self._live.runs
+        ends = self._live.ends(compact=self._is_compact)
+        state = JournalState(runs, ends, self._doubt.unknown, self._doubt_serials)
+        copy_kind, kind = COMPACT_KINDS if self._is_compact else FULL_KINDS
+        self._put(encode_state(state, copy_kind if is_copy else kind), opening=False)
+        self._stated_runs = len(runs)
+        self._set_limit()
+
+    def _state_bytes_max(self, new_files: int = 1) -> int:
+        """Return a bound on the next state record's size, whichever files are released first."""
+        files = len(self._live.files) + new_files
+        runs = files
+        if self._is_compact:
+            runs = min(files, self._stated_runs + _NEW_RUNS_MAX + new_files)
+        return record_bytes(state_bytes(runs, min(files, RUN_ENDS * runs)))
+
+    def _may_add_run(self) -> bool:
+        return not self._is_compact or len(self._live.runs) < self._stated_runs + _NEW_RUNS_MAX
+
+    def _write_full_state(self) -> list[DiskOperation]:
+        """Return the operations that make the folder readable for releases without compact records.
+
+        The result is empty if such a release could not use that many files, or there is no room.
+        """
+        self._is_compact = False
+        needed = self._head_bytes + 2 * self._margin()
+        # The next start needs the last spare.
+        has_room = self._state_fits_here() or len(self._spares) > 1
+        if not has_room or needed > 7 * self._settings.file_bytes // 8:
+            self._is_compact = True
+            return []
+        self._append_state()
+        operations = [*self._rotation_operations, *self._take_batch()]
+        self._rotation_operations = []
+        return [*operations, Remove(VERSION_NAME), SyncFolder()]
 
     def _state_fits(self) -> bool:
         return bool(self._spares) or self._state_fits_here()
 
     def _state_fits_here(self) -> bool:
-        state = record_bytes(state_bytes_max(len(self._live)))
+        state = self._state_bytes_max(new_files=0)
         # Keep a sector free for the mark that allows the released files to be freed.
         return align_sector(self.tail.end + 2 * state) + SECTOR_BYTES <= self._settings.file_bytes
 
@@ -520,8 +603,8 @@ class Journal:
         if not self._state_fits_here():
             self._begin(0)
             return
-        self._put(encode_state(self._state(), KIND_STATE_COPY), opening=False)
-        self._put(encode_state(self._state(), KIND_STATE), opening=False)
+        self._put_state(is_copy=True)
+        self._put_state(is_copy=False)
         self._releases.stated()
 
     def _mark_fits(self) -> bool:
@@ -537,5 +620,5 @@ class Journal:
         """Return the seed of a file's digests, or None if the file was released."""
         if serial == self.tail.serial:
             return self.tail.seed
-        file = self._live.get(serial)
+        file = self._live.files.get(serial)
         return None if file is None else file.seed

@@ -12,6 +12,7 @@ clean.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Mapping
 from functools import partial
 from types import ModuleType
@@ -45,12 +46,12 @@ from corfu.journal.planner import Journal, OpeningRecords
 from corfu.journal.scan import FoundRecord, ScannedBatch, scan_file
 from corfu.journal.state import (
     KIND_DOUBT,
-    KIND_STATE,
-    KIND_STATE_COPY,
+    STATE_KINDS,
     InDoubtTail,
     JournalState,
     decode_doubt,
     decode_state,
+    runs_of,
 )
 from corfu.ports import Disk
 from corfu.types import Incarnation
@@ -227,8 +228,8 @@ class _Recovery:
         self._doubt_unknown = state.doubt_unknown
         self._doubt_serials = state.doubt_serials
         may_skip = batches[0].whole
-        for serial in sorted(state.live):
-            self._replay_finished(serial, state.live[serial], may_skip=may_skip)
+        for serial in sorted(state.ends):
+            self._replay_finished(serial, state.ends[serial], may_skip=may_skip)
         for scanned in batches[:-1]:
             self._replay_marked(base, scanned)
         self._live[base.serial] = LiveFile(batches[-1].start, base.seed, len(base.data))
@@ -281,13 +282,14 @@ class _Recovery:
             state = _last_state(file, found)
         if state is None:
             # There is no record of what was freed, so every existing file is live.
-            return JournalState(below)
+            return JournalState(runs_of(below), below)
         # Serials are consecutive, so any gap is a missing file. At worst it was an unfinished
         # recovery, but that false alarm takes two damaged state records.
         for serial in range(min(below, default=base.serial), base.serial):
             if serial not in self._folder.files:
                 below[serial] = None
-        return JournalState(state.live | below, state.doubt_unknown, state.doubt_serials)
+        ends = self._folder.ends_of(state) | below
+        return JournalState(runs_of(ends), ends, state.doubt_unknown, state.doubt_serials)
 
     def _replay_finished(self, serial: int, end: int | None, *, may_skip: bool) -> None:
         if end == SECTOR_BYTES:
@@ -356,8 +358,10 @@ class _Recovery:
             self._folder.next_spare,
             doubt,
             self._doubt_serials,
+            self._folder.has_version_file,
         )
         journal = Journal(self._identity, self._settings, self._opening, start, self._native)
+        self._write_version(journal)
         for record in last.records:
             header = record.header
             if record.sound and header.kind < KIND_OWN_MIN and self._counts(base, header):
@@ -368,6 +372,17 @@ class _Recovery:
         execute_all(self._disk, journal.cut())
         journal.committed()
         return journal
+
+    def _write_version(self, journal: Journal) -> None:
+        """Write the version file if it is wanted. On a full disk, state records stay full."""
+        if operations := journal.version_wanted():
+            try:
+                execute_all(self._disk, operations)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+            else:
+                journal.version_ready()
 
     def _find_doubt(self, base: FileOnDisk, last: ScannedBatch) -> None:
         """Collect the records in doubt: everything bad in the batch that no mark follows."""
@@ -430,6 +445,6 @@ class _Recovery:
 def _last_state(file: FileOnDisk, batches: list[ScannedBatch]) -> JournalState | None:
     for scanned in reversed(batches):
         for record in reversed(scanned.records):
-            if record.sound and record.header.kind in (KIND_STATE, KIND_STATE_COPY):
-                return decode_state(body_in(file, record))
+            if record.sound and record.header.kind in STATE_KINDS:
+                return decode_state(body_in(file, record), record.header.kind)
     return None

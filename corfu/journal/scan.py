@@ -20,9 +20,7 @@ from corfu.journal.format import (
     decode_record_header,
     record_bytes,
 )
-from corfu.journal.state import (
-    KIND_STATE,
-)
+from corfu.journal.state import KIND_COMPACT_STATE, KIND_STATE
 
 
 class FoundRecord(NamedTuple):
@@ -61,7 +59,8 @@ class ScannedBatch(Struct, frozen=True):
     @property
     def completes_recovery(self) -> bool:
         """Whether the batch is intact and has the state record that completes a recovery."""
-        return self.whole and any(record.header.kind == KIND_STATE for record in self.records)
+        kinds = KIND_STATE, KIND_COMPACT_STATE
+        return self.whole and any(record.header.kind in kinds for record in self.records)
 
 
 def scan_file(data: bytes, seed: int, end: int | None) -> list[ScannedBatch]:

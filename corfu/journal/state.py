@@ -2,13 +2,18 @@
 
 They are ordinary records with reserved kinds, so they are committed and recovered like any other. A
 state record supersedes all earlier ones.
+
+A *full* state record lists the end of every live file. A *compact* one lists only the last few ends
+of each run of consecutive serials. Any other live file is followed by that many live files, and the
+first record of each of them lists its end (rule `successors-record-the-end`).
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable, Sequence
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from corfu.journal.format import SECTOR_BYTES, JournalRecord, RecordHeader
 
@@ -20,6 +25,18 @@ KIND_STATE_COPY = 0xFE
 
 KIND_DOUBT = 0xFD
 """Identifies one record in doubt, and carries that record's offset, epoch and entry id."""
+
+KIND_COMPACT_STATE = 0xFC
+KIND_COMPACT_STATE_COPY = 0xFB
+
+FULL_KINDS = (KIND_STATE_COPY, KIND_STATE)
+COMPACT_KINDS = (KIND_COMPACT_STATE_COPY, KIND_COMPACT_STATE)
+"""The two records of a state, in the order in which they are written."""
+
+STATE_KINDS = FULL_KINDS + COMPACT_KINDS
+
+RUN_ENDS = 4
+"""Number of ends that a compact record lists for a run, at most."""
 
 _NO_ID = bytes(16)
 _HEAD = struct.Struct("<B7xQQI")
@@ -48,53 +65,65 @@ class JournalState(Struct, frozen=True):
     """The live journal files, other than the one that holds this state.
 
     Attributes:
-        live: Maps each serial to the file's end. The bytes `[512, end)` are valid and must be
-            intact. None means that the file ends with its last batch. Unlisted files were freed.
+        runs: The serials of the live files, ascending. Other files were freed.
+        ends: Maps a serial to the file's end. The bytes `[512, end)` are valid and must be intact.
+            None means that the file ends with its last batch. A compact record omits most files.
         doubt_unknown: See `InDoubtTail.unknown`.
         doubt_serials: First and last serial of the files that hold unsettled doubt records.
     """
 
-    live: dict[int, int | None] = field(default_factory=dict)
+    runs: Sequence[range]
+    ends: dict[int, int | None]
     doubt_unknown: bool = False
     doubt_serials: tuple[int, int] | None = None
 
 
+def runs_of(serials: Iterable[int]) -> list[range]:
+    """Return the runs of consecutive serials, ascending."""
+    runs: list[range] = []
+    for serial in sorted(serials):
+        start = runs.pop().start if runs and runs[-1].stop == serial else serial
+        runs.append(range(start, serial + 1))
+    return runs
+
+
+def _with_end(run: range, kind: int) -> range:
+    """Return those files of a run whose ends a record of this kind lists."""
+    return run[-RUN_ENDS:] if kind in COMPACT_KINDS else run
+
+
 def encode_state(state: JournalState, kind: int) -> JournalRecord:
-    """Encode the state as a record of `kind`. It takes about 4 bytes per live file."""
-    runs: list[list[int]] = []
-    for serial in sorted(state.live):
-        if runs and runs[-1][-1] + 1 == serial:
-            runs[-1].append(serial)
-        else:
-            runs.append([serial])
+    """Encode the state as a record of one of `STATE_KINDS`."""
     first, last = state.doubt_serials or (0, 0)
-    parts = [_HEAD.pack(state.doubt_unknown, first, last, len(runs))]
-    for run in runs:
-        parts.append(_RUN.pack(run[0], len(run)))
-        for serial in run:
-            end = state.live[serial]
+    parts = [_HEAD.pack(state.doubt_unknown, first, last, len(state.runs))]
+    for run in state.runs:
+        parts.append(_RUN.pack(run.start, len(run)))
+        for serial in _with_end(run, kind):
+            end = state.ends[serial]
             parts.append(_END.pack(_END_UNKNOWN if end is None else end // SECTOR_BYTES))
     return JournalRecord(kind, 0, 0, 0, _NO_ID, b"".join(parts))
 
 
-def state_bytes_max(live: int) -> int:
-    """Return the maximum body size of a state record with `live` live files."""
-    return _HEAD.size + live * (_RUN.size + _END.size)
+def state_bytes(runs: int, ends: int) -> int:
+    """Return the body size of a state record with that many runs and ends."""
+    return _HEAD.size + runs * _RUN.size + ends * _END.size
 
 
-def decode_state(body: bytes) -> JournalState:
+def decode_state(body: bytes, kind: int) -> JournalState:
     """Decode the body of a state record whose digest has been verified."""
-    unknown, first, last, runs = _HEAD.unpack_from(body)
+    unknown, first, last, run_count = _HEAD.unpack_from(body)
     at = _HEAD.size
-    live: dict[int, int | None] = {}
-    for _ in range(runs):
+    runs: list[range] = []
+    ends: dict[int, int | None] = {}
+    for _ in range(run_count):
         start, count = _RUN.unpack_from(body, at)
         at += _RUN.size
-        for serial in range(start, start + count):
+        runs.append(range(start, start + count))
+        for serial in _with_end(runs[-1], kind):
             (end,) = _END.unpack_from(body, at)
             at += _END.size
-            live[serial] = None if end == _END_UNKNOWN else end * SECTOR_BYTES
-    return JournalState(live, bool(unknown), (first, last) if first else None)
+            ends[serial] = None if end == _END_UNKNOWN else end * SECTOR_BYTES
+    return JournalState(runs, ends, bool(unknown), (first, last) if first else None)
 
 
 def encode_doubt(header: RecordHeader) -> JournalRecord:

@@ -146,7 +146,7 @@ class Scrubber:
             return self._bytes_done
         if self._blocks_done:
             return self._bytes_done * (self._blocks_done + remaining) // self._blocks_done
-        files = 1 + len(self._context.store.journal.live)
+        files = self._context.store.journal.file_count
         return max(self._bytes_done, files * self._context.settings.journal_file_bytes)
 
     def _begin(self, *, requested: bool) -> None:

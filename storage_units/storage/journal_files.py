@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 
 from msgspec import Struct, field
 
@@ -51,7 +52,7 @@ class JournalFiles:
         self._finished: set[int] = set(journal.live)
         # These sets are checked several times a second, so they are maintained incrementally.
         self._empty = set(self._finished)
-        self._stale = indexed - self._finished
+        self._stale = deque(sorted(indexed - self._finished))
         self._replaced_commit = -1
 
     def put(self, serial: int, offset: Offset) -> None:
@@ -93,7 +94,7 @@ class JournalFiles:
         self._finished.discard(serial)
         self._empty.discard(serial)
         if serial in self.indexed:
-            self._stale.add(serial)
+            self._stale.append(serial)
         # Recovery may have released it already, while the journal kept it for a doubt that is now
         # settled.
         if self._journal.is_live(serial):
@@ -104,7 +105,7 @@ class JournalFiles:
         finished = self._journal.drain_finished()
         if finished:
             # A file reported by recovery may have been released since then.
-            finished_live = set(finished) & set(self._journal.live)
+            finished_live = set(filter(self._journal.is_live, finished))
             self._finished |= finished_live
             self._empty |= finished_live
 
@@ -121,7 +122,7 @@ class JournalFiles:
         if self._replaced_commit >= self._journal.commits_done:
             return None
         due = (s for s in self._unindexed if s in self._finished and s not in self.indexed)
-        return min((s for s in due if not self._is_pinned(s)), default=None)
+        return next((s for s in due if not self._is_pinned(s)), None)
 
     def _is_pinned(self, serial: int) -> bool:
         return self._damage.pins_file(serial) or self._tentative.has_entries_in(serial)
@@ -151,7 +152,7 @@ class JournalFiles:
         """Record that the index file of `serial` is durable."""
         self.indexed.add(serial)
         if serial not in self._finished:
-            self._stale.add(serial)
+            self._stale.append(serial)
         self._unindexed.pop(serial, None)
 
     def give_up_index(self, serial: int) -> None:
@@ -176,10 +177,11 @@ class JournalFiles:
             self.indexed.discard(serial)
             self._unindexed[serial] = contents
 
-    def stale_indexes(self) -> list[int]:
-        """Return the serials of released journal files that still have an index file."""
-        self._stale &= self.indexed
-        return sorted(self._stale)
+    def next_stale_index(self) -> int | None:
+        """Return the serial of a released journal file that still has an index file, or None."""
+        while self._stale and self._stale[0] not in self.indexed:
+            self._stale.popleft()
+        return self._stale[0] if self._stale else None
 
     def _contents_of(self, serial: int) -> FileContents:
         contents = self._unindexed.get(serial)

@@ -502,9 +502,9 @@ class Store:
 
         Call `index_done` when the operations have finished, before calling this again.
         """
-        stale = self.files.stale_indexes()
-        if stale:
-            return stale[0], (Remove(index_name(stale[0])),)
+        stale = self.files.next_stale_index()
+        if stale is not None:
+            return stale, (Remove(index_name(stale)),)
         serial = self.files.next_to_index()
         if serial is None:
             return None

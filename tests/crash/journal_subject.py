@@ -34,6 +34,7 @@ DATA, STATE = 1, 2
 _FILE_BYTES = (4096, 8192)
 """Short files roll and are recycled often; in longer ones a batch has more sectors to lose."""
 _LIVE_MAX = 2
+_RELEASE_SHARE = 0.4
 _READ_BACK = 3
 """Number of recovered records that are read back by position: the newest, which were rewritten."""
 _BODY_BYTES = (0, 10, 60, 500, 1400, 2600)
@@ -170,7 +171,7 @@ class _Owner:
     def _step(self, ends_after: int | None) -> None:
         """Append and commit, optionally being killed after a given number of disk operations."""
         journal, rng = self.journal, self.rng
-        if journal.live and (len(journal.live) > _LIVE_MAX or rng.random() < 0.4):
+        if journal.live and (len(journal.live) > _LIVE_MAX or rng.random() < _RELEASE_SHARE):
             self._release(rng.choice(journal.live))
         if journal.doubt and rng.random() < 0.3:
             journal.doubt_settled()

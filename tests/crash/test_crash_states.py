@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.crash.campaign import Campaign, Limits
+from tests.crash.campaign import DAMAGES, Campaign, Limits
 from tests.crash.plan import SHARES, SUBJECTS, first_seed
 from tests.size import sized
 
@@ -58,3 +58,18 @@ def test_problem_is_reproduced_by_its_seed_and_number(monkeypatch: pytest.Monkey
     again = Campaign(SUBJECTS["journal"](), "cut", Limits(), first.number).run(first.seed, 500)
     assert first in again.problems
     assert {problem.number for problem in again.problems} == {first.number}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_recovery_with_compact_state_records_keeps_acknowledged_data(
+    monkeypatch: pytest.MonkeyPatch, damage: str
+) -> None:
+    monkeypatch.setattr("corfu.journal.planner._FULL_STATE_FILES_MAX", 1)
+    for module in ("state", "live", "folder", "planner"):
+        monkeypatch.setattr(f"corfu.journal.{module}.RUN_ENDS", 2)
+    monkeypatch.setattr("tests.crash.journal_subject._LIVE_MAX", 8)
+    monkeypatch.setattr("tests.crash.journal_subject._RELEASE_SHARE", 0.1)
+    states = sized(150, 600, 20_000)
+    tally = Campaign(SUBJECTS["journal"](), damage, Limits()).run(first_seed(damage, 1), states)
+    assert not tally.problems, "\n".join(map(str, tally.problems))
+    assert tally.checked > states // 4

@@ -253,6 +253,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
     journal = corfu.journal.format
     assert {
         f"`{journal.journal_name(1)}`",
+        f"`{journal.VERSION_NAME}`",
         f"`{journal.spare_name(2**63)}`",
         f"`{corfu.storage_units.storage.index_file.index_name(1)}`",
         f"`{corfu.sequencer.paxos.storage.IDENTITY_NAME}`",
