@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import enum
 import math
+import operator
 from collections import OrderedDict, deque
 from collections.abc import Callable
 
@@ -164,12 +165,14 @@ class Scheduler:
         reads_delayed: Total of the requests that were queued.
         reads_dropped: Total of the requests dropped because a queue was full or they were
             abandoned.
+        run_job: Calls a job with the current time. A unit replaces it, to read index pages.
     """
 
     def __init__(self, limits: WorkLimits) -> None:
         self.has_work = False
         self.reads_delayed = 0
         self.reads_dropped = 0
+        self.run_job: Callable[[Job, float], list[Effect]] = operator.call
         self._limits = limits
         self._spent_us = 0.0
         self._queues = {kind: _Queue(kind) for kind in WorkKind}
@@ -302,7 +305,7 @@ class Scheduler:
     ) -> list[Effect]:
         self.charge(_JOB_US)
         outer, self._running = self._running, Suspended(queue, request)
-        effects = job(now)
+        effects = self.run_job(job, now)
         self._running = outer
         if effects and request is not None and self._may_be_crossed(queue.kind, request):
             self._just_replied.append(request)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -58,6 +59,8 @@ from .storage.identity import (
     write_identity,
 )
 from .storage.incarnations import forget_incarnations, incarnations_operations
+from .storage.index_pager import IndexPager
+from .storage.index_pages import PAGES_PREFIX
 from .storage.index_writer import IndexWriter
 from .storage.offline import OfflineStore
 from .storage.posting_file import POSTINGS_PREFIX
@@ -186,8 +189,8 @@ class UnitProcess:
             on_fatal: Receives an error that stops the process. If None, it is raised in the loop.
             on_new_incarnation: Called when the unit was dropped from the layout. The process has
                 stopped and the folder has a new incarnation, for which the caller starts a new
-                `UnitProcess`. Also called after a recovery from a power loss, which keeps the
-                incarnation.
+                `UnitProcess`. Also called after a recovery from a power loss and after damage to a
+                page of the offset index, which both keep the incarnation.
             native: The Rust extension for the fast path, or None to use only Python.
             resolver: Resolves host names. Defaults to the system resolver.
             source_towards: Returns the IP address from which this machine sends to an address. None
@@ -282,7 +285,7 @@ class UnitProcess:
         settings = self._settings
         if not synced:
             settings = replace(settings, parallel_bytes_min=settings.os_parallel_bytes_min)
-        store = recover_store(self._disk, identity, settings, self._native)
+        store = recover_store(self._disk, identity, settings, self._native, paged=True)
         core = self._core = StorageUnit(
             store,
             settings,
@@ -408,8 +411,8 @@ class UnitProcess:
         if self.serves and self.identity.sync is SyncMode.OS:
             # Only a fully synced folder may be started after a reboot.
             for name in self._disk.names():
-                # A posting file can be rebuilt, and the disk thread may just be renaming it.
-                if not name.startswith(POSTINGS_PREFIX):
+                # These files can be rebuilt, and the disk thread may just be removing one.
+                if not name.startswith((POSTINGS_PREFIX, PAGES_PREFIX)):
                     self._disk.sync(name)
             self._disk.sync_folder()
             write_identity(self._disk, replace(self.identity, clean=True), self._version)
@@ -456,25 +459,33 @@ class UnitProcess:
     async def _run_housekeeping(self) -> None:
         core, settings = self.core, self._settings
         index_writer = IndexWriter(core.stream_index, core, self._worker, self.driver)
-        while True:
+        pager = IndexPager(core.store.pages, self._worker, self._log)
+        while core.store.pages.damage is None:
             free_bytes = self._disk.free_bytes()
             if free_bytes != core.free_bytes or not core.disk_bytes:
                 core.free_bytes, core.disk_bytes = free_bytes, self._disk.total_bytes()
             effects = core.maintain(self._loop.time())
             self.driver.run(effects)
-            work = None if self._indexing else core.next_index()
+            work = None
+            # A page that cannot be read ends this loop.
+            with suppress(OSError):
+                work = None if self._indexing else await pager.call(core.next_index)
             if work is not None:
                 serial, operations = work
                 self._indexing = True
                 self._worker.background(operations, partial(self._on_index_written, serial))
             if (self._index_writing is None or self._index_writing.done()) and index_writer.poll():
                 self._index_writing = self._spawn(index_writer.run(), "stream index")
-            if effects or self._indexing:
+            is_paging = await pager.step(is_reclaiming=core.store.reclaiming)
+            if effects or self._indexing or is_paging:
                 await self.driver.sleep(settings.housekeeping_s)
             elif core.idle and core.free_bytes >= _HEADROOM_FILES * settings.journal_file_bytes:
                 await self.driver.sleep_coalesced(settings.housekeeping_rest_s)
             else:
                 await self.driver.sleep_coalesced(settings.housekeeping_idle_s)
+        self._log(f"{core.store.pages.damage}: the unit restarts to rebuild its offset index")
+        self._stop_tasks()
+        self._registrar = self._spawn(self._restart(), "restart")
 
     def _on_index_written(self, serial: int, error: OSError | None) -> None:
         if self._stopped:

@@ -200,6 +200,14 @@ def _add_start(command: argparse.ArgumentParser) -> None:
         "(default: %(default)s)",
     )
     command.add_argument(
+        "--offset-index-mb",
+        type=_mebibytes,
+        default=UnitSettings().offset_index_bytes_max >> 20,
+        metavar="MB",
+        help="limit the memory of the index by offset, in MiB; the rest is paged out to disk "
+        "(default: %(default)s)",
+    )
+    command.add_argument(
         "--parallel-persist",
         action=argparse.BooleanOptionalAction,
         default=UnitSettings().parallel_persist,
@@ -229,6 +237,7 @@ def _settings(options: argparse.Namespace, bound: Address) -> UnitSettings:
         link=link_settings(bound, options.datagram_bytes),
         parallel_persist=options.parallel_persist,
         index_cache_bytes_max=options.index_cache_mb << 20,
+        offset_index_bytes_max=options.offset_index_mb << 20,
         scrub_bytes_s=rate,
         scrub_asked_bytes_s=max(rate, UnitSettings().scrub_asked_bytes_s),
     )

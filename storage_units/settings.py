@@ -34,6 +34,9 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     Such a unit then receives entries into memory that is still in the CPU cache.
     """
 
+    offset_index_bytes_max: int = 64 << 20
+    """Limit on the offset index in memory, at 8 bytes per entry. The rest is paged out to disk."""
+
     index_cache_bytes_max: int = 32 << 20
     """Size of the cache of the stream index's pages."""
 
@@ -160,6 +163,10 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
             raise ValueError(
                 f"turn_us is {self.turn_us}, queued_max {self.queued_max} and "
                 f"loads_max {self.loads_max}: each must be at least 1"
+            )
+        if self.offset_index_bytes_max < 0:
+            raise ValueError(
+                f"offset_index_bytes_max is {self.offset_index_bytes_max}: it must not be negative"
             )
         if min(self.index_cache_bytes_max, self.index_buffer_bytes_max) < 0:
             raise ValueError(

@@ -103,7 +103,7 @@ from .repair.resolve import ResolveHandler
 from .repair.scrub import Scrubber
 from .settings import UnitSettings
 from .storage import memory
-from .storage.index import min_entry_bytes
+from .storage.index import PagedOutError, min_entry_bytes
 from .storage.store import Store
 from .storage.stream_index import PostingIndex
 
@@ -113,6 +113,9 @@ if TYPE_CHECKING:
 _STEP_PAUSE_S = 0.02
 """Pause between steps of reclaiming trimmed offsets or searching for gaps, for requests to run."""
 
+
+_INDEX_WAITERS_MAX = 256
+"""A message that needs a page of the offset index is dropped while this many jobs wait for one."""
 
 _FOLLOWER_US = 30
 """Estimated cost of serving one woken Read in Python, without its entries."""
@@ -152,6 +155,7 @@ class StorageUnit:
             WorkLimits(settings.turn_us, settings.queued_max, settings.loads_max)
         )
         loads = RecordLoader(store, scheduler)
+        scheduler.run_job = loads.with_index
         index = self.stream_index = PostingIndex(store, settings, log, native)
         context = UnitContext(store.unit_state, store, index, scheduler, loads, settings, log)
         self._context = context
@@ -159,8 +163,8 @@ class StorageUnit:
         self._loads = loads
         self._session = session
         timers = self.timers = Timers()
-        self._copier = EntryCopier(store, settings, session, timers)
-        self._step_at = 0.0
+        self._copier = EntryCopier(store, loads, settings, session, timers)
+        self._step_at: float | None = 0.0
         self._step_timer = timers.add(self._step, self._step_deadline, early=True)
         self._had_damage = bool(store.damage.offsets)
         """True if any offset was known to be damaged after the last event."""
@@ -265,6 +269,8 @@ class StorageUnit:
             "disk_free_bytes": self.free_bytes,
             "journal_bytes": files * self._context.settings.journal_file_bytes,
             **self.stream_index.counts(),
+            "offset_index_memory_bytes": self._store.index.resident_bytes(),
+            "offset_index_page_reads": self._store.pages.reads,
             "reads_queued": self._scheduler.queued,
             "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "reads_delayed": self._scheduler.reads_delayed,
@@ -320,7 +326,14 @@ class StorageUnit:
         if handler is None:
             self.ignored += 1
             return self._finish_event([], now)
-        return self._finish_event(handler(message, sender, now), now)
+        try:
+            effects = handler(message, sender, now)
+        except PagedOutError as error:
+            # To the protocol, the network has delayed or lost the message.
+            effects = []
+            if self._loads.waiting_for_index < _INDEX_WAITERS_MAX:
+                effects = self._loads.read_index(error, partial(handler, message, sender))
+        return self._finish_event(effects, now)
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
         """Handle the result of a `Fetch`; `data` is None if the read failed."""
@@ -375,13 +388,24 @@ class StorageUnit:
     def _step_deadline(self) -> float | None:
         return self._step_at if self._store.reclaiming or self._store.gaps.can_continue else None
 
-    def _step(self, now: float) -> None:
+    def _step(self, now: float) -> list[Effect]:
         """Run one step of reclaiming trimmed offsets and of searching for gaps."""
-        if self._step_deadline() is not None:
-            if self._store.reclaiming:
-                self._store.reclaim()
-            self._store.gaps.step()
-            self._step_at = now + _STEP_PAUSE_S
+        if self._step_deadline() is None:
+            return []
+        self._step_at = None
+        return self._loads.with_index(self._reclaim_and_search, now)
+
+    def _reclaim_and_search(self, now: float) -> list[Effect]:
+        if self._store.reclaiming:
+            self._store.reclaim()
+        try:
+            self._store.gaps.search()
+        except PagedOutError as error:
+            # The search keeps its progress, so it needs only one page at a time.
+            return self._loads.read_index(error, self._reclaim_and_search)
+        self._step_at = now + _STEP_PAUSE_S
+        self._step_timer.move()
+        return []
 
     def _begin_event(self) -> None:
         """Apply the fast path's changes and the commits that finished since the last event."""
@@ -583,7 +607,7 @@ class StorageUnit:
                 if not isinstance(message, Probe):
                     return effects
                 message = replace(message, trim_mark=own_mark)
-        effects += self._dispatch_control(message, sender, now)
+        effects += self._loads.with_index(partial(self._dispatch_control, message, sender), now)
         self._step_timer.move()
         return effects
 

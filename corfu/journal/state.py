@@ -13,7 +13,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Sequence
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from corfu.journal.format import SECTOR_BYTES, JournalRecord, RecordHeader
 
@@ -72,8 +72,8 @@ class JournalState(Struct, frozen=True):
         doubt_serials: First and last serial of the files that hold unsettled doubt records.
     """
 
-    runs: Sequence[range]
-    ends: dict[int, int | None]
+    runs: Sequence[range] = field(default_factory=list)
+    ends: dict[int, int | None] = field(default_factory=dict)
     doubt_unknown: bool = False
     doubt_serials: tuple[int, int] | None = None
 
@@ -109,7 +109,7 @@ def state_bytes(runs: int, ends: int) -> int:
     return _HEAD.size + runs * _RUN.size + ends * _END.size
 
 
-def decode_state(body: bytes, kind: int) -> JournalState:
+def decode_state(body: bytes, kind: int = KIND_STATE) -> JournalState:
     """Decode the body of a state record whose digest has been verified."""
     unknown, first, last, run_count = _HEAD.unpack_from(body)
     at = _HEAD.size

@@ -18,6 +18,8 @@ from corfu.storage_units.storage.store import Store
 from corfu.timers import Timers
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId, State
 
+from .loads import RecordLoader
+
 Continuation = Callable[[float], list[Effect]]
 
 _RESTART_AFTER_S = 1.0
@@ -63,10 +65,6 @@ class _PendingCopy(Struct):
         ) and self.wanted == other.wanted
 
 
-def _resume_all(continuations: Iterable[Continuation | None], now: float) -> list[Effect]:
-    return [effect for each in continuations if each is not None for effect in each(now)]
-
-
 class EntryCopier:
     """Fetches entries from other units and stores them, on behalf of pending requests.
 
@@ -77,9 +75,15 @@ class EntryCopier:
     """
 
     def __init__(
-        self, store: Store, settings: UnitSettings, session: Incarnation, timers: Timers
+        self,
+        store: Store,
+        loads: RecordLoader,
+        settings: UnitSettings,
+        session: Incarnation,
+        timers: Timers,
     ) -> None:
         self._store = store
+        self._loads = loads
         self._settings = settings
         self._session = session
         self._sequence = 0
@@ -161,6 +165,8 @@ class EntryCopier:
 
     def on_entries(self, message: Entries, sender: Address, now: float) -> list[Effect]:
         """Handle the reply to a Copy: store the entries that are wanted and intact."""
+        if message.request in self._pending:
+            self._store.pages.require(entry.offset for entry in message.entries)
         copy = self._pending.pop(message.request, None)
         self._timer.move()
         if copy is None or copy.epoch != message.epoch or copy.source != sender:
@@ -180,15 +186,19 @@ class EntryCopier:
                 lacks_room = True
         waiters = copy.waiters.values()
         if not copy.wanted:
-            return _resume_all([each.then for each in waiters], now)
+            return self._resume_all([each.then for each in waiters], now)
         if lacks_room:
             # A refusal decides nothing, so it is always safe. Without one, the requester would wait
             # for its full timeout and then blame the unit that it asked.
-            return _resume_all([each.no_room for each in waiters], now)
+            return self._resume_all([each.no_room for each in waiters], now)
         if len(copy.wanted) == before:
-            return _resume_all([each.no_entry for each in waiters], now)
+            return self._resume_all([each.no_entry for each in waiters], now)
         # A reply carries as many entries as fit, so ask for the rest.
         return self._send_copy(self.new_request(), copy, now)
+
+    def _resume_all(self, continuations: Iterable[Continuation | None], now: float) -> list[Effect]:
+        run = self._loads.with_index
+        return [effect for each in continuations if each is not None for effect in run(each, now)]
 
     def cancel_all(self) -> None:
         """Cancel all copies at a seal: requests of an old epoch do not complete in a new one."""

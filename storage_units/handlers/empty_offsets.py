@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corfu.effects import Effect, Send
 from corfu.messages import EmptyFound, FindEmpty, Reason
-from corfu.types import Address, Offset, State
+from corfu.types import Address, Offset
 
 from .context import UnitContext
 
@@ -27,7 +27,7 @@ def find_empty(
     for _ in range(_LISTED_MAX):
         if at >= end or (at := store.index.stored_until(at, end, step)) >= end:
             break
-        if store.state(at) is State.EMPTY:
+        if store.is_empty(at):
             found.append(at)
         at = Offset(at + step)
     reply = EmptyFound(message.request, message.epoch, message.offset, min(at, end), tuple(found))

@@ -169,7 +169,7 @@ class FillHandler:
             return context.refuse(message, Reason.BUSY, client)
 
         def resume(names: Mapping[Offset, EntryName], later: float) -> list[Effect]:
-            self._loading.remove(message.request)
+            self._loading.discard(message.request)
             for offset, name in names.items():
                 context.store.memory.remember(offset, name)
             if isinstance(message, Fill):

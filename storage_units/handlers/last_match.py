@@ -78,9 +78,10 @@ class _BackwardSearch:
             context.scheduler.charge(search.cost_us)
             if search.missing:
                 return context.loads.read_pages(search, self.step)
-        self._lookups_left -= 1
-        if found[1] > remaining[-1]:
-            found, self._lookups_left = self._unindexed(remaining), 0
+        if is_unindexed := found[1] > remaining[-1]:
+            found = self._unindexed(remaining)
+        store.pages.require(found[0])
+        self._lookups_left = 0 if is_unindexed else self._lookups_left - 1
         context.scheduler.charge(_CANDIDATE_US * len(found[0]))
         # The cache may evict an entry while the others are read.
         cached = {at: store.memory.entry(at) for at in found[0] if store.state(at) is State.DATA}
@@ -108,6 +109,7 @@ class _BackwardSearch:
         loaded: Mapping[Offset, StoredEntry],
         now: float,
     ) -> list[Effect]:
+        self._context.store.pages.require(found[0])
         offsets, self._reached = found
         for offset in filter(self._position.holds, reversed(offsets)):
             entry = self._entry(offset, cached.get(offset) or loaded.get(offset))
@@ -115,7 +117,7 @@ class _BackwardSearch:
                 self._listed.append(entry)
                 if entry.state in (State.DATA, State.TRIMMED) or len(self._listed) == UNSETTLED_MAX:
                     return self._reply(offset)
-        return self.step(now)
+        return self._context.loads.with_index(self.step, now)
 
     def _entry(self, offset: Offset, stored: StoredEntry | None) -> Entry | None:
         """Return the reply's item for an offset, or None if it will never match."""

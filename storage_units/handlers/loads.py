@@ -5,6 +5,9 @@ that are adjacent on disk are read together. Verification runs in steps of the s
 
 Rule `repair-bounded-by-bytes`: a request that may name any number of entries uses `start_names`,
 which reads only as many of them as fit in one load.
+
+Jobs and continuations run through `with_index`, which repeats them after a `PagedOutError`. Up to
+their last query of the index, they may only make changes that can be repeated, and start no load.
 """
 
 from __future__ import annotations
@@ -22,10 +25,12 @@ from corfu.storage_units.storage.index import (
     JUNK_NAME,
     STATE_MASK,
     EntryName,
+    PagedOutError,
     StoredEntry,
     cell_length,
     cell_location,
 )
+from corfu.storage_units.storage.index_pages import Page
 from corfu.storage_units.storage.index_search import IndexSearch
 from corfu.storage_units.storage.records import RecordKind
 from corfu.storage_units.storage.store import Store
@@ -51,6 +56,9 @@ _LOAD_BYTES_MAX = 2 << 20
 
 _HEADER_COST_BYTES = 16 << 10
 """What the header of a large record counts towards that limit. It needs a disk read of its own."""
+
+_PAGE_US = 50
+"""Estimated cost of verifying one page of the offset index, and of evicting another."""
 
 _FETCH_US = 20
 _LOCATE_US = 3
@@ -92,11 +100,44 @@ class RecordLoader:
         self._scheduler = scheduler
         self._tickets: dict[int, tuple[_Load, int]] = {}
         self._next_ticket = 1
+        self.waiting_for_index = 0
+        """Number of jobs that wait for pages of the offset index."""
 
     @property
     def full(self) -> bool:
         """True if a write, fill or rebuild that needs the disk must be refused as BUSY."""
         return self._scheduler.is_disk_busy(WorkKind.REPAIR)
+
+    def with_index(self, job: Job, now: float, pinned: Sequence[Page] = ()) -> list[Effect]:
+        """Run a job, and again after reading each page of the offset index that it misses.
+
+        Those pages stay `pinned` until the job completes, so it does so with a cache of any size.
+        """
+        try:
+            effects = job(now)
+        except PagedOutError as error:
+            return self.read_index(error, job, pinned)
+        if pinned:
+            self._store.pages.unpin(pinned)
+        return effects
+
+    def read_index(
+        self, error: PagedOutError, job: Job, pinned: Sequence[Page] = ()
+    ) -> list[Effect]:
+        """Read the pages that a job has missed; then run it as `with_index` does."""
+        pages = self._store.pages
+        missing = pages.pin(error)
+        self.waiting_for_index += 1
+
+        def then(data: Sequence[bytes | None], now: float) -> list[Effect]:
+            self.waiting_for_index -= 1
+            self._scheduler.charge(_PAGE_US * len(missing))
+            if not all(map(pages.page_in, missing, data)):
+                # The request gets no reply. The process restarts, and recovers its index.
+                return []
+            return self.with_index(job, now, [*pinned, *missing])
+
+        return self.read_ranges([(*page.extent, False) for page in missing], then)
 
     def start(
         self,
@@ -171,7 +212,7 @@ class RecordLoader:
 
         def done(now: float) -> list[Effect]:
             self._scheduler.release(work)
-            return then(data, now)
+            return self.with_index(partial(then, data), now)
 
         return self._fetch(_Load(work, done, data, len(ranges)), ranges)
 
@@ -180,7 +221,7 @@ class RecordLoader:
 
         def add(pages: Sequence[bytes | None], now: float) -> list[Effect]:
             search.add_pages(pages)
-            return then(now)
+            return self.with_index(then, now)
 
         return self.read_ranges([(*extent, False) for extent in search.extents()], add)
 
@@ -205,6 +246,7 @@ class RecordLoader:
         self, work: Suspended, load: _Verification, data: list[bytes | None], now: float
     ) -> list[Effect]:
         """Verify the next records of a load, and continue its request after the last one."""
+        self._store.pages.require(record[0] for record in load.records[:_STEP_RECORDS])
         step, load.records = load.records[:_STEP_RECORDS], load.records[_STEP_RECORDS:]
         self._scheduler.charge(_VERIFY_US * len(step))
         parse = self._parse_header if load.headers_only else self._parse
@@ -215,7 +257,7 @@ class RecordLoader:
         if load.records:
             return self._scheduler.resume(work, partial(self._verify, work, load, data), now)
         self._scheduler.release(work)
-        return load.then(load.entries, now)
+        return self.with_index(partial(load.then, load.entries), now)
 
     def _parse_header(
         self, load: _Verification, offset: Offset, cell: int, data: memoryview

@@ -31,6 +31,7 @@ from corfu.messages import (
     Reason,
 )
 from corfu.scheduler import WorkKind
+from corfu.storage_units.storage.index import PagedOutError
 from corfu.storage_units.storage.index_search import Candidates, IndexSearch
 from corfu.storage_units.storage.parked_reads import ParkedRead, ParkedReads
 from corfu.storage_units.storage.state import ChainPosition
@@ -187,7 +188,16 @@ class ReadHandler(BaseReadHandler):
         woken = self.parked.first_woken()
         if woken is None:
             return []
-        parked, low, high = woken
+        try:
+            return self._serve_parked(*woken, now)
+        except PagedOutError as error:
+            # Serve it like a retransmission, so that the other woken Reads need not wait.
+            parked = woken[0]
+            self.parked.drop(parked.message.request)
+            again = partial(self._read, parked.message, parked.sender, None)
+            return self._context.loads.read_index(error, again)
+
+    def _serve_parked(self, parked: ParkedRead, low: int, high: int, now: float) -> list[Effect]:
         message = part = parked.message
         position = admit_read(self._context, message, parked.sender)
         if isinstance(position, list):
@@ -343,7 +353,8 @@ class FilteredReadHandler(BaseReadHandler):
         if woken is None:
             return []
         only = self._streams.filter_of(woken[0].message.request)
-        return self._serve(woken[0], only, self.fast_selector, now)
+        serve = partial(self._serve, woken[0], only, self.fast_selector)
+        return self._context.loads.with_index(serve, now)
 
     def _serve(
         self,
@@ -438,7 +449,8 @@ class FilteredReadHandler(BaseReadHandler):
 
     def _is_open(self, position: ChainPosition, message: Read, end: Offset) -> bool:
         """Return True if a search has ended at an EMPTY offset within a Read's range."""
-        return end < message.end and self._state(position, end) is State.EMPTY
+        is_unclosed = self._context.unit_state.closed_until <= end < message.end
+        return is_unclosed and self._state(position, end) is State.EMPTY
 
     def _list_open(
         self,
@@ -499,6 +511,8 @@ class FilteredReadHandler(BaseReadHandler):
             return None
         found, end = search.forward(offsets, most)
         self._context.scheduler.charge(search.cost_us)
+        if (count := self._context.store.pages.count_for_reply(found)) < len(found):
+            return found[:count], found[count]
         return (found, end) if end > offsets.start else None
 
     def _fast_candidates(

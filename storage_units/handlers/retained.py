@@ -1,4 +1,4 @@
-"""Handler of GetRetained, which reports from the index in memory which offsets are stored."""
+"""Handler of GetRetained, which reports from the offset index which offsets are stored."""
 
 from __future__ import annotations
 

@@ -113,6 +113,9 @@ class FastSelector:
             empty_from=OFFSET_MAX if in_doubt else unit_state.closed_until,
             only=only,
         )
+        if selection is None:
+            # After reading the pages, the fast path can serve this Read too.
+            self._context.store.pages.require(offsets)
         return selection if selection is not None and selection.count else None
 
     def answer(

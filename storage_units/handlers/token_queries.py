@@ -12,7 +12,7 @@ from itertools import islice
 from corfu.effects import Effect, Send
 from corfu.messages import GetTokenStreams, TokenStreamsAre
 from corfu.timers import Timers
-from corfu.types import OFFSET_MAX, Address, Offset, RequestId, State
+from corfu.types import OFFSET_MAX, Address, Offset, RequestId
 
 from .context import UnitContext
 
@@ -86,7 +86,7 @@ class TokenQuerier:
             for offset in position.offsets(max(start, message.offset), end)
         )
         for offset, streams in {message.offset: None, **dict(islice(tokens, _OFFSETS_MAX))}.items():
-            if store.state(offset) is not State.EMPTY:
+            if not store.is_empty(offset):
                 continue
             if streams is None:
                 self._unnamed.add(offset)
@@ -117,10 +117,8 @@ class TokenQuerier:
 
     def _ask(self, now: float) -> list[Effect]:
         """Send a query for the lowest offset that is still open, or set the timer for it."""
-        state_of = self._context.store.state
-        self._wanted = {
-            at: since for at, since in self._wanted.items() if state_of(at) is State.EMPTY
-        }
+        is_empty = self._context.store.is_empty
+        self._wanted = {at: since for at, since in self._wanted.items() if is_empty(at)}
         if not self._wanted:
             self._timer.set(None)
             return []

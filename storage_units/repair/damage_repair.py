@@ -122,9 +122,10 @@ class DamageRepairer:
         return effects
 
     def _expected_bytes(self, offset: Offset) -> int:
-        """Return a bound on the size of an offset's entry, or an estimate if its record is gone."""
+        """Return a bound on the size of an offset's entry, or an estimate if that is not known."""
         store = self._context.store
-        return store.length_bound(offset) if store.index.get(offset) else ENTRY_BYTES_MAX // 2
+        is_known = not store.index.is_paged_out(offset) and store.index.get(offset)
+        return store.length_bound(offset) if is_known else ENTRY_BYTES_MAX // 2
 
     def _is_needed(self) -> bool:
         context = self._context

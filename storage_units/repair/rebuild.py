@@ -151,7 +151,7 @@ class RebuildHandler:
         def then(later: float) -> list[Effect]:
             progress.copied_bytes += sum(context.store.length_bound(each.offset) for each in wanted)
             context.scheduler.charge(_STORE_US * len(wanted))
-            return self._advance(progress, {}, later)
+            return context.loads.with_index(partial(self._advance, progress, {}), later)
 
         return self._copier.start(
             message.request,

@@ -1,6 +1,6 @@
 """Scrub: periodically rereads and verifies the disk, to find damage before a reader does.
 
-A pass checks the index files first, then every record in the in-memory index, block by block.
+A pass checks the index files first, then every record in the offset index, block by block.
 Damage is treated as if a request had found it. The scrub itself repairs only values that this unit
 knows for certain. Control records (seals, marks, layouts) need no pass: only the copy at the start
 of the newest journal file matters, and each new file rewrites it.
@@ -103,7 +103,6 @@ class Scrubber:
         return self._context.scheduler.step(WorkKind.SCRUB, self._run_step, now)
 
     def _run_step(self, now: float) -> list[Effect]:
-        self._step_in_progress = False
         if not self._running:
             self._begin(requested=False)
         return self._step(now)
@@ -163,7 +162,7 @@ class Scrubber:
         for serial, contents in self._index_rewrites.items():
             self._context.store.files.renew_index(serial, contents)
         self._index_rewrites = {}
-        self._running = self._requested = False
+        self._running = self._requested = self._step_in_progress = False
         self._passes += 1
         self._timer.set(now + self._context.settings.scrub_rest_s)
         return []
@@ -226,7 +225,7 @@ class Scrubber:
             )
         else:
             return
-        # The new file's contents are collected while the pass walks the in-memory index.
+        # The new file's contents are collected while the pass walks the offset index.
         self._index_rewrites[serial] = FileContents()
 
     # Records.
@@ -267,6 +266,7 @@ class Scrubber:
         cells = {offset: index.get(offset) for offset in offsets}
 
         def then(values: Mapping[Offset, StoredEntry], now: float) -> list[Effect]:
+            self._context.store.pages.require(cells)
             self._schedule_next_step(sum(map(cell_length, cells.values())), len(cells), now)
             for offset in sorted(cells.keys() - values.keys()):
                 self._repair_locally(offset, cells[offset])

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from corfu.types import Offset
 
 from .damage import DamageTracker
-from .index import OffsetIndex
+from .index import OffsetIndex, PagedOutError
 from .state import ChainPosition, UnitState
 from .tentative import TentativeEntries
 
@@ -71,7 +73,12 @@ class GapSearch:
         self.step()
 
     def step(self) -> None:
-        """Run one bounded step of the search, if it `can_continue`."""
+        """Run `search` up to the first paged-out block, which the unit's timer reads."""
+        with suppress(PagedOutError):
+            self.search()
+
+    def search(self) -> None:
+        """Run one bounded step of the search, if it `can_continue`. Raises `PagedOutError`."""
         if not self.can_continue:
             return
         unit_state, damaged = self._unit_state, self._damage.offsets
@@ -82,7 +89,11 @@ class GapSearch:
             end = Offset(min(until, start + span))
             span -= max(0, end - start)
             while start < end and gaps:
-                start, gaps = self._mark_gaps(position, start, end, gaps)
+                try:
+                    start, gaps = self._mark_gaps(position, start, end, gaps)
+                except PagedOutError as error:
+                    self._searched[position] = error.args[0]
+                    raise
             self._searched[position] = max(start, searched)
             if start < until:
                 return

@@ -3,6 +3,7 @@
 Each offset has a 64-bit *cell*, which packs the state, the record's rounded-up length, its position
 in the journal file, and that file's serial number. A cell of 0 means that no record is known. A
 unit in one of n chains stores every n-th offset, and its blocks have cells only for those.
+Blocks of closed offsets may be *paged out*; see `index_pages.py`.
 
 This module also defines an entry's *name*: its id, digest and length.
 """
@@ -52,10 +53,6 @@ FILE_BYTES_MAX = _ALIGNMENT << _POSITION_BITS
 INDEX_BLOCK_OFFSETS = 8192
 """Large enough that a block's overhead of about 300 bytes is small, even with many chains."""
 
-_BLOCK_BITS = 13
-_BLOCK_MASK = INDEX_BLOCK_OFFSETS - 1
-
-assert INDEX_BLOCK_OFFSETS == 1 << _BLOCK_BITS
 assert RECORD_HEADER_BYTES // _ALIGNMENT == _CODE_MIN
 
 
@@ -118,10 +115,40 @@ _REMEMBERED_OFFSETS_MIN = 64
 """`stored_until` remembers a new range of stored offsets only if it has this many."""
 
 
-class OffsetIndex:
-    """Maps offsets to cells, and counts the cells that point into each journal file."""
+class PagedOutError(Exception):
+    """An operation needs blocks that are paged out. `args` has one offset of each.
 
-    def __init__(self) -> None:
+    The caller reads the pages, and repeats the operation.
+    """
+
+
+class _PagedOut(NamedTuple):
+    """The summary of a block whose cells are not in memory."""
+
+    first: int
+    step: int
+    is_complete: bool
+    """Whether every cell holds an entry or junk."""
+    live: tuple[tuple[int, int], ...]
+    """The number of cells that point into each journal file."""
+
+
+def _count_by_serial(cells: array[int]) -> tuple[tuple[int, int], ...]:
+    return tuple(Counter(cell >> SERIAL_AT for cell in cells if cell).items())
+
+
+class OffsetIndex:
+    """Maps offsets to cells, and counts the cells that point into each journal file.
+
+    Rule `paged-out-is-unknown`: a method that needs a paged-out cell raises `PagedOutError`.
+    """
+
+    def __init__(self, block_offsets: int = 8192) -> None:
+        assert block_offsets.bit_count() == 1
+        self._span = block_offsets
+        self._bits = block_offsets.bit_length() - 1
+        self._mask = block_offsets - 1
+        self._paged_out: dict[int, _PagedOut] = {}
         self._blocks: dict[int, _Block] = {}
         self._numbers: list[int] = []
         self._step = 1
@@ -138,27 +165,30 @@ class OffsetIndex:
 
         This is only a hint: setting any other offset widens the block to one cell per offset.
         """
-        self._step = max(1, min(step, INDEX_BLOCK_OFFSETS))
+        self._step = max(1, min(step, self._span))
 
     def get(self, offset: int) -> int:
         """Return the cell of `offset`, or 0 if there is none."""
-        block = self._blocks.get(offset >> _BLOCK_BITS)
+        block = self._blocks.get(offset >> self._bits)
         if block is None:
+            if offset >> self._bits in self._paged_out:
+                raise PagedOutError(offset)
             return 0
         first, step, cells = block
         if step == 1:
-            return cells[offset & _BLOCK_MASK]
+            return cells[offset & self._mask]
         # An offset before `first` is less than a step before it, so it leaves a remainder.
-        at, rest = divmod((offset & _BLOCK_MASK) - first, step)
+        at, rest = divmod((offset & self._mask) - first, step)
         return 0 if rest else cells[at]
 
     def set(self, offset: int, cell: int) -> int:
         """Set the cell of `offset` (0 removes it), and return the previous cell."""
         if offset in self._stored:
             self._stored = range(0)
-        number, within = offset >> _BLOCK_BITS, offset & _BLOCK_MASK
+        number, within = offset >> self._bits, offset & self._mask
         block = self._blocks.get(number)
         if block is None:
+            self._require(offset)
             if not cell:
                 return 0
             block = self._add_block(number, within, self._step)
@@ -181,16 +211,58 @@ class OffsetIndex:
     def stored_until(self, start: int, end: int, step: int) -> Offset:
         """Return the first offset of a range that has neither an entry nor junk, or `end`.
 
-        The result is remembered, because every idle follower passes the same offsets.
+        The result is remembered, because every idle follower passes the same offsets. The search
+        may also stop at a paged-out block.
         """
         known, held = self._stored, (State.DATA, State.JUNK)
         is_known = step == known.step and start in known
         at = known.stop if is_known else start
-        while at < end and self.get(at) & STATE_MASK in held:
-            at += step
+        while at < end:
+            if at >> self._bits in self._paged_out:
+                if not self._is_complete(at, step):
+                    break
+                at += -(-(self._span - (at & self._mask)) // step) * step
+            elif self.get(at) & STATE_MASK in held:
+                at += step
+            else:
+                break
         if is_known or at - start >= _REMEMBERED_OFFSETS_MIN * step:
             self._stored = range(known.start if is_known else start, at, step)
         return Offset(min(at, end))
+
+    def is_paged_out(self, offset: int) -> bool:
+        """Return True if the block of an offset is paged out."""
+        return offset >> self._bits in self._paged_out
+
+    def page_out(self, number: int) -> None:
+        """Free the cells of a resident block. They still count as live."""
+        first, step, cells = self._blocks.pop(number)
+        is_complete = {cell & STATE_MASK for cell in cells} <= {State.DATA, State.JUNK}
+        self._paged_out[number] = _PagedOut(first, step, is_complete, _count_by_serial(cells))
+
+    def page_in(self, number: int, cells: array[int]) -> None:
+        """Restore the cells that a block had when it was paged out."""
+        summary = self._paged_out.pop(number)
+        self._blocks[number] = summary.first, summary.step, cells
+
+    def resident_bytes(self) -> int:
+        """Return the size of the cells in memory."""
+        return 8 * sum(len(cells) for _, _, cells in self._blocks.values())
+
+    def resident_numbers(self) -> list[int]:
+        """Return the numbers of the blocks in memory, ascending."""
+        return sorted(self._blocks)
+
+    def _require(self, offset: int) -> None:
+        if self.is_paged_out(offset):
+            raise PagedOutError(offset)
+
+    def _is_complete(self, at: int, step: int) -> bool:
+        """Return True if a paged-out block has a value at every `step`-th offset from `at`."""
+        block = self._paged_out.get(at >> self._bits)
+        if block is None or not block.is_complete:
+            return False
+        return (at & self._mask) % block.step == block.first and not step % block.step
 
     def live_in(self, serial: int) -> int:
         """Return the number of cells that point into a journal file."""
@@ -207,15 +279,16 @@ class OffsetIndex:
         self._stored = range(0)
         start, count = 0, len(offsets)
         while start < count:
-            number = offsets[start] >> _BLOCK_BITS
-            end = bisect_left(offsets, (number + 1) << _BLOCK_BITS, start)
+            self._require(offsets[start])
+            number = offsets[start] >> self._bits
+            end = bisect_left(offsets, (number + 1) << self._bits, start)
             # Bisection is correct only for ascending offsets; others are set one by one.
             end = max(end, start + 1)
             part = offsets[start:end]
             if not self._load_evenly(serial, part, cells[start:end]):
                 if number not in self._blocks:
                     step = gcd(*map(sub, part[1:], part)) or self._step
-                    self._add_block(number, part[0] & _BLOCK_MASK, step)
+                    self._add_block(number, part[0] & self._mask, step)
                 for offset, cell in zip(part, cells[start:end], strict=True):
                     self.set(offset, cell)
             start = end
@@ -225,15 +298,15 @@ class OffsetIndex:
         count = len(offsets)
         low, high = offsets[0], offsets[-1]
         spacing = (high - low) // (count - 1) if count > 1 else self._step
-        number = low >> _BLOCK_BITS
-        if spacing < 1 or high >> _BLOCK_BITS != number:
+        number = low >> self._bits
+        if spacing < 1 or high >> self._bits != number:
             return False
         if offsets != array("Q", range(low, high + 1, spacing)):
             return False
         known = self._blocks.get(number)
-        step = min(spacing, INDEX_BLOCK_OFFSETS) if known is None else known[1]
-        first, step, block = known or self._add_block(number, low & _BLOCK_MASK, step)
-        at, rest = divmod((low & _BLOCK_MASK) - first, step)
+        step = min(spacing, self._span) if known is None else known[1]
+        first, step, block = known or self._add_block(number, low & self._mask, step)
+        at, rest = divmod((low & self._mask) - first, step)
         if rest or spacing % step:
             return False
         where = slice(at, at + (count - 1) * (spacing // step) + 1, spacing // step)
@@ -252,10 +325,11 @@ class OffsetIndex:
         """Return a block's offsets and their cells, or None if the block does not exist."""
         block = self._blocks.get(number)
         if block is None:
+            self._require(number << self._bits)
             return None
         first, step, cells = block
-        start = number << _BLOCK_BITS
-        return range(start + first, start + INDEX_BLOCK_OFFSETS, step), cells
+        start = number << self._bits
+        return range(start + first, start + self._span, step), cells
 
     def entries_in(self, number: int, serial: int) -> tuple[array[int], array[int]]:
         """Return the offsets and cells of a block's entries that are in one journal file."""
@@ -266,7 +340,7 @@ class OffsetIndex:
 
     def items(self, start: Offset) -> Iterator[tuple[Offset, int]]:
         """Yield (offset, cell) for each offset from `start` on that has a cell, in order."""
-        for number in self._numbers[bisect_left(self._numbers, start >> _BLOCK_BITS) :]:
+        for number in self._numbers[bisect_left(self._numbers, start >> self._bits) :]:
             offsets, cells = self.block(number) or (range(0), array("Q"))
             for offset, cell in zip(offsets, cells, strict=True):
                 if cell and offset >= start:
@@ -276,19 +350,20 @@ class OffsetIndex:
         """Yield those of `offsets` that have no cell. This is fast if all have one."""
         at = offsets.start
         while at < offsets.stop:
-            number = at >> _BLOCK_BITS
-            end = min(offsets.stop, (number + 1) << _BLOCK_BITS)
+            number = at >> self._bits
+            end = min(offsets.stop, (number + 1) << self._bits)
             part = range(at, end, offsets.step)
             block = self._blocks.get(number)
-            if block is None:
-                yield from map(Offset, part)
-            else:
+            if block is not None:
                 yield from self._without_cell_in(block, part)
+            elif not self._is_complete(at, offsets.step):
+                self._require(at)
+                yield from map(Offset, part)
             at = part[-1] + offsets.step
 
     def _without_cell_in(self, block: _Block, part: range) -> Iterator[Offset]:
         first, step, cells = block
-        at, rest = divmod((part[0] & _BLOCK_MASK) - first, step)
+        at, rest = divmod((part[0] & self._mask) - first, step)
         if rest or part.step % step:
             yield from (Offset(offset) for offset in part if not self.get(offset))
             return
@@ -299,12 +374,17 @@ class OffsetIndex:
 
     def drop_below(self, mark: Offset, blocks_max: int) -> bool:
         """Drop up to `blocks_max` blocks of cells below `mark`; return True if none remain."""
+        self._require(mark)
         self._stored = range(0)
-        number, rest = mark >> _BLOCK_BITS, mark & _BLOCK_MASK
+        number, rest = mark >> self._bits, mark & self._mask
         below = bisect_left(self._numbers, number)
         dropped = self._numbers[:blocks_max] if below > blocks_max else self._numbers[:below]
         for known in dropped:
-            self._release_cells(self._blocks.pop(known)[2])
+            if known in self._paged_out:
+                for serial, count in self._paged_out.pop(known).live:
+                    self._decrement_live(serial, count)
+            else:
+                self._release_cells(self._blocks.pop(known)[2])
         del self._numbers[: len(dropped)]
         partial_block = self._blocks.get(number)
         if partial_block is not None:
@@ -315,7 +395,7 @@ class OffsetIndex:
         return below <= blocks_max
 
     def _release_cells(self, cells: array[int]) -> None:
-        for serial, count in Counter(cell >> SERIAL_AT for cell in cells if cell).items():
+        for serial, count in _count_by_serial(cells):
             self._decrement_live(serial, count)
 
     def _decrement_live(self, serial: int, count: int) -> None:
@@ -327,7 +407,7 @@ class OffsetIndex:
     def _add_block(self, number: int, within: int, step: int) -> _Block:
         """Add a block with a cell for every `step`-th offset, including the offset `within`."""
         first = within % step
-        cells = array("Q", bytes(8 * -(-(INDEX_BLOCK_OFFSETS - first) // step)))
+        cells = array("Q", bytes(8 * -(-(self._span - first) // step)))
         block = self._blocks[number] = (first, step, cells)
         if not self._numbers or number > self._numbers[-1]:
             self._numbers.append(number)
@@ -338,7 +418,7 @@ class OffsetIndex:
     def _widen(self, number: int) -> array[int]:
         """Widen a block to one cell per offset, and return its new cells."""
         first, step, cells = self._blocks[number]
-        wide = array("Q", bytes(8 * INDEX_BLOCK_OFFSETS))
+        wide = array("Q", bytes(8 * self._span))
         wide[first::step] = cells
         self._blocks[number] = (0, 1, wide)
         return wide
@@ -350,7 +430,7 @@ def min_entry_bytes(index: OffsetIndex, offsets: range) -> int:
     Only the block of the first offset is counted. A cell shows only that its record is longer than
     the next lower length code allows.
     """
-    held, cells = index.block(offsets.start >> _BLOCK_BITS) or (range(0), array("Q"))
+    held, cells = index.block(offsets.start // INDEX_BLOCK_OFFSETS) or (range(0), array("Q"))
     low, high = bisect_left(held, offsets.start), bisect_left(held, offsets.stop)
     held, wanted = held[low:high], cells[low:high].tolist()
     if held != offsets:

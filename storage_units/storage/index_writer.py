@@ -5,15 +5,15 @@ It is asynchronous, and uses only the ports. It works in steps of a few millisec
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import sys
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from xxhash import xxh3_64_intdigest
 
@@ -21,7 +21,6 @@ from corfu.journal.format import DamagedRecordError, journal_name
 from corfu.ports import (
     Allocate,
     Clock,
-    DiskOperation,
     DiskWorker,
     Remove,
     Rename,
@@ -31,8 +30,10 @@ from corfu.ports import (
 )
 from corfu.types import OFFSET_MAX, Offset, State, SyncMode
 
-from .extents import extents_of
+from .background_disk import execute, fetch
+from .extents import Extent, extents_of
 from .index import SERIAL_AT, STATE_MASK, cell_length
+from .index_pager import IndexPager
 from .posting_file import (
     PAGE_BYTES,
     PAGE_POSTINGS,
@@ -44,8 +45,6 @@ from .posting_file import (
 )
 from .postings import POSTING_MAX, SPAN_MAX, PostingBuffer
 from .stream_index import PAGE_TABLE, PostingIndex, clip
-
-T = TypeVar("T")
 
 _NEW_NAME = f"{POSTINGS_PREFIX}new.tmp"
 _MERGED_NAME = f"{POSTINGS_PREFIX}merged.tmp"
@@ -124,10 +123,6 @@ def choose_merge(files: Sequence[PostingFile], *, idle: bool) -> Sequence[Postin
     return ()
 
 
-def _resolver(future: asyncio.Future[T]) -> Callable[[T], None]:
-    return lambda result: None if future.done() else future.set_result(result)
-
-
 class IndexWriter:
     """Keeps the files of a `PostingIndex` complete and few.
 
@@ -140,7 +135,9 @@ class IndexWriter:
         self._index = index
         self._store = index.store
         self._owner = owner
-        self._worker = worker
+        self._execute = partial(execute, worker)
+        self._fetch = partial(fetch, worker)
+        self._pager = IndexPager(index.store.pages, worker, index.log)
         self._clock = clock
         self._step_postings = _STEP_POSTINGS if index.is_native else _PYTHON_STEP_POSTINGS
         self._flushed: deque[tuple[float, int]] = deque()
@@ -203,8 +200,11 @@ class IndexWriter:
         self._release_buffer()
         self._flushed_at_closed = self._store.unit_state.closed_until
         while (gaps := index.gaps(buffer.start, OFFSET_MAX)) and self._is_flush_due(gaps):
-            if not (offsets := self._first_stored(gaps)):
+            if not (offsets := await self._pager.call(partial(self._first_stored, gaps))):
                 return
+            if offsets.start < buffer.start:
+                # The buffer has dropped these postings while a page was read.
+                continue
             while len(offsets) > 1 and (
                 (count := buffer.count(offsets.start, offsets.stop)) > self._step_postings
             ):
@@ -217,6 +217,7 @@ class IndexWriter:
         return (
             count >= self._index.settings.index_flush_offsets
             or (self._owner.idle and count >= _IDLE_FLUSH_OFFSETS)
+            or store.index.is_paged_out(gaps[0].start)
             or store.index.get(gaps[0].start) >> SERIAL_AT != store.journal.serial
             or self._index.buffer.count(gaps[0].start, gaps[-1].stop) >= self._step_postings // 2
         )
@@ -237,7 +238,8 @@ class IndexWriter:
     async def _rebuild(self) -> bool:
         """Write one file for offsets that are not buffered. Return False if there are none."""
         index = self._index
-        if not (offsets := self._first_stored(reversed(index.gaps(0, index.buffer.start)))):
+        gaps = index.gaps(0, index.buffer.start)[::-1]
+        if not (offsets := await self._pager.call(partial(self._first_stored, gaps))):
             return False
         self._check_room(0)
         buffer: PostingBuffer = index.implementation.PostingBuffer(offsets.start, sys.maxsize)
@@ -254,6 +256,18 @@ class IndexWriter:
 
     async def _index_entries(self, offsets: range, buffer: PostingBuffer) -> tuple[int, int]:
         """Add the first of these offsets to a buffer. Return their number and cost in bytes."""
+        plan = partial(self._plan_step, offsets)
+        count, cost_bytes, entries, extents = await self._pager.call(plan)
+        for extent in extents:
+            name, length = journal_name(extent.serial), extent.end - extent.start
+            data = memoryview(await self._fetch(name, extent.start, length))
+            await self._pager.call(partial(self._parse, extent, data, entries))
+        for offset, entry in entries.items():
+            buffer.put(offset, entry)
+        return count, cost_bytes
+
+    def _plan_step(self, offsets: range) -> tuple[int, int, dict[Offset, bytes], list[Extent]]:
+        """Return a step's number of offsets, its cost, its entries, and the ranges to read."""
         store, count, cost_bytes = self._store, 0, 0
         entries: dict[Offset, bytes] = {}
         for offset in map(Offset, offsets):
@@ -268,17 +282,15 @@ class IndexWriter:
             if cost_bytes >= _STEP_BYTES:
                 break
         wanted = [at for at in entries if not entries[at] and store.state(at) is State.DATA]
-        for extent in extents_of(store.index, wanted):
-            name, length = journal_name(extent.serial), extent.end - extent.start
-            data = memoryview(await self._fetch(name, extent.start, length))
-            for position, cell, offset in extent.records:
-                if store.index.get(offset) == cell:
-                    with suppress(DamagedRecordError):
-                        header, body = store.parse(cell, data[position - extent.start :])
-                        entries[offset] = bytes(body) if header.offset == offset else b""
-        for offset, entry in entries.items():
-            buffer.put(offset, entry)
-        return count, cost_bytes
+        return count, cost_bytes, entries, extents_of(store.index, wanted)
+
+    def _parse(self, extent: Extent, data: memoryview, entries: dict[Offset, bytes]) -> None:
+        store = self._store
+        for position, cell, offset in extent.records:
+            if store.index.get(offset) == cell:
+                with suppress(DamagedRecordError):
+                    header, body = store.parse(cell, data[position - extent.start :])
+                    entries[offset] = bytes(body) if header.offset == offset else b""
 
     # Merging and verifying.
 
@@ -393,15 +405,3 @@ class IndexWriter:
         while index.obsolete:
             with suppress(FileNotFoundError):
                 await self._execute(Remove(index.obsolete.pop()))
-
-    async def _execute(self, *operations: DiskOperation) -> None:
-        done: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()
-        self._worker.background(operations, _resolver(done))
-        if (error := await done) is not None:
-            raise error
-
-    async def _fetch(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
-        """Read a range of a file. A failed read returns no bytes, which fail their digest."""
-        done: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
-        self._worker.fetch(name, position, length, _resolver(done), fresh=fresh)
-        return await done or b""

@@ -12,8 +12,9 @@ from corfu.types import Offset
 
 from .damage import DamageTracker
 from .entry_cache import EntryCache
-from .index import INDEX_BLOCK_OFFSETS, JUNK_NAME, SERIAL_AT, OffsetIndex
+from .index import INDEX_BLOCK_OFFSETS, JUNK_NAME, SERIAL_AT
 from .index_file import FileIndex, JunkRun
+from .index_pages import IndexPages
 from .tentative import TentativeEntries
 
 
@@ -33,7 +34,7 @@ class JournalFiles:
     def __init__(
         self,
         journal: Journal,
-        index: OffsetIndex,
+        pages: IndexPages,
         damage: DamageTracker,
         memory: EntryCache,
         tentative: TentativeEntries,
@@ -44,7 +45,8 @@ class JournalFiles:
         self.indexed = indexed
         """Serials of the journal files that have an index file."""
         self._journal = journal
-        self._index = index
+        self._pages = pages
+        self._index = pages.index
         self._damage = damage
         self._memory = memory
         self._tentative = tentative
@@ -130,6 +132,8 @@ class JournalFiles:
     def file_index(self, serial: int, closed_until: Offset) -> FileIndex:
         """Build the index of the live records in a finished journal file."""
         contents = self._unindexed[serial]
+        self._pages.require(number * INDEX_BLOCK_OFFSETS for number in contents.blocks)
+        is_paged_out = self._index.is_paged_out
         index = FileIndex(serial, closed_until)
         for number in sorted(contents.blocks):
             offsets, cells = self._index.entries_in(number, serial)
@@ -139,12 +143,16 @@ class JournalFiles:
         for offset in map(Offset, offsets[bisect_left(offsets, closed_until) :]):
             index.names[offset] = self._memory.name(offset) or JUNK_NAME
         for offset, name in self._damage.offsets.items():
-            if self._index.get(offset) >> SERIAL_AT == serial:
+            if not is_paged_out(offset) and self._index.get(offset) >> SERIAL_AT == serial:
                 index.names[offset] = name or JUNK_NAME
+        # A run that was replaced may stay: recovery applies the newer records after it.
         index.runs = [
             run
             for run in contents.runs
-            if any(self._index.get(o) == run.cell for o in range(run.start, run.end, run.step))
+            if any(
+                is_paged_out(o) or self._index.get(o) == run.cell
+                for o in range(run.start, run.end, run.step)
+            )
         ]
         return index
 

@@ -50,6 +50,8 @@ from .index import (
     pack_cell,
 )
 from .index_file import JunkRun, decode_index, index_name, index_serial, index_writer, is_intact
+from .index_pager import BlockingIndex
+from .index_pages import UNLIMITED, IndexPages
 from .journal_files import FileContents
 from .records import FLAG_TENTATIVE, OFFSET_KINDS, RecordKind, clip_range, range_of
 from .state import UnitState
@@ -90,16 +92,19 @@ def recover_store(
     identity: UnitIdentity,
     settings: UnitSettings,
     native: ModuleType | None = None,
+    *,
+    paged: bool = False,
 ) -> Store:
     """Recover the unit's store from disk. Everything in the returned store is durable.
 
-    `native` is the fast-path module, or None to use the Python fallback.
+    `native` is the fast-path module, or None to use the Python fallback. With `paged`, the
+    offset index stays within its limit, and the caller must handle `PagedOutError`.
 
     Raises:
         CorruptionError: The journal cannot be used in its current state.
         OSError: A disk operation failed. Retry the recovery in a new process.
     """
-    replay = Replayer(disk, identity, native)
+    replay = Replayer(disk, identity, native, settings if paged else None)
     try:
         recovered = recover(
             disk,
@@ -125,21 +130,32 @@ def recover_store(
 class Replayer:
     """Rebuilds a unit's index and state from its journal records, oldest first."""
 
-    def __init__(self, disk: Disk, identity: UnitIdentity, native: ModuleType | None) -> None:
+    def __init__(
+        self,
+        disk: Disk,
+        identity: UnitIdentity,
+        native: ModuleType | None,
+        paging: UnitSettings | None = None,
+    ) -> None:
         self._disk = disk
         self._identity = identity
         self._unit_state = new_unit_state(identity)
         self._unit_state.intact_incarnations = read_incarnations(disk, identity)
         self._index_bounds = index_bounds(identity, self._unit_state.intact_incarnations)
         self._native = native
-        self._index: OffsetIndex = (native or memory).OffsetIndex()
         self._damage = DamageTracker()
         self._names: dict[Offset, EntryName] = {}
         self._tentative: dict[Offset, TentativeEntry] = {}
-        self._confirmed: list[tuple[Range, int]] = []
+        self._confirmed: list[range] = []
         self._logs: dict[int, FileContents] = {}
         self._indexed_names: dict[Offset, tuple[int, EntryName]] = {}
         self._indexed: set[int] = set()
+        self._paging = paging
+        index: OffsetIndex = (native or memory).OffsetIndex(INDEX_BLOCK_OFFSETS)
+        bytes_max = UNLIMITED if paging is None else paging.offset_index_bytes_max
+        self._pages = IndexPages(index, self._unit_state, self._tentative.keys, bytes_max)
+        self._index = BlockingIndex(self._pages, disk)
+        self._pruned_names = 0
 
     def skip(self, serial: int) -> bool:
         """Load a finished journal file's index file. Return True if its records can be skipped."""
@@ -166,6 +182,7 @@ class Replayer:
         for offset, entry_name in index.names.items():
             self._indexed_names[offset] = (self._index.get(offset), entry_name)
         self._indexed.add(serial)
+        self._free_memory()
         return True
 
     def record(self, place: Location, header: RecordHeader, body: bytes) -> None:
@@ -190,6 +207,7 @@ class Replayer:
                 self._replay_layout(place, body)
             case RecordKind.STATE:
                 self._replay_state(place, body)
+                self._free_memory()
             case RecordKind.SEAL | RecordKind.TRIM | RecordKind.CLOSED | RecordKind.FROZEN:
                 self._replay_header_only(header)
             case RecordKind.DATA:
@@ -205,9 +223,9 @@ class Replayer:
         for damage in recovered.damage:
             self._record_damage(damage)
         self._record_doubt(recovered)
-        unit_state, index = self._unit_state, self._index
+        unit_state = self._unit_state
         unit_state.restart()
-        index.drop_below(unit_state.trim_mark, 2**63)
+        self._index.call(lambda: self._pages.index.drop_below(unit_state.trim_mark, 2**63))
         self._remove_stale_indexes(recovered)
         first = max(unit_state.closed_until, unit_state.trim_mark)
         names = {offset: name for offset, name in self._names.items() if offset >= first}
@@ -218,7 +236,7 @@ class Replayer:
         return Store(
             recovered.journal,
             unit_state,
-            index,
+            self._pages,
             self._damage,
             names=names,
             tentative=self._still_tentative(),
@@ -235,6 +253,18 @@ class Replayer:
             log = self._logs[serial] = FileContents()
         return log
 
+    def _free_memory(self) -> None:
+        """Page out old blocks and drop the names of closed entries. Call it once for each file."""
+        if self._paging is not None:
+            self._index.shrink(self._paging.journal_file_bytes)
+        if len(self._indexed_names) > 2 * self._pruned_names:
+            self._indexed_names = {
+                offset: (cell, name)
+                for offset, (cell, name) in self._indexed_names.items()
+                if offset >= self._unit_state.closed_until or cell & STATE_MASK == State.DAMAGED
+            }
+            self._pruned_names = len(self._indexed_names)
+
     def _replay_data(self, offset: Offset, place: Location, header: RecordHeader) -> None:
         tentative = bool(header.flags & FLAG_TENTATIVE)
         self._index.set(offset, pack_cell(TENTATIVE if tentative else State.DATA, place))
@@ -248,7 +278,13 @@ class Replayer:
             self._tentative[offset] = TentativeEntry(_name(header), epoch, place.serial, -1)
 
     def _replay_confirmed(self, run: Range, step: int) -> None:
-        self._confirmed.append((run, step))
+        start = run.start
+        if self._confirmed and self._confirmed[-1].step == step:
+            # Nearly every commit has such a record, so consecutive ones are kept as one range.
+            last = self._confirmed[-1]
+            if last.start + len(last) * step == start:
+                start = Offset(self._confirmed.pop().start)
+        self._confirmed.append(range(start, run.end, step))
         for number in range(run.start, run.end, step):
             cell = self._index.get(number)
             if cell & STATE_MASK == TENTATIVE:
@@ -256,7 +292,7 @@ class Replayer:
                 self._tentative.pop(Offset(number), None)
 
     def _was_confirmed(self, offset: Offset) -> bool:
-        return any(offset in range(run.start, run.end, step) for run, step in self._confirmed)
+        return any(offset in run for run in self._confirmed)
 
     def _suspect_name(self, header: RecordHeader) -> EntryName | None:
         """Return the id and digest under which a damaged record is reported to others.
@@ -289,14 +325,14 @@ class Replayer:
         except WireError as error:
             raise CorruptionError(journal_name(place.serial), str(error)) from error
         self._unit_state.layout = layout
-        self._index.expect_step(self._unit_state.step)
+        self._pages.index.expect_step(self._unit_state.step)
 
     def _replay_state(self, place: Location, body: bytes) -> None:
         try:
             self._unit_state.merge_state_record(body)
         except WireError as error:
             raise CorruptionError(journal_name(place.serial), str(error)) from error
-        self._index.expect_step(self._unit_state.step)
+        self._pages.index.expect_step(self._unit_state.step)
 
     def _replay_header_only(self, header: RecordHeader) -> None:
         unit_state = self._unit_state

@@ -33,7 +33,6 @@ from .index import (
     STATE_MASK,
     TENTATIVE,
     EntryName,
-    OffsetIndex,
     StoredEntry,
     cell_length,
     cell_location,
@@ -41,6 +40,7 @@ from .index import (
     pack_cell,
 )
 from .index_file import JunkRun, encode_index, index_name
+from .index_pages import IndexPages
 from .journal_files import FileContents, JournalFiles
 from .recent_streams import RecentStreams
 from .records import (
@@ -75,14 +75,15 @@ _STATES = (State.EMPTY, State.DATA, State.JUNK, State.TRIMMED, State.DAMAGED, St
 class Store:
     """The values of a unit, with their journal, index and cache.
 
-    Recovery creates the store. It is not thread-safe.
+    Recovery creates the store. It is not thread-safe. A query about a closed offset may raise
+    `PagedOutError`. An update must follow a query of its offsets in the same event.
     """
 
     def __init__(
         self,
         journal: Journal,
         unit_state: UnitState,
-        index: OffsetIndex,
+        pages: IndexPages,
         damage: DamageTracker,
         *,
         names: dict[Offset, EntryName],
@@ -96,17 +97,19 @@ class Store:
         implementation = native or memory
         self.journal = journal
         self.unit_state = unit_state
-        self.index = index
+        self.pages = pages
+        index = self.index = pages.index
         self.damage = damage
         self.memory: EntryCache = implementation.EntryCache(
             names, cache_bytes_max=cache_bytes_max, names_loaded_max=names_loaded_max
         )
         self.tentative: TentativeEntries = implementation.TentativeEntries(tentative)
+        pages.tentative_offsets = self.tentative.offsets
         self.streams: RecentStreams = implementation.RecentStreams(index.end, _STREAM_KEYS_MAX)
         self.gaps = GapSearch(unit_state, index, damage, self.tentative)
         self.files = JournalFiles(
             journal,
-            index,
+            pages,
             damage,
             self.memory,
             self.tentative,
@@ -140,6 +143,10 @@ class Store:
         if offset < unit_state.closed_until or offset in self.damage.offsets:
             return State.DAMAGED
         return State.EMPTY
+
+    def is_empty(self, offset: Offset) -> bool:
+        """Return True if `state` is EMPTY. This never needs a page of the index."""
+        return offset >= self.unit_state.closed_until and self.state(offset) is State.EMPTY
 
     def state_at_head(self, offset: Offset) -> State:
         """Return the state of an offset for which this unit is the head.

@@ -52,6 +52,10 @@ _COUNTERS = {
         "corfu_reads_dropped_total",
         "Reads dropped because the queue was full, or their client no longer waited.",
     ),
+    "offset_index_page_reads": (
+        "corfu_offset_index_page_reads_total",
+        "Pages of a unit's offset index that were read from disk.",
+    ),
     "tokens_issued": ("corfu_tokens_issued_total", "Offsets granted to clients."),
 }
 """Metric name and help text of each server counter."""
@@ -60,6 +64,7 @@ _GAUGES = {
     REDUCED_PATHS_COUNTER: "Peers whose path from a server drops large datagrams.",
     "index_bytes": "Size of a unit's index by stream and key on disk.",
     "index_memory_bytes": "Cached pages and buffered postings of a unit's index.",
+    "offset_index_memory_bytes": "Blocks of a unit's offset index that are in memory.",
     "unindexed_offsets": "Closed offsets of a unit that filtered reads must scan.",
 }
 

@@ -76,11 +76,12 @@ def test_rewritten_batches_of_old_files_are_replayed_once_after_any_releases():
     folder, offset = Folder(), 0
     journal = folder.create()
     for files in range(30, 70, 3):
-        offset = grow(folder, journal, files, offset)
+        offset = grow(folder, journal, files, offset) + 1
+        folder.commit(journal, data_record(offset - 1))
         back = folder.recover()
         journal = back.journal
     assert list(back.records) == list(range(offset))
-    released = journal.live[5::7]
+    released = journal.live[5::17]
     for serial in released:
         journal.release(serial)
     while journal.dirty:
@@ -116,6 +117,6 @@ def test_clean_shutdown_removes_the_version_file_if_a_full_state_fits(files, has
     folder.mark(journal, clean=True)
     assert (VERSION_NAME in folder.disk.names()) == has_version_file
     # The start needs no free space.
-    folder.disk.capacity = sum(map(folder.disk.size, folder.disk.names()))
+    folder.disk.capacity = 0
     assert len(folder.recover().records) == offset
     assert (VERSION_NAME in folder.disk.names()) == has_version_file

@@ -220,7 +220,7 @@ class Bench:
         """Start a process on the folder, as after a crash."""
         self.starts += 1
         self.held = []
-        store = recover_store(self.disk, self.identity, self.settings, self.native)
+        store = recover_store(self.disk, self.identity, self.settings, self.native, paged=True)
         allocate_spares(self.disk, store.journal)
         self._unit = StorageUnit(
             store,

@@ -11,6 +11,7 @@ from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.storage.index import STATE_MASK, cell_location
+from corfu.storage_units.storage.index_pager import BlockingIndex
 from corfu.storage_units.storage.store import Store
 from corfu.types import Offset, State
 
@@ -50,7 +51,7 @@ class BitRot:
         chosen: dict[Offset, int] = {}
         for _ in range(_TRIES):
             offset = Offset(rng.randrange(first, store.index.end))
-            cell = store.index.get(offset)
+            cell = _cell(host, store, offset)
             # One junk record covers many offsets, and a second flip could undo the first.
             if cell in chosen.values() or len(chosen) == _RECORDS_MAX:
                 continue
@@ -105,9 +106,11 @@ class BitRot:
         ):
             return False
         for unit in position_in_chain.chain:
-            other = _store(self._world.units[unit.id - 1])
+            host = self._world.units[unit.id - 1]
+            other = _store(host)
             if other is None or other.unit_state.incarnation != unit.incarnation:
                 return False
+            _cell(host, other, offset)
             if not other.unit_state.serving or not _has_durable(other, offset):
                 return False
         return True
@@ -118,6 +121,11 @@ def _store(host: Host) -> Store | None:
     if not isinstance(process, UnitProcess) or not process.serves or host.paused:
         return None
     return process.core.store
+
+
+def _cell(host: Host, store: Store, offset: Offset) -> int:
+    """Return the cell of an offset. Its block is then resident, so its state can be queried."""
+    return BlockingIndex(store.pages, host.disk).get(offset)
 
 
 def _has_durable(store: Store, offset: Offset) -> bool:
@@ -140,9 +148,9 @@ def _is_repaired(flipped: _CorruptRecord) -> bool:
     if store is None:
         return False
     offset, cell = flipped.offset, flipped.cell
+    current = _cell(flipped.host, store, offset)
     if store.state(offset) in (State.TRIMMED, State.LOST):
         return True
-    current = store.index.get(offset)
     if current & ~STATE_MASK != cell & ~STATE_MASK:
         return store.state(offset) is not State.DAMAGED
     if current != cell:

@@ -9,7 +9,14 @@ use pyo3::types::{PyBytes, PyRange, PyRangeMethods, PyType};
 use crate::shared::Shared;
 use crate::unit::index;
 
-const BLOCK_OFFSETS: isize = 8192;
+mod errors {
+    pyo3::import_exception!(corfu.storage_units.storage.index, PagedOutError);
+}
+
+/// Raises `PagedOutError` if the block of an offset is paged out.
+fn require(index: &index::OffsetIndex, offset: u64) -> PyResult<()> {
+    if index.is_paged_out(offset) { Err(errors::PagedOutError::new_err(offset)) } else { Ok(()) }
+}
 
 /// Native version of `OffsetIndex` in `storage_units/storage/index.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
@@ -18,8 +25,31 @@ pub struct OffsetIndex(pub Shared<index::OffsetIndex>);
 #[pymethods]
 impl OffsetIndex {
     #[new]
-    fn new() -> Self {
-        Self(Shared::default())
+    #[pyo3(signature = (block_offsets = index::BLOCK_OFFSETS))]
+    fn new(block_offsets: u64) -> Self {
+        Self(Shared::new(index::OffsetIndex::new(block_offsets)))
+    }
+
+    fn is_paged_out(&self, offset: u64) -> bool {
+        self.0.with(|index| index.is_paged_out(offset))
+    }
+
+    fn page_out(&self, number: u64) {
+        self.0.with(|index| index.page_out(number));
+    }
+
+    fn page_in(&self, py: Python<'_>, number: u64, cells: &Bound<'_, PyAny>) -> PyResult<()> {
+        let cells = column(py, cells)?;
+        self.0.with(|index| index.page_in(number, cells.into()));
+        Ok(())
+    }
+
+    fn resident_bytes(&self) -> usize {
+        self.0.with(|index| index.resident_bytes())
+    }
+
+    fn resident_numbers(&self) -> Vec<u64> {
+        self.0.with(|index| index.resident_numbers().collect())
     }
 
     #[getter]
@@ -31,12 +61,15 @@ impl OffsetIndex {
         self.0.with(|index| index.expect_step(step));
     }
 
-    fn get(&self, offset: u64) -> u64 {
-        self.0.with(|index| index.get(offset))
+    fn get(&self, offset: u64) -> PyResult<u64> {
+        self.0.with(|index| match index.get(offset) {
+            0 => require(index, offset).map(|()| 0),
+            cell => Ok(cell),
+        })
     }
 
-    fn set(&self, offset: u64, cell: u64) -> u64 {
-        self.0.with(|index| index.set(offset, cell))
+    fn set(&self, offset: u64, cell: u64) -> PyResult<u64> {
+        self.0.with(|index| require(index, offset).map(|()| index.set(offset, cell)))
     }
 
     fn stored_until(&self, start: u64, end: u64, step: usize) -> u64 {
@@ -54,8 +87,13 @@ impl OffsetIndex {
         if offsets.len() != cells.len() {
             return Err(PyValueError::new_err("offsets and cells must have the same length"));
         }
-        self.0.with(|index| index.load(serial, &offsets, &cells));
-        Ok(())
+        self.0.with(|index| {
+            offsets
+                .chunk_by(|one, next| index.number_of(*one) == index.number_of(*next))
+                .try_for_each(|part| require(index, part[0]))?;
+            index.load(serial, &offsets, &cells);
+            Ok(())
+        })
     }
 
     fn live_in(&self, serial: u64) -> u64 {
@@ -75,13 +113,15 @@ impl OffsetIndex {
         py: Python<'py>,
         number: u64,
     ) -> PyResult<Option<(Bound<'py, PyRange>, Bound<'py, PyAny>)>> {
+        let span = self.0.with(|index| index.span());
+        self.0.with(|index| require(index, number.saturating_mul(span)))?;
         let found = self.0.with(|index| {
             let block = index.block(number)?;
             Some((block.first as isize, block.step as isize, block.cells.clone()))
         });
         let Some((first, step, cells)) = found else { return Ok(None) };
-        let start = number as isize * BLOCK_OFFSETS;
-        let offsets = PyRange::new_with_step(py, start + first, start + BLOCK_OFFSETS, step)?;
+        let start = (number * span) as isize;
+        let offsets = PyRange::new_with_step(py, start + first, start + span as isize, step)?;
         Ok(Some((offsets, array(py, &cells)?)))
     }
 
@@ -91,6 +131,7 @@ impl OffsetIndex {
         number: u64,
         serial: u64,
     ) -> PyResult<(Bound<'py, PyAny>, Bound<'py, PyAny>)> {
+        self.0.with(|index| require(index, number.saturating_mul(index.span())))?;
         let (offsets, cells) = self.0.with(|index| index.entries_in(number, serial));
         Ok((array(py, &offsets)?, array(py, &cells)?))
     }
@@ -104,8 +145,8 @@ impl OffsetIndex {
         Ok(WithoutCell { index: self.0.clone(), next, end, step: offsets.step()? as u64 })
     }
 
-    fn drop_below(&self, mark: u64, blocks_max: u64) -> bool {
-        self.0.with(|index| index.drop_below(mark, blocks_max))
+    fn drop_below(&self, mark: u64, blocks_max: u64) -> PyResult<bool> {
+        self.0.with(|index| require(index, mark).map(|()| index.drop_below(mark, blocks_max)))
     }
 }
 
@@ -157,9 +198,12 @@ impl WithoutCell {
         slf
     }
 
-    fn __next__(&mut self) -> Option<u64> {
-        let found = self.index.with(|index| index.without_cell(self.next, self.end, self.step))?;
-        self.next = found + self.step;
-        Some(found)
+    fn __next__(&mut self) -> PyResult<Option<u64>> {
+        let found = self.index.with(|index| index.without_cell(self.next, self.end, self.step));
+        if let Some(offset) = found {
+            self.index.with(|index| require(index, offset))?;
+            self.next = offset + self.step;
+        }
+        Ok(found)
     }
 }

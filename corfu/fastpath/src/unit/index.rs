@@ -37,9 +37,8 @@ const GRAIN: u64 = 8;
 /// The length code of the shortest record, a bare header. Stored codes are relative to it.
 const CODE_MIN: u64 = 8;
 
-const BLOCK_BITS: u32 = 13;
-const BLOCK_OFFSETS: u64 = 1 << BLOCK_BITS;
-const WITHIN: u64 = BLOCK_OFFSETS - 1;
+/// The default number of offsets in a block.
+pub const BLOCK_OFFSETS: u64 = 8192;
 
 /// `stored_until` remembers a new range of stored offsets only if it has this many.
 const REMEMBERED_OFFSETS_MIN: u64 = 64;
@@ -99,10 +98,10 @@ pub struct Block {
 }
 
 impl Block {
-    /// Creates a block with a cell for every `step`-th offset, including `within`.
-    fn new(within: u64, step: u64) -> Self {
+    /// Creates a block of `span` offsets with a cell for every `step`-th, including `within`.
+    fn new(within: u64, step: u64, span: u64) -> Self {
         let first = within % step;
-        let count = (BLOCK_OFFSETS - first).div_ceil(step);
+        let count = (span - first).div_ceil(step);
         Self { first, step, cells: vec![0; count as usize].into() }
     }
 
@@ -122,12 +121,12 @@ impl Block {
 
     /// Replaces a cell and returns the old one. If the offset has no cell, the block is first
     /// widened to step 1.
-    fn set(&mut self, within: u64, cell: u64) -> u64 {
+    fn set(&mut self, within: u64, cell: u64, span: u64) -> u64 {
         let at = match self.at(within) {
             Some(at) => at,
             None if cell == 0 => return 0,
             None => {
-                let mut wide = Self::new(0, 1);
+                let mut wide = Self::new(0, 1, span);
                 for (at, cell) in self.cells.iter().enumerate() {
                     wide.cells[(self.first + at as u64 * self.step) as usize] = *cell;
                 }
@@ -139,12 +138,28 @@ impl Block {
     }
 }
 
+/// The summary of a block whose cells are not in memory.
+#[derive(Debug)]
+struct PagedOut {
+    first: u64,
+    step: u64,
+    /// Whether every cell holds an entry or junk.
+    is_complete: bool,
+    /// The number of cells that point into each journal file.
+    live: Box<[(u64, u64)]>,
+}
+
 /// A map from offsets to cells, with a count of the cells that point into each journal file.
+///
+/// A paged-out block appears to have no cells. Its offsets are closed, and the fast path leaves a
+/// closed offset without a cell to Python (rule `paged-out-is-unknown`).
 #[derive(Debug)]
 pub struct OffsetIndex {
     /// One more than the highest offset that ever had a cell.
     pub end: u64,
     blocks: BTreeMap<u64, Block>,
+    paged_out: BTreeMap<u64, PagedOut>,
+    bits: u32,
     step: u64,
     live: BTreeMap<u64, u64>,
     emptied: BTreeSet<u64>,
@@ -154,41 +169,109 @@ pub struct OffsetIndex {
 
 impl Default for OffsetIndex {
     fn default() -> Self {
+        Self::new(BLOCK_OFFSETS)
+    }
+}
+
+impl OffsetIndex {
+    /// Creates an index whose blocks have `block_offsets` offsets, a power of two.
+    pub fn new(block_offsets: u64) -> Self {
+        assert!(block_offsets.is_power_of_two());
         Self {
             end: 0,
             blocks: BTreeMap::new(),
+            paged_out: BTreeMap::new(),
+            bits: block_offsets.ilog2(),
             step: 1,
             live: BTreeMap::new(),
             emptied: BTreeSet::new(),
             stored: Cell::default(),
         }
     }
-}
 
-impl OffsetIndex {
+    /// Returns the number of offsets in a block.
+    pub fn span(&self) -> u64 {
+        1 << self.bits
+    }
+
+    /// Returns the number of an offset's block.
+    pub fn number_of(&self, offset: u64) -> u64 {
+        offset >> self.bits
+    }
+
+    fn within(&self, offset: u64) -> u64 {
+        offset & (self.span() - 1)
+    }
+
+    /// Returns true if the block of an offset is paged out.
+    pub fn is_paged_out(&self, offset: u64) -> bool {
+        self.paged_out.contains_key(&self.number_of(offset))
+    }
+
+    /// Frees the cells of a resident block. They still count as live.
+    pub fn page_out(&mut self, number: u64) {
+        let Block { first, step, cells } = self.blocks.remove(&number).expect("it is resident");
+        let mut live = BTreeMap::new();
+        for same in cells.chunk_by(|one, next| one >> SERIAL_AT == next >> SERIAL_AT) {
+            if same[0] != 0 {
+                *live.entry(same[0] >> SERIAL_AT).or_default() += same.len() as u64;
+            }
+        }
+        let is_complete = cells.iter().all(|cell| matches!(cell & STATE_MASK, DATA | JUNK));
+        let live = live.into_iter().collect();
+        self.paged_out.insert(number, PagedOut { first, step, is_complete, live });
+    }
+
+    /// Restores the cells that a block had when it was paged out.
+    pub fn page_in(&mut self, number: u64, cells: Box<[u64]>) {
+        let PagedOut { first, step, .. } = self.paged_out.remove(&number).expect("it is paged out");
+        self.blocks.insert(number, Block { first, step, cells });
+    }
+
+    /// Returns the size of the cells in memory.
+    pub fn resident_bytes(&self) -> usize {
+        self.blocks.values().map(|block| size_of_val(&*block.cells)).sum()
+    }
+
+    /// Returns the numbers of the blocks in memory, ascending.
+    pub fn resident_numbers(&self) -> impl Iterator<Item = u64> {
+        self.blocks.keys().copied()
+    }
+
+    /// Returns the first of every `step`-th offset from `at` beyond its block, if that block is
+    /// paged out and known to hold an entry or junk at all of them.
+    fn skip_complete(&self, at: u64, step: u64) -> Option<u64> {
+        let block = self.paged_out.get(&self.number_of(at))?;
+        let within = self.within(at);
+        (block.is_complete && within % block.step == block.first && step.is_multiple_of(block.step))
+            .then(|| at + (self.span() - within).div_ceil(step) * step)
+    }
+
     /// Sets the step of new blocks, counted from the first offset set in each. This is only a hint:
     /// a block is widened when any other offset is set.
     pub fn expect_step(&mut self, step: u64) {
-        self.step = step.clamp(1, BLOCK_OFFSETS);
+        self.step = step.clamp(1, self.span());
     }
 
     /// Returns the cell of an offset, or 0 if there is none.
     pub fn get(&self, offset: u64) -> u64 {
-        let Some(block) = self.blocks.get(&(offset >> BLOCK_BITS)) else { return 0 };
-        block.at(offset & WITHIN).map_or(0, |at| block.cells[at])
+        let Some(block) = self.blocks.get(&(offset >> self.bits)) else { return 0 };
+        block.at(self.within(offset)).map_or(0, |at| block.cells[at])
     }
 
     /// Replaces the cell of an offset and returns the old one. A cell of 0 clears the offset.
     pub fn set(&mut self, offset: u64, cell: u64) -> u64 {
+        assert!(!self.is_paged_out(offset));
         if self.is_known_stored(offset) {
             self.stored.take();
         }
-        let (number, within) = (offset >> BLOCK_BITS, offset & WITHIN);
+        let (number, within) = (offset >> self.bits, self.within(offset));
         if cell == 0 && !self.blocks.contains_key(&number) {
             return 0;
         }
-        let new = || Block::new(within, self.step);
-        let before = self.blocks.entry(number).or_insert_with(new).set(within, cell);
+        let span = self.span();
+        let new = || Block::new(within, self.step, span);
+        let before = self.blocks.entry(number).or_insert_with(new).set(within, cell, span);
         if cell != 0 {
             *self.live.entry(cell >> SERIAL_AT).or_default() += 1;
             self.end = self.end.max(offset + 1);
@@ -204,15 +287,17 @@ impl OffsetIndex {
     pub fn load(&mut self, serial: u64, offsets: &[u64], cells: &[u64]) {
         self.stored.take();
         let mut cells = cells.iter();
-        for part in offsets.chunk_by(|one, next| one >> BLOCK_BITS == next >> BLOCK_BITS) {
+        let (bits, span) = (self.bits, self.span());
+        for part in offsets.chunk_by(|one, next| one >> bits == next >> bits) {
+            assert!(!self.is_paged_out(part[0]));
             let spacing = part.windows(2).fold(0, |all, two| gcd(all, two[0].abs_diff(two[1])));
             let step = if spacing == 0 { self.step } else { spacing };
-            let new = || Block::new(part[0] & WITHIN, step);
-            let block = self.blocks.entry(part[0] >> BLOCK_BITS).or_insert_with(new);
+            let new = || Block::new(part[0] & (span - 1), step, span);
+            let block = self.blocks.entry(part[0] >> self.bits).or_insert_with(new);
             *self.live.entry(serial).or_default() += part.len() as u64;
             let mut replaced = Vec::new();
             for (offset, cell) in part.iter().zip(&mut cells) {
-                let before = block.set(offset & WITHIN, *cell);
+                let before = block.set(offset & (span - 1), *cell, span);
                 if before != 0 {
                     replaced.push(before);
                 }
@@ -223,15 +308,21 @@ impl OffsetIndex {
     }
 
     /// Returns the first of every `step`-th offset in `[start, end)` that holds neither an entry
-    /// nor junk, or `end`.
+    /// nor junk, or `end`. It may also stop at a paged-out block.
     ///
     /// The result is remembered, because every idle follower passes the same offsets.
     pub fn stored_until(&self, start: u64, end: u64, step: usize) -> u64 {
         let ((known_start, known_end, known_step), step) = (self.stored.get(), step as u64);
         let is_known = step == known_step && self.is_known_stored(start);
         let (first, mut at) = if is_known { (known_start, known_end) } else { (start, start) };
-        while at < end && matches!(self.get(at) & STATE_MASK, DATA | JUNK) {
-            at += step;
+        while at < end {
+            if matches!(self.get(at) & STATE_MASK, DATA | JUNK) {
+                at += step;
+            } else if let Some(next) = self.skip_complete(at, step) {
+                at = next;
+            } else {
+                break;
+            }
         }
         if at - first >= REMEMBERED_OFFSETS_MIN * step {
             self.stored.set((first, at, step));
@@ -256,7 +347,10 @@ impl OffsetIndex {
 
     /// Returns the block numbers, ascending.
     pub fn numbers(&self) -> impl Iterator<Item = u64> {
-        self.blocks.keys().copied()
+        let mut numbers: Vec<u64> =
+            self.paged_out.keys().chain(self.blocks.keys()).copied().collect();
+        numbers.sort_unstable();
+        numbers.into_iter()
     }
 
     /// Returns the block with this number, if it exists.
@@ -266,8 +360,8 @@ impl OffsetIndex {
 
     /// Iterates over (offset, cell) from `start` on, ascending, skipping empty cells.
     pub fn items(&self, start: u64) -> impl Iterator<Item = (u64, u64)> {
-        self.blocks.range(start >> BLOCK_BITS..).flat_map(move |(number, block)| {
-            let base = number << BLOCK_BITS;
+        self.blocks.range(start >> self.bits..).flat_map(move |(number, block)| {
+            let base = number << self.bits;
             let from = block.from(start.saturating_sub(base));
             let cells = block.cells[from..].iter().enumerate().filter(|(_, cell)| **cell != 0);
             cells.map(move |(at, cell)| {
@@ -278,8 +372,8 @@ impl OffsetIndex {
 
     /// Returns the offsets and cells of a block's entries that are in one journal file.
     pub fn entries_in(&self, number: u64, serial: u64) -> (Vec<u64>, Vec<u64>) {
-        self.items(number << BLOCK_BITS)
-            .take_while(|(offset, _)| offset >> BLOCK_BITS == number)
+        self.items(number << self.bits)
+            .take_while(|(offset, _)| offset >> self.bits == number)
             .filter(|(_, cell)| cell >> SERIAL_AT == serial && cell & STATE_MASK != JUNK)
             .unzip()
     }
@@ -288,11 +382,15 @@ impl OffsetIndex {
     pub fn without_cell(&self, start: u64, end: u64, step: u64) -> Option<u64> {
         let mut at = start;
         while at < end {
-            let number = at >> BLOCK_BITS;
+            if let Some(next) = self.skip_complete(at, step) {
+                at = next;
+                continue;
+            }
+            let number = at >> self.bits;
             let Some(block) = self.blocks.get(&number) else { return Some(at) };
-            let Some(from) = block.at(at & WITHIN) else { return Some(at) };
+            let Some(from) = block.at(self.within(at)) else { return Some(at) };
             let (count, stride) = match step % block.step {
-                0 => ((end.min((number + 1) << BLOCK_BITS) - at).div_ceil(step), step / block.step),
+                0 => ((end.min((number + 1) << self.bits) - at).div_ceil(step), step / block.step),
                 _ => (1, 1),
             };
             let mut cells =
@@ -309,23 +407,29 @@ impl OffsetIndex {
     /// remain.
     pub fn drop_below(&mut self, mark: u64, blocks_max: u64) -> bool {
         self.stored.take();
-        let number = mark >> BLOCK_BITS;
+        let number = mark >> self.bits;
         for _ in 0..blocks_max {
-            match self.blocks.first_entry() {
-                Some(first) if *first.key() < number => {
-                    let dropped = first.remove();
-                    self.forget(&dropped.cells);
+            let Some(first) = self.first_number().filter(|first| *first < number) else { break };
+            if let Some(dropped) = self.blocks.remove(&first) {
+                self.forget(&dropped.cells);
+            } else if let Some(dropped) = self.paged_out.remove(&first) {
+                for (serial, count) in dropped.live {
+                    self.less(serial, count);
                 }
-                _ => break,
             }
         }
+        let within = self.within(mark);
         if let Some(partly) = self.blocks.get_mut(&number) {
-            let count = partly.from(mark & WITHIN);
+            let count = partly.from(within);
             let below: Vec<u64> = partly.cells[..count].to_vec();
             partly.cells[..count].fill(0);
             self.forget(&below);
         }
-        self.blocks.range(..number).next().is_none()
+        self.first_number().is_none_or(|first| first >= number)
+    }
+
+    fn first_number(&self) -> Option<u64> {
+        self.blocks.keys().take(1).chain(self.paged_out.keys().take(1)).min().copied()
     }
 
     fn forget(&mut self, cells: &[u64]) {

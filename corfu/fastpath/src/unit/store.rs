@@ -19,9 +19,6 @@ const KIND_DATA: u8 = 1;
 const KIND_CONFIRMED: u8 = 10;
 const FLAG_TENTATIVE: u8 = 1;
 
-/// Number of offsets in one block of the index.
-const BLOCK_OFFSETS: u64 = 8192;
-
 /// Maximum number of confirmation records in one commit. Usually there is one.
 const CONFIRMED_RUNS_MAX: usize = 32;
 
@@ -105,8 +102,11 @@ impl Store {
         let (serial, position, commit) =
             self.tail.with(|tail| (tail.serial, tail.put(&record, false), tail.commits_begun));
         let place = Place { serial, position, length: record_bytes(stored.entry.len()) };
-        self.index.with(|index| index.set(offset, pack_cell(state, place)));
-        self.blocks.insert((serial, offset / BLOCK_OFFSETS));
+        let number = self.index.with(|index| {
+            index.set(offset, pack_cell(state, place));
+            index.number_of(offset)
+        });
+        self.blocks.insert((serial, number));
         self.streams.with(|streams| streams.put(offset, &stored.entry));
         self.memory.with(|memory| memory.put(offset, stored, commit as i64, false));
         if let Some(Unconfirmed { confirm_to, offered }) = tentative {
