@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from corfu.capacity import FILE_BYTES_COUNTER, JOURNAL_ROOM_COUNTER
 from corfu.effects import Effect, Notify, Persist, Send
 from corfu.journal.planner import Journal
 from corfu.link_meter import LinkMeter
@@ -268,6 +269,8 @@ class StorageUnit:
             "disk_bytes": self.disk_bytes,
             "disk_free_bytes": self.free_bytes,
             "journal_bytes": files * self._context.settings.journal_file_bytes,
+            FILE_BYTES_COUNTER: self._context.settings.journal_file_bytes,
+            JOURNAL_ROOM_COUNTER: self.journal.room(reserve=True),
             **self.stream_index.counts(),
             "offset_index_memory_bytes": self._store.index.resident_bytes(),
             "offset_index_page_reads": self._store.pages.reads,

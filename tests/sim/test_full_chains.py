@@ -1,0 +1,195 @@
+"""Full chains in simulated clusters: leaving the open segment, repairs outside it, and returns."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from corfu.errors import AppendError
+from corfu.goals import Goal, GoalKind, GoalStatus
+from corfu.tools.cli.clients.goal_client import set_goal, watch
+from corfu.tools.cli.clients.maintenance_client import end_maintenance, start_maintenance
+from corfu.tools.lab.sim.disk_worker import DiskLatency
+from tests.sim.cluster import FIRST_USE
+from tests.sim.harness import as_test
+from tests.sim.unit_outages import Scenario
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("full-chain-leaves")]
+
+MIB = 1 << 20
+RECORD = b"r" * 55_000
+
+
+class Filling(Scenario):
+    """A cluster with small disks."""
+
+    @property
+    def opened(self):
+        return self.layout.open_segment.chains
+
+    @property
+    def first_chains(self):
+        """The chains, over all segments, that are not open."""
+        return {c for segment in self.layout.segments for c in segment.chains} - {*self.opened}
+
+    async def fill_first_chain(self):
+        while any(1 in chain for chain in self.opened):
+            await self.append(RECORD)
+            await asyncio.sleep(0.5)
+        await asyncio.sleep(1)
+
+    async def fill_all(self, record=RECORD):
+        """Append until that fails; return the duration of each append."""
+        times = []
+        with contextlib.suppress(AppendError):
+            while True:
+                began = self.loop.time()
+                self.records[await self.writer.append(record, timeout=3)] = record
+                times.append(self.loop.time() - began)
+                await asyncio.sleep(0.15)
+        return times
+
+    async def trim(self, kept=0):
+        positions = sorted(self.records)[len(self.records) - kept :]
+        await self.writer.trim(positions[0].offset if kept else await self.writer.tail())
+        self.records = {each: self.records[each] for each in positions}
+
+    async def reach(self, kind, *units):
+        goal = Goal(self.rng.randbytes(16), kind, units)
+        reply = await set_goal(self.operator, goal, 10)
+        assert reply.record is not None, reply
+        async with asyncio.timeout(40):
+            record = await watch(self.operator, goal.id, lambda _: None, 10)
+        assert record.status is GoalStatus.DONE
+
+
+def disks(*sizes_mib, chains=2, copies=2, file_kib=128, **options):
+    """Run a test with these disks. Units beyond those of the chains are spares."""
+
+    def run(test_body):
+        async def whole(world):
+            await world.prepare()
+            await test_body(world)
+            await world.check_records()
+
+        world = Filling(
+            chains=chains,
+            units_per_chain=copies,
+            spares=len(sizes_mib) - chains * copies,
+            unit_journal_bytes=file_kib << 10,
+            latency=DiskLatency(stall_probability=0, sync_s_max=0.002),
+            change_gap_s=1.0,
+            snapshot_slots=1000,
+            **options,
+        )
+        for host, size in zip(world.units, sizes_mib, strict=True):
+            host.disk.capacity_bytes = size * MIB
+        world.play(whole)
+
+    return as_test(run)
+
+
+@disks(8, 16, 40, chains=3, copies=1, file_kib=256, native_share=1.0)
+async def test_records_fill_90_percent_of_unequal_disks_without_slow_appends(world):
+    times = await world.fill_all(bytes(125_000))
+    share = sum(map(len, world.records.values())) / (64 * MIB)
+    assert share >= 0.9
+    assert max(times[: len(times) * 95 // 100]) < 0.1
+    assert len(world.layout.segments) < 8
+
+
+@disks(2, 1, 9, 9, sequencer=FIRST_USE)
+async def test_full_chain_stays_out_through_failovers_and_returns_after_a_trim(world):
+    follower = aiter((await world.log()).follow(0))
+    await world.fill_first_chain()
+    for hosts in ([world.leader], world.hosts):
+        for host in hosts:
+            host.kill()
+            host.start()
+        await world.append()
+        await asyncio.sleep(3)
+    assert [each.chains for each in world.layout.segments] == [((1, 2), (3, 4)), ((3, 4),)]
+    assert [(await anext(follower)).position for _ in world.records] == [*world.records]
+    await world.trim()
+    await world.until(lambda: world.opened == ((1, 2), (3, 4)), 5)
+    for _ in range(4):
+        await world.append()
+    assert [(await anext(follower)).position for _ in world.records] == [*world.records]
+    await follower.aclose()
+
+
+@pytest.mark.parametrize("fault", ["none", "leader", "spare restarts", "spare dies"])
+@disks(2, 2, 9, 9, 1, 9, 2)
+async def test_read_only_chain_is_repaired_with_the_spare_of_its_size(world, fault):
+    await world.fill_first_chain()
+    world.units[0].kill()
+    await world.until(lambda: world.detached == [7])
+    if fault != "none":
+        (world.leader if fault == "leader" else world.units[6]).kill()
+    if fault == "spare restarts":
+        world.units[6].start()
+    await world.until(lambda: world.first_chains == {(2, 6 if fault == "spare dies" else 7)})
+    assert len(world.layout.segments) == 2
+    world.units[1].kill()
+
+
+@disks(1, 1, 9, 9)
+async def test_failed_unit_returns_to_its_read_only_chain_without_copying(world):
+    await world.fill_first_chain()
+    world.units[0].kill()
+    await world.until(lambda: world.first_chains == {(2,)})
+    world.units[0].start()
+    await world.until(lambda: world.first_chains == {(2, 1)})
+    assert (world.copied, len(world.layout.segments)) == (0, 2)
+
+
+@disks(1, 9, 9, 9, 9)
+async def test_maintenance_in_a_read_only_chain_takes_no_substitute(world):
+    await world.fill_first_chain()
+    await start_maintenance(world.operator, [1], 60, 10)
+    await world.until(lambda: world.detached == [1])
+    await asyncio.sleep(3)
+    assert (world.detached, world.opened) == ([1], ((3, 4),))
+    await end_maintenance(world.operator, [1], 10)
+    await world.until(lambda: world.first_chains == {(2, 1)})
+    assert (world.copied, len(world.layout.segments)) == (0, 2)
+
+
+@disks(2, 9, 2, 9, 9, copies=1)
+async def test_only_copies_are_drained_and_a_larger_disk_reopens_the_chain(world):
+    await world.fill_first_chain()
+    await world.reach(GoalKind.DRAIN_UNIT, 1)
+    await world.reach(GoalKind.REPLACE_UNIT, 2, 5)
+    assert [each.chains for each in world.layout.segments] == [((3,), (5,)), ((5,),)]
+    await world.reach(GoalKind.REPLACE_UNIT, 3, 4)
+    assert (world.opened, world.first_chains) == (((4,), (5,)), set())
+
+
+@disks(2, 4, copies=1)
+async def test_retention_at_the_limit_accumulates_no_segments(world):
+    for _ in range(4):
+        await world.fill_first_chain()
+        await world.trim(kept=2)
+        await world.until(lambda: len(world.opened) == 2, 5)
+        await world.until(lambda: len(world.layout.segments) <= 3, 5)
+
+
+@pytest.mark.parametrize("remedy", ["trim", "add", "replace"])
+@disks(1, 2, 9, copies=1, sequencer=FIRST_USE)
+async def test_full_cluster_refuses_appends_clearly_until_it_gets_space(world, remedy):
+    await world.fill_all()
+    for _ in range(1):
+        with pytest.raises(AppendError, match=r"the disk of unit .* is full$"):
+            await world.writer.append(RECORD, timeout=0.1)
+    await world.check_records()
+    if remedy == "trim":
+        await world.trim()
+    elif remedy == "add":
+        await world.reach(GoalKind.ADD_CHAIN, 3)
+    else:
+        await world.reach(GoalKind.REPLACE_UNIT, 1, 3)
+        world.units[0].kill()
+    await asyncio.sleep(3)
+    async with world.appending():
+        for _ in range(10):
+            await world.append(RECORD)
