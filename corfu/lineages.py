@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Sequence, Set
 from functools import partial
 from typing import NamedTuple
 
@@ -21,17 +21,24 @@ class OutsideChain(NamedTuple):
 
 
 def outside_chains(
-    layout: Layout, wanted_chains: int, drained: Collection[UnitId]
+    layout: Layout,
+    wanted_chains: int,
+    drained: Collection[UnitId],
+    retired: Set[UnitId] = frozenset(),
 ) -> tuple[Chain, ...]:
     """Return the newest chain of each lineage that is wanted, but not in the open segment.
 
     Such a chain is read-only, is down, or has fewer than `min_replicas` units.
     """
-    return tuple(each.units for each in locate_outside_chains(layout, wanted_chains, drained))
+    found = locate_outside_chains(layout, wanted_chains, drained, retired)
+    return tuple(each.units for each in found)
 
 
 def locate_outside_chains(
-    layout: Layout, wanted_chains: int, drained: Collection[UnitId]
+    layout: Layout,
+    wanted_chains: int,
+    drained: Collection[UnitId],
+    retired: Set[UnitId] = frozenset(),
 ) -> list[OutsideChain]:
     """Return the `outside_chains` with their places, beginning with the last one to have left."""
     known = list(layout.open_segment.chains)
@@ -49,6 +56,8 @@ def locate_outside_chains(
                 found.append(OutsideChain(units, number, position))
     # A chain whose units were all replaced at once shares none with its successor.
     likely = sorted(found, key=lambda c: (_was_replaced(layout, c), {*c.units} <= {*drained}))
+    # A retired chain is known to have no successor.
+    likely.sort(key=lambda each: retired.isdisjoint(each.units))
     return [each for each in found if each in likely[:missing]]
 
 

@@ -88,28 +88,32 @@ class ChainLister:
             for offset in range(max(start, each.start), min(end, each.end))
         }
         first = start + (task.chain - start) % task.chains
-        missing = [at for at in range(first, end, task.chains) if at not in values]
-        # One source is enough, unless it has damage.
+        stripe = range(first, end, task.chains)
+        wanted = [at for at in stripe if task.unit.id not in task.sources_of(at)]
+        missing = [at for at in wanted if at not in values]
+        # One source for each chain is enough, unless it has damage.
         for id_ in sorted(task.sources, key=self._failures.__getitem__):
-            if not missing:
-                break
+            # Rule `moved-from-own-chain`.
+            asked = {at for at in missing if id_ in task.sources_of(at)}
+            if not asked:
+                continue
             reply = await self._inspect(
-                self._layout.unit(id_), Offset(missing[0]), end, task.chains
+                self._layout.unit(id_), Offset(min(asked)), end, task.chains
             )
             if reply is None:
                 self._failures[id_] += 1
                 continue
             for each in reply.offsets:
                 # A tentative entry must not be copied yet.
-                if each.state in _VALUES and not each.tentative:
+                if each.offset in asked and each.state in _VALUES and not each.tentative:
                     source = id_ if each.state is State.DATA else None
                     item = RebuildItem(each.offset, each.state, each.entry_id, each.digest, source)
-                    values.setdefault(each.offset, (item, each.length))
+                    values[each.offset] = item, each.length
             end = reply.end
             # Offsets that were trimmed during the request need no copying.
             missing = [at for at in missing if reply.trim_mark <= at < end and at not in values]
         end = Offset(missing[0]) if missing else end
-        listed = (values[at] for at in range(first, end, task.chains) if at in values)
+        listed = (values[at] for at in wanted if at < end and at in values)
         return _split(listed, end) if start < end else []
 
     async def _inspect(self, unit: Unit, start: Offset, end: Offset, step: int) -> Inspected | None:

@@ -23,6 +23,7 @@ from corfu.sequencer.state.machine import (
     still_holds,
 )
 from corfu.sequencer.state.model import AddGoal, EndGoal
+from corfu.sequencer.state.retirement import retirement_of
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey
 from corfu.types import Address, RequestId
 
@@ -30,6 +31,7 @@ from .context import TermContext
 from .credentials import KeyDistributor
 from .goal_drivers import AbandonmentDriver, GoalDriver, LayoutGoalDriver
 from .membership import MembershipDriver
+from .retirement import RetirementDriver, known_retirement
 
 _POLL_S = 0.05
 _DRAINS = (GoalKind.DRAIN_UNIT, GoalKind.REPLACE_UNIT)
@@ -46,6 +48,7 @@ class GoalHandler:
         self._drivers: dict[GoalKind, GoalDriver] = {
             **dict.fromkeys(GoalKind, LayoutGoalDriver(context, survey)),
             GoalKind.ABANDON_CHAIN: AbandonmentDriver(context, survey),
+            GoalKind.RETIRE_CHAIN: RetirementDriver(context, survey),
             **dict.fromkeys(REPLICA_GOAL_KINDS, MembershipDriver(context, keys)),
         }
         self._requests: dict[RequestId, asyncio.Task[None]] = {}
@@ -128,6 +131,8 @@ class GoalHandler:
         known = goal_record(state, goal.id)
         if known is not None:
             return known
+        if goal.kind is GoalKind.RETIRE_CHAIN:
+            return known_retirement(state, goal)
         for record in reversed(state.goals):
             holds = record.status is GoalStatus.ACTIVE or (
                 record.status is GoalStatus.DONE and still_holds(state, record.goal)
@@ -137,11 +142,22 @@ class GoalHandler:
         return None
 
     async def _cancel(self, request: SetGoal) -> GoalIs:
-        """Cancel the goal that matches the request, and undo its effects."""
+        """Cancel the goals that match the request, and undo their effects."""
+        goal = request.goal
+        records = [self._to_cancel(goal)]
+        if goal.kind is GoalKind.RETIRE_CHAIN:
+            records = [retirement_of(self._context.state, id_) for id_ in goal.units]
+        reply = GoalIs(request.request, False, f"there is no {goal}", (), None)
+        steps: tuple[str, ...] = ()
+        for record in dict.fromkeys(filter(None, records)):
+            reply = await self._cancel_record(request, record)
+            steps += reply.steps
+            if not reply.accepted:
+                break
+        return GoalIs(request.request, reply.accepted, reply.reason, steps, reply.record)
+
+    async def _cancel_record(self, request: SetGoal, record: GoalRecord) -> GoalIs:
         context, state = self._context, self._context.state
-        record = self._to_cancel(request.goal)
-        if record is None:
-            return GoalIs(request.request, False, f"there is no {request.goal}", (), None)
         reason = cancel_problem(state, record)
         steps: tuple[str, ...] = (f"the {record.goal} is lifted",)
         if record.goal.kind in _DRAINS:

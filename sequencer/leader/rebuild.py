@@ -131,7 +131,7 @@ class Rebuilder:
         while todo := [each for each in self._tasks() if each.reached < each.end]:
             moved, closed = False, context.state.closed_until
             for task in todo:
-                while (at := self._reached(task)) < task.end:
+                while not self._is_paused(task) and (at := self._reached(task)) < task.end:
                     copied = await self._copy(task, at)
                     if copied is None:
                         return
@@ -153,9 +153,9 @@ class Rebuilder:
         return self._context.state.closed_until > closed or not all(map(self._is_paused, paused))
 
     def _reached(self, task: RebuildTask) -> Offset:
-        place = (task.unit, task.start, task.chain)
+        place = (task.unit, task.start, task.chains, task.chain)
         for now in self._tasks():
-            if (now.unit, now.start, now.chain) == place:
+            if (now.unit, now.start, now.chains, now.chain) == place:
                 return now.reached
         return task.end
 
@@ -169,17 +169,14 @@ class Rebuilder:
         # Rule `trimmed-costs-nothing`: all trimmed offsets are one empty batch.
         end = min(task.end, mark if start < mark else Offset(start + _RECORD_OFFSETS))
         end = _missing_until(context.state, task, start, end)
-        if self._is_paused(task):
-            return False
         if context.state.closed_until < end:
             return False
         if (task.unit.id, task.start) not in self._logged:
             self._logged.add((task.unit.id, task.start))
             first = max(start, min(mark, task.end))
-            context.log(
-                f"unit {task.unit.id} is rebuilt from {first} to {task.end}, "
-                f"chain {'-'.join(str(id_) for id_ in task.sources)}"
-            )
+            chain = "-".join(str(id_) for id_ in task.sources)
+            origin = "for a retired chain" if task.moved_from else f"chain {chain}"
+            context.log(f"unit {task.unit.id} is rebuilt from {first} to {task.end}, {origin}")
         reached = await self._copy_range(task, start, end)
         if reached == start:
             return False

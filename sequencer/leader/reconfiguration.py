@@ -12,6 +12,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from corfu.capacity import DiskSpace
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.layout import Layout, Leader, Unit
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
@@ -85,6 +86,10 @@ class Reconfigurator:
         survey = replace(survey, spaces=self._space.spaces(survey.dead))
         survey = self.maintenance.apply(self.retained.apply(survey))
         return with_down_chains(self._context, survey, self._detector.has_lost_state)
+
+    def space_of(self, id_: UnitId) -> DiskSpace | None:
+        """Return a unit's disk space; None if it is not known."""
+        return self._space.spaces().get(id_)
 
     @property
     def due_move(self) -> Move | None:

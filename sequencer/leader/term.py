@@ -21,6 +21,7 @@ from corfu.messages import (
     Trim,
     TrimReached,
 )
+from corfu.retirement import moving_units
 from corfu.sequencer.events import (
     ArchiveRequested,
     GoalRequested,
@@ -44,6 +45,7 @@ from corfu.sequencer.units.planner import (
     changes,
     planned_chains,
     rebuild_targets,
+    rebuilds,
 )
 from corfu.sequencer.units.tracker import ProbeReply, UnitKey
 from corfu.types import Address, RequestId, UnitId
@@ -64,6 +66,7 @@ from .reconfiguration import Reconfigurator, install
 from .repair import DoubtResolver
 from .retained import RetainedTracker
 from .retention import RetentionManager
+from .retirement import lacks_room, retirement_step
 from .slow_disks import SlowDiskMonitor
 from .space_monitor import SpaceMonitor
 from .transfer import LeadershipTransfer
@@ -171,6 +174,11 @@ class EpochRunner:
             opened = self.layout.open_segment.chains
             self._read_only.update(*(chain for chain in targets if chain not in opened))
             self._restart_rebuilds()
+        elif moving_units(state.goals) and self._rebuilder is not None and self._rebuilder.done():
+            # The move of a chain that is already retired begins without a new epoch.
+            tasks = rebuilds(state, targets)
+            if any(task.reached < task.end for task in tasks):
+                self._restart_rebuilds()
 
     def _space_step(self, survey: UnitSurvey, proposal: ProposeLayout) -> str | None:
         """Describe the chains that become read-only or return in a changed layout, if any."""
@@ -194,6 +202,7 @@ class EpochRunner:
             self._is_handing_over()
             or self._reconfigurator.retained.refresh()
             or self._reconfigurator.return_grace.delays(task)
+            or (bool(task.moved_from) and lacks_room(self._reconfigurator.space_of(task.unit.id)))
         )
 
     def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
@@ -288,7 +297,7 @@ class EpochRunner:
             return f"units {list(proposal.abandoned)} are abandoned"
         if down := sorted(survey.down & opened):
             return f"the chains of units {down} are down"
-        if (step := self._space_step(survey, proposal)) is not None:
+        if step := retirement_step(context.state, proposal) or self._space_step(survey, proposal):
             return step
         if not survey.leaving and self._reconfigurator.retained.refresh():
             # The place of a returning unit depends on what it retains.

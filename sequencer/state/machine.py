@@ -16,6 +16,7 @@ from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.layout import Layout, Segment, Unit, merged, problems
 from corfu.lineages import outside_chains
+from corfu.retirement import retired_units, retirements
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, UnitId
 
 from .copies import copy_problems, with_copies
@@ -52,6 +53,7 @@ from .model import (
     rejected,
 )
 from .restriping import may_restripe
+from .retirement import RetirementRules, with_updated_retirements, writable_chain_count
 from .unsealed import units_to_seal
 
 # Layout succession: the rules for ProposeLayout and ActivateLayout.
@@ -231,6 +233,8 @@ def is_rebuilt(state: ReplicaState, key: UnitKey, bounds: Segment, index: int) -
 
 def _open_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
     """Return the problems with the chains from T on."""
+    if not all(map(retired_units(state.goals).isdisjoint, command.open_chains)):
+        return ["an open chain has a retired unit"]
     shortest = state.active.min_replicas
     # No entry may be acknowledged with fewer copies than configured.
     return [
@@ -258,7 +262,8 @@ def activate(state: ReplicaState, command: ActivateLayout) -> tuple[ReplicaState
             return rejected(state, f"unit {unit.id} is not sealed")
     if not _first_window_allowed(layout, command.window_until):
         return rejected(state, "the first window does not fit the layout")
-    return _activated(state, intent, sealed, command.window_until), ACCEPTED
+    after = _activated(state, intent, sealed, command.window_until)
+    return with_updated_retirements(after, state.active), ACCEPTED
 
 
 def _first_window_allowed(layout: Layout, until: Offset) -> bool:
@@ -347,6 +352,7 @@ _COUNTS: dict[GoalKind, tuple[int, int]] = {
 
 _RULES: dict[GoalKind, GoalRules] = {
     **dict.fromkeys(REPLICA_GOAL_KINDS, MembershipRules()),
+    GoalKind.RETIRE_CHAIN: RetirementRules(),
 }
 """The rules of the goal kinds that have their own modules."""
 
@@ -423,6 +429,8 @@ def _spares_problem(state: ReplicaState, incoming: tuple[UnitId, ...]) -> str | 
             return f"unit {id_} is not a spare: it is in the layout"
         if id_ in state.drained:
             return f"unit {id_} is drained: undo that first"
+        if id_ in retired_units(state.goals):
+            return f"unit {id_} belongs to a retired chain: undo that first"
     return None
 
 
@@ -477,7 +485,7 @@ def cancel_problem(state: ReplicaState, record: GoalRecord) -> str | None:
     # An intent is never withdrawn, so a layout that the goal led to may still be activated.
     pending = [state.active] if intent is None else [state.active, intent.layout]
     if goal.kind is GoalKind.ADD_CHAIN:
-        if any(len(each.open_segment.chains) >= state.wanted_chains for each in pending):
+        if any(len(each.open_segment.chains) >= writable_chain_count(state) for each in pending):
             return "the chain exists, or is about to be activated"
     elif intent is not None and not {*intent.abandoned}.isdisjoint(goal.units):
         return "the layout without these units is about to be active"
@@ -491,7 +499,7 @@ def reached(state: ReplicaState, goal: Goal) -> bool:
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
             return goal.units[0] not in listed
         case GoalKind.ADD_CHAIN:
-            return len(state.active.open_segment.chains) >= state.wanted_chains
+            return len(state.active.open_segment.chains) >= writable_chain_count(state)
         case GoalKind.ABANDON_CHAIN:
             return not _still_listed(state, goal)
         case _:
@@ -537,7 +545,7 @@ def _ended(
 
 def _is_needed(state: ReplicaState, record: GoalRecord) -> bool:
     goal = record.goal
-    return (
+    return bool(retirements([record])) or (
         goal.kind in _DRAINS and record.status is GoalStatus.DONE and goal.units[0] in state.drained
     )
 

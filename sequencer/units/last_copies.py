@@ -63,7 +63,8 @@ def lost_runs(state: ReplicaState, new: Layout) -> Iterator[OffsetRun]:
         granted = Range(max(now.start, state.trim_mark), min(now.end, state.reserved_until))
         for old in state.active.segments:
             start, end = overlap(old, granted)
-            for index, chain in enumerate(old.chains):
+            # A restriped segment has no LOST offsets.
+            for index, chain in enumerate(old.chains if len(old.chains) == step else ()):
                 if start < end and chain and not now.chains[index]:
                     first = Offset(start + (index - start) % step)
                     if first < end:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from corfu.layout import Layout
 from corfu.lineages import distinct_open_chains
 from corfu.placement import Chain
+from corfu.retirement import retired_units
 from corfu.sequencer.state.model import (
     ReplicaState,
 )
@@ -31,6 +32,9 @@ def open_chain_indexes(
             # The segment lacks some lineages, so its indexes are not those of the open chains.
             others = _parallel_units(state.active, chains[index])
             likely = [number for number in free if others.isdisjoint(opened[number])] or free
+        if (retired := retired_units(state.goals)).isdisjoint(chains[index]):
+            # A retired chain must not take units that an open chain may need.
+            likely = [number for number in likely if retired.isdisjoint(opened[number])] or likely
         found[index] = number = index if index in likely else likely[0]
         free.remove(number)
     return found

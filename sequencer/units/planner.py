@@ -30,6 +30,7 @@ from corfu.lineages import connected_units, distinct_open_chains, locate_outside
 from corfu.maintenance import detached_units
 from corfu.messages import OffsetRun
 from corfu.placement import Chain, Overlap, UnitLocation, location_of, overlap_of
+from corfu.retirement import retired_units, retirements
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import (
     abandoned_units,
@@ -56,8 +57,10 @@ from corfu.types import Offset, Range, UnitId
 from .detached import held_chains, returning_spares, substitutes, with_returned
 from .last_copies import lost_runs, with_last_copies
 from .lineages import open_chain_indexes
+from .moves import moved_stripes, restriped_chains
 from .read_only import Spaces, chains_to_open, joining_units, size_rank, space_levels
 from .retained import final_ranges
+from .retired import removed_units, retired_positions, with_retired_units
 from .trimmed import merged_chains
 
 # The input of a plan: the health of the units, as the leader sees it.
@@ -168,8 +171,10 @@ class OpenChainPlanner:
         state = self._state
         self._add_outside_chains()
         self._gather_old_holders()
+        retired = retired_positions(state, self._opened)
         self._return_detached()
         self._return_failed()
+        self._return_retired(retired)
         self._fill()
         self._open_new(state.wanted_chains - len(self._opened) - self._dead_lineages())
         self._fill_from_closed_segments()
@@ -209,7 +214,10 @@ class OpenChainPlanner:
     def _add_outside_chains(self) -> None:
         """Add the live lineages that are outside the open segment, at their former indexes."""
         state, survey = self._state, self._survey
-        for each in locate_outside_chains(state.active, state.wanted_chains, state.drained):
+        retired = retired_units(state.goals)
+        for each in locate_outside_chains(
+            state.active, state.wanted_chains, state.drained, retired
+        ):
             kept = self._below[each.segment][each.position]
             if chain := [id_ for id_ in each.units if id_ in kept and id_ not in survey.dead]:
                 self._opened.insert(each.position, chain)
@@ -271,6 +279,17 @@ class OpenChainPlanner:
                 self._unused_spares.remove(unit.id)
                 self._unused_spares += sorted(displaced & self._joined)
 
+    def _return_retired(self, positions: dict[int, Goal]) -> None:
+        """Keep the units of retired chains for these chains alone."""
+        if not (named := retired_units(self._state.goals)):
+            return
+        placed = {id_ for chain in self._opened for id_ in chain}
+        holders = {id_ for chains in self._below for chain in chains for id_ in chain}
+        available = placed.union(self._unused_spares, holders - self._survey.dead)
+        self._opened = with_retired_units(self._state, self._opened, positions, available)
+        self._unused_spares = [id_ for id_ in self._unused_spares if id_ not in named]
+        self._retiring = named.union(*(self._opened[at] for at in positions))
+
     def _join(self, lineage: list[UnitId], rest: list[UnitId]) -> list[UnitId]:
         """Append holders of old entries to a short chain; return the units that joined."""
         joining = [id_ for id_ in rest if self._counts_as_copy(id_)][: self._shortfall(lineage)]
@@ -331,8 +350,9 @@ class OpenChainPlanner:
             return
         if self._in_maintenance or self._closed_segments_will_change():
             return
-        self._opened = [chain for chain in opened if len(chain) >= state.active.min_replicas]
-        self._unused_spares = sorted(usable.difference(*self._opened))
+        least = state.active.min_replicas
+        self._opened = [c for c in opened if len(c) >= least or not self._retiring.isdisjoint(c)]
+        self._unused_spares = sorted(usable.difference(self._retiring, *self._opened))
         self._fill()
         self._open_new(state.wanted_chains - len(self._opened))
 
@@ -404,8 +424,8 @@ class OpenChainPlanner:
             chain
             for segment in layout.segments
             for chain in segment.chains
-            # Abandoned chains are not waited for.
-            if not self._abandoned.issuperset(chain)
+            # An abandoned chain is replaced, unless it is retired.
+            if not (self._abandoned.issuperset(chain) and self._retiring.isdisjoint(chain))
         }
         lineages = {frozenset(connected_units(layout, chain)) for chain in chains}
         return sum(lineage.isdisjoint(open_units) for lineage in lineages)
@@ -416,6 +436,9 @@ class RebuildTask(Struct, frozen=True):
 
     The chain has the index `chain` among the segment's `chains` chains, and consists of the units
     `sources`. The range `[start, reached)` has been copied already.
+
+    In a move, `chains` and `chain` describe the segment's future chains, and `moved_from` has its
+    present ones. `sources` are then the units of all of those.
     """
 
     unit: Unit
@@ -425,11 +448,18 @@ class RebuildTask(Struct, frozen=True):
     chains: int
     chain: int
     sources: Chain
+    moved_from: tuple[Chain, ...] = ()
+
+    def sources_of(self, offset: int) -> Chain:
+        """Return the units that serve one of the task's offsets."""
+        return self.moved_from[offset % len(self.moved_from)] if self.moved_from else self.sources
 
 
 def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayout:
     """Return the next layout to propose."""
     proposal = _plan_chains(state, survey, leader)
+    if (restriped := _restriping(state, survey, proposal)) is not None:
+        return restriped
     if not (survey.dead or proposal.abandoned):
         # A merge has its own epoch: if a unit leaves, older tools compare chains by their index.
         if survey.is_upgraded and not changes(state, proposal):
@@ -445,10 +475,29 @@ def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayo
     return extended if is_possible else proposal
 
 
+def _restriping(
+    state: ReplicaState, survey: UnitSurvey, proposal: ProposeLayout
+) -> ProposeLayout | None:
+    """Return the layout that removes retired chains, if that is the only change that is due."""
+    if not retirements(state.goals) or survey.leaving or changes(state, proposal):
+        return None
+    chains = restriped_chains(state, survey.dead | survey.doubtful | survey.frozen)
+    if chains is None or _repairs(state, rebuild_targets(state, survey)):
+        return None
+    # Rule `restriped-before-leaving`: all units stay listed.
+    return replace(proposal, chains_below=chains)
+
+
+def _without_removed_units(state: ReplicaState, survey: UnitSurvey) -> UnitSurvey:
+    """Return a survey in which the units of removed chains are not taken for detached ones."""
+    removed = removed_units(state)
+    return replace(survey, returning=survey.returning - removed, expired=survey.expired | removed)
+
+
 def planned_chains(state: ReplicaState, survey: UnitSurvey) -> PlannedChains:
     """Return the open and the read-only chains that a survey leads to."""
     below = _excluding(_surviving_chains(state, survey), survey.leaving)
-    return OpenChainPlanner(state, survey, below).chains()
+    return OpenChainPlanner(state, _without_removed_units(state, survey), below).chains()
 
 
 def rebuild_targets(state: ReplicaState, survey: UnitSurvey) -> tuple[Chain, ...]:
@@ -516,6 +565,7 @@ def _staying_detached(state: ReplicaState, survey: UnitSurvey) -> set[UnitId]:
 
     A returning unit without a place becomes a spare, unless a chain of it lacks live units.
     """
+    survey = _without_removed_units(state, survey)
     return {
         unit.id
         for unit in detached_units(state.active)
@@ -646,8 +696,20 @@ def _chain_changes(
 def rebuilds(state: ReplicaState, targets: tuple[Chain, ...] = ()) -> tuple[RebuildTask, ...]:
     """Return the rebuilds that the closed segments of the active layout need, in order.
 
-    Those of read-only chains are included only with the result of `rebuild_targets`.
+    Those of read-only chains are included only with the result of `rebuild_targets`. Moves wait
+    until no chain needs a repair (rule `move-yields`).
     """
+    return _repairs(state, targets) or tuple(
+        RebuildTask(
+            unit, segment.start, segment.end, reached, chains, chain,
+            tuple(id_ for each in segment.chains for id_ in each), segment.chains,
+        )
+        for unit, segment, chains, chain, reached in moved_stripes(state)
+        if segment.end is not None
+    )  # fmt: skip
+
+
+def _repairs(state: ReplicaState, targets: tuple[Chain, ...]) -> tuple[RebuildTask, ...]:
     layout = state.active
     found: list[RebuildTask] = []
     for segment in layout.segments:
@@ -850,10 +912,9 @@ def _rebuild_all(state: ReplicaState, survey: UnitSurvey) -> tuple[ReplicaState,
         if each.reached < each.end:
             state, outcome = apply(state, done)
             if outcome.accepted:
-                steps.append(
-                    f"unit {each.unit.id} copies the entries of chain {_name(each.sources)} at "
-                    f"{_range(each.start, each.end)}"
-                )
+                own = f"the entries of chain {_name(each.sources)}"
+                what = "its share of the entries" if each.moved_from else own
+                steps.append(f"unit {each.unit.id} copies {what} at {_range(each.start, each.end)}")
     return state, steps
 
 

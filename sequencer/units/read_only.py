@@ -15,8 +15,10 @@ from corfu.goals import GoalKind
 from corfu.lineages import outside_chains
 from corfu.maintenance import detached_units
 from corfu.placement import Chain
+from corfu.retirement import retired_units
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.state.model import ReplicaState
+from corfu.sequencer.state.retirement import writable_chain_count
 from corfu.types import UnitId
 
 from .lineages import open_chain_indexes
@@ -36,7 +38,8 @@ Spaces = Mapping[UnitId, DiskSpace | None]
 def newest_chains(state: ReplicaState) -> tuple[Chain, ...]:
     """Return the open chains of the active layout, and the newest chain of each other lineage."""
     layout = state.active
-    return layout.open_segment.chains + outside_chains(layout, state.wanted_chains, state.drained)
+    outside = outside_chains(layout, state.wanted_chains, state.drained, retired_units(state.goals))
+    return layout.open_segment.chains + outside
 
 
 def joining_units(state: ReplicaState) -> frozenset[UnitId]:
@@ -101,7 +104,7 @@ def chains_to_open(
     state: ReplicaState, levels: Mapping[Chain, SpaceLevel], outside: Set[UnitId]
 ) -> tuple[Chain, ...]:
     """Return those of the complete chains that take appends (rule `full-chain-leaves`)."""
-    if active_goals(state, GoalKind.ADD_CHAIN) and len(levels) >= state.wanted_chains:
+    if active_goals(state, GoalKind.ADD_CHAIN) and len(levels) >= writable_chain_count(state):
         # The state machine ends this goal only in an epoch in which all chains are open.
         return tuple(levels)
     lowest = min(levels.values(), default=SpaceLevel.NORMAL)

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import pairwise
 
 from msgspec import Struct
 
 from corfu.effects import Effect, Send
+from corfu.layout import Layout
 from corfu.messages import (
     Reason,
     Rebuild,
@@ -83,7 +85,8 @@ class RebuildHandler:
     def _store_junk_and_lost(self, message: Rebuild) -> None:
         """Store the values that need no copy, with one record for each range of junk."""
         store, items = self._context.store, message.items
-        step = max(1, items[1].offset - items[0].offset) if len(items) > 1 else 1
+        # A move omits the offsets that the unit already serves, so the distances may vary.
+        step = max(1, min((b.offset - a.offset for a, b in pairwise(items)), default=1))
         junk = RangeBuilder(step)
         for item in items:
             if item.state is State.LOST:
@@ -169,11 +172,35 @@ class RebuildHandler:
     def _allow_indexing(self, message: Rebuild) -> None:
         """Have verified offsets indexed now, because the unit will join their chain as its tail."""
         layout, listed = self._context.unit_state.layout, [item.offset for item in message.items]
-        if layout is not None and listed and listed[0] >= layout.segments[0].start:
-            step = max(1, len(layout.segment_of(listed[0]).chains))
-            offsets = range(listed[0], listed[0] + step * len(listed), step)
-            if list(offsets) == listed:
-                self._context.stream_index.add_final(offsets)
+        if layout is None or not listed:
+            return
+        step = max(1, len(layout.segment_of(listed[0]).chains))
+        offsets = range(listed[0], listed[0] + step * len(listed), step)
+        if restriped := self._restriped_offsets(layout, listed):
+            self._context.stream_index.add_final(restriped)
+        elif list(offsets) == listed:
+            self._context.stream_index.add_final(offsets)
+
+    def _restriped_offsets(self, layout: Layout, listed: list[Offset]) -> range | None:
+        """Return the offsets that a batch completes if it restripes their segment; else None.
+
+        Such a batch has the stripe of the unit's open chain, without the offsets that it serves.
+        """
+        unit_state = self._context.unit_state
+        segment = layout.segment_of(listed[0])
+        step = unit_state.step
+        if step == len(segment.chains) or listed[-1] - listed[0] > 2 * step * len(listed):
+            return None
+
+        def is_served(offset: int) -> bool:
+            at = Offset(offset)
+            return segment.holds(at) and unit_state.chain_position_of(at) is not None
+
+        first = listed[0] - step * is_served(listed[0] - step)
+        last = listed[-1] + step * is_served(listed[-1] + step)
+        offsets = range(first, last + step, step)
+        is_complete = [at for at in offsets if not is_served(at)] == listed
+        return offsets if is_complete and len(offsets) > 1 else None
 
     def _refuse(self, message: Rebuild, reason: Reason, sender: Address) -> list[Effect]:
         sealed = self._context.unit_state.sealed

@@ -388,6 +388,7 @@ class IndexWriter:
         # A damaged file of the same name may still wait for its removal.
         await self._remove_obsolete()
         position, (file, data) = encoder.position, encoder.finish(postings)
+        file = self._index.with_unique_name(file)
         write, rename = WriteAt(temporary, position, data), Rename(temporary, file.name)
         if self._store.unit_state.sync is SyncMode.ALWAYS:
             await self._execute(write, Sync(temporary), rename, SyncFolder())

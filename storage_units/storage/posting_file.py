@@ -41,11 +41,13 @@ class PostingFile(Struct, frozen=True, eq=False):
     incarnation: Incarnation
     count: int
     table_digest: int
+    has_step_in_name: bool = False
 
     @property
     def name(self) -> str:
         """The file name."""
-        return f"{POSTINGS_PREFIX}{self.offsets.start:016x}-{self.offsets.stop:016x}"
+        name = f"{POSTINGS_PREFIX}{self.offsets.start:016x}-{self.offsets.stop:016x}"
+        return f"{name}-{self.offsets.step}" if self.has_step_in_name else name
 
     @property
     def pages(self) -> int:
@@ -89,7 +91,9 @@ def read_footer(disk: Disk, name: str) -> PostingFile | None:
     _, _, step, incarnation, start, stop, count, digest = _FOOTER.unpack_from(data)
     if not step or not 0 < stop - start <= SPAN_MAX or (stop - start) % step:
         return None
-    file = PostingFile(range(start, stop, step), incarnation, count, digest)
+    file = PostingFile(
+        range(start, stop, step), incarnation, count, digest, name.endswith(f"-{step}")
+    )
     return file if (file.footer(), file.name, file.size) == (data, name, size) else None
 
 

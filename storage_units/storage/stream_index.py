@@ -16,6 +16,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from types import ModuleType
 
+from msgspec.structs import replace
+
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.filters import Filter, streams_in
 from corfu.ports import Disk
@@ -153,6 +155,14 @@ class PostingIndex:
         at = place_of(files, file.offsets.start)
         return file in files[at : at + 1]
 
+    def with_unique_name(self, file: PostingFile) -> PostingFile:
+        """Return a new file, renamed if one from before a restriping has the same bounds."""
+        for (step, _), files in self.chains.items():
+            at = place_of(files, file.offsets.start)
+            if step != file.offsets.step and at < len(files) and files[at].name == file.name:
+                return replace(file, has_step_in_name=True)
+        return file
+
     def add(self, file: PostingFile) -> None:
         """Start using a file, instead of those that it overlaps."""
         files = self.chains.setdefault(_chain_of(file.offsets), [])
@@ -208,7 +218,8 @@ class PostingIndex:
             each
             for final in self._final.values()
             for each in final
-            if not state.chain_position_of(Offset(each[-1]))
+            if (position := state.chain_position_of(Offset(each[-1]))) is None
+            or position.step != each.step
         ]
         gaps = (gap for each in ranges for gap in self._gaps_in(clip(each, start, end)) if gap)
         return sorted(gaps, key=lambda gap: gap.start)

@@ -49,7 +49,7 @@ def describe_difference(call, result, expected):
     return f"{call} differs from a full scan: {got} instead of {wanted}"
 
 
-def new_scenario(seed, *, archive, kafka, native_share):
+def new_scenario(seed, *, archive, kafka, native_share, chains=None):
     rng = random.Random(f"cluster-{seed}")
     client = ClientSettings(
         large=True,
@@ -62,7 +62,7 @@ def new_scenario(seed, *, archive, kafka, native_share):
         archiver=structs.replace(
             SETTINGS, file_bytes=20_000, block_bytes=rng.choice((300, 4000)), merge_files=3
         ),
-        chains=rng.choice((1, 2)),
+        chains=chains or rng.choice((1, 2)),
         units_per_chain=2,
         native_share=native_share,
         client=client,
@@ -95,7 +95,7 @@ class Comparison:
         self.starts = Counter()
         """The offset below which each stream was trimmed."""
 
-    async def run(self):
+    async def run(self, chosen_steps=()):
         scenario, steps = self.scenario, [self.crash, self.rebuild_unit, self.damage_indexes]
         self.writer, self.warm = await scenario.log(), await scenario.log()
         if scenario.gateways:
@@ -108,7 +108,7 @@ class Comparison:
             steps += [self.evict, self.compact, self.trim_stream, self.damage_indexes]
         self.rng.shuffle(steps)
         # A trim of the log makes the table unreadable, so it comes late.
-        for step in (*steps, self.trim_log, self.crash):
+        for step in chosen_steps or (*steps, self.trim_log, self.crash):
             await self.write_and_follow()
             await step()
             # The reads run before, during or after the rebuild of the indexes.

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from corfu.goals import REPLICA_GOAL_KINDS, CopiesChange, Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import StatusIs
 
+from .retirement_text import move_progress
+
 
 def _membership_progress(status: StatusIs, goal: Goal) -> str | None:
     members = [each.replica for each in status.replicas]
@@ -29,6 +31,7 @@ def _copies_progress(status: StatusIs, goal: Goal) -> str | None:
 
 _PROGRESS: dict[GoalKind, Callable[[StatusIs, Goal], str | None]] = {
     GoalKind.SET_COPIES: _copies_progress,
+    GoalKind.RETIRE_CHAIN: move_progress,
     **dict.fromkeys(REPLICA_GOAL_KINDS, _membership_progress),
 }
 """The progress texts of single goal kinds. With None, the general text is shown."""

@@ -1,4 +1,4 @@
-"""`corfu chain`: list, compare, add and abandon chains."""
+"""`corfu chain`: list, compare, add, retire and abandon chains."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from corfu.display import duration_text
 from corfu.goals import GoalKind
 from corfu.health import Health, percent
 from corfu.messages import RebuildStatus, StatusIs
+from corfu.retirement import MOVE
 from corfu.tools.cli.clients.admin_client import AdminClient, cluster_health, run_admin
 from corfu.tools.cli.clients.chain_compare import Difference, compare
 from corfu.tools.cli.clients.goal_client import new_goal
+from corfu.tools.cli.clients.retirement_text import retired_chains
 from corfu.tools.cli.common.arguments import OFFSET, range_options
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
@@ -48,11 +50,12 @@ Examples:
   corfu chain show 0               show the units of chain 0
   corfu chain check                compare the units of each chain
   corfu chain add 7 8 9            add a chain of these spares
+  corfu chain retire 1 --move      move the entries of unit 1's chain to the others
   corfu chain abandon 4 5 6        declare the data of these units lost
 """
 )
 def chain() -> None:
-    """Inspect chains, add a chain, or abandon one whose disks are lost."""
+    """Inspect chains, add or retire a chain, or abandon one whose disks are lost."""
 
 
 @chain.command(
@@ -288,6 +291,39 @@ def add(
             Status.NO,
         )
     run_goal(new_goal(GoalKind.ADD_CHAIN, *units), opts, undo=undo, no_wait=no_wait)
+
+
+@chain.command(
+    short_help="Retire a chain, so that its machines can be removed.",
+    epilog=f"""\
+\b
+Examples:
+  corfu chain retire 1                     stop appending to the chain of unit 1
+  corfu chain retire 1 --move --dry-run    check that its entries fit on the other chains
+  corfu chain retire 1 4 --move            move the entries of two chains
+  corfu chain retire 1 --undo
+
+{GOAL_HELP}
+""",
+)
+@click.argument("units", type=_ID, nargs=-1, required=True, metavar="UNIT...")
+@click.option("--move", is_flag=True, help="Copy the chain's entries to the remaining chains.")
+@click.option("--undo", is_flag=True, help="Let a chain that still has entries take appends again.")
+@goal_options
+def retire(
+    units: tuple[int, ...], move: bool, undo: bool, no_wait: bool, opts: CommonOptions
+) -> None:
+    """Stop appending to the chains of these units. Any one unit names its chain.
+
+    The units serve their entries until those are trimmed, evicted to the archive, or moved. They
+    then leave the layout and are not used again. `corfu status` shows when they can be removed, and
+    with --move, this command waits until then.
+    """
+    goal = new_goal(GoalKind.RETIRE_CHAIN, *units, parameters=(MOVE,) if move else ())
+    run_goal(goal, opts, undo=undo, no_wait=no_wait)
+    if not (opts.as_json or opts.dry_run or undo):
+        for each in retired_chains(cluster_health(opts).best):
+            click.echo(each)
 
 
 @chain.command(

@@ -33,6 +33,7 @@ from corfu.messages import KeysAre, KinesisGatewayStatus, MemberStatus, PulsarGa
 from corfu.placement import UnitLocation
 from corfu.tools.cli.clients.admin_client import COMMIT_US, AdminClient, leader_with, with_any_key
 from corfu.tools.cli.clients.goal_text import goal_as_json
+from corfu.tools.cli.clients.retirement_text import retired_chains
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import Status
 from corfu.tools.cli.common.options import own_key
@@ -263,6 +264,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
             if record.status is GoalStatus.ACTIVE
         ],
         "drained": list(best.drained),
+        "retired_chains": [each._asdict() for each in retired_chains(best)],
         "keys": None if report.keys is None else keys_json(report.keys),
         "gateway_level": report.gateway_level,
         "gateways": gateways_json(report.gateways, report.versions.gateways),
@@ -321,7 +323,7 @@ def _print(report: StatusReport) -> None:
     if report.gateway_level is not None:
         console.print(f"gateway level: {report.gateway_level}")
     reported = *map(kinesis_line, report.kinesis), *map(pulsar_line, report.pulsar)
-    for line in (*gateway_lines(report.gateways), *reported):
+    for line in (*gateway_lines(report.gateways), *reported, *map(str, retired_chains(best))):
         console.print(line, soft_wrap=True, emoji=False, markup=False)
     for record in best.goal_records:
         if record.status is GoalStatus.ACTIVE:
