@@ -28,9 +28,17 @@ from corfu.health import (
     with_slow,
     with_socket_buffers,
 )
+from corfu.lineages import outside_chains
 from corfu.maintenance import detached_units
-from corfu.messages import KeysAre, KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
+from corfu.messages import (
+    KeysAre,
+    KinesisGatewayStatus,
+    MemberStatus,
+    PulsarGatewayStatus,
+    StatusIs,
+)
 from corfu.placement import UnitLocation
+from corfu.retirement import retired_units
 from corfu.tools.cli.clients.admin_client import COMMIT_US, AdminClient, leader_with, with_any_key
 from corfu.tools.cli.clients.goal_text import goal_as_json
 from corfu.tools.cli.clients.retirement_text import retired_chains
@@ -121,6 +129,12 @@ class StatusReport:
     mirrors: tuple[MirrorStatus, ...] = ()
     kinesis: tuple[KinesisGatewayStatus, ...] = ()
     pulsar: tuple[PulsarGatewayStatus, ...] = ()
+    leader_counts: Mapping[str, int] | None = None
+
+    def leader_flag(self, counter: str) -> bool | None:
+        """Return whether a counter of the leader is set; None if no leader has reported it."""
+        value = (self.leader_counts or {}).get(counter)
+        return None if value is None else bool(value)
 
 
 @click.command(
@@ -189,6 +203,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
         archive, sizes, last_backup(counts), mirrors,
         await read_kinesis_gateways(client, health, counts),
         await read_pulsar_gateways(client, health, counts),
+        None if health.leader_address is None else counts.get(health.leader_address),
     )  # fmt: skip
 
 
@@ -247,6 +262,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
             }
             for segment in best.layout.segments
         ],
+        "chains": _current_chains(best),
         "misplaced": list(health.misplaced),
         "wanted": {
             "chains": best.wanted_chains,
@@ -266,14 +282,24 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "drained": list(best.drained),
         "retired_chains": [each._asdict() for each in retired_chains(best)],
         "keys": None if report.keys is None else keys_json(report.keys),
+        "can_upgrade": report.leader_flag("can_upgrade"),
         "gateway_level": report.gateway_level,
         "gateways": gateways_json(report.gateways, report.versions.gateways),
         "kinesis_gateways": list(map(report_json, report.kinesis)),
         "pulsar_gateways": list(map(report_json, report.pulsar)),
+        "has_archive": report.leader_flag("has_archive"),
         "archive": report.archive and archive_json(report.archive, report.archive_sizes),
         "backup": report.backup and asdict(report.backup),
         "mirrors": [each.as_json() for each in report.mirrors],
     }
+
+
+def _current_chains(status: StatusIs) -> list[list[UnitId]]:
+    """Return the chains that are not retired: those of the open segment, and then the others."""
+    retired = retired_units(status.goal_records)
+    outside = outside_chains(status.layout, status.wanted_chains, status.drained, retired)
+    chains = (*status.layout.open_segment.chains, *outside)
+    return [list(chain) for chain in chains if chain and retired.isdisjoint(chain)]
 
 
 def _departure_json(departure: Departure, at: float | None) -> dict[str, object]:

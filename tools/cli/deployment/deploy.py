@@ -19,6 +19,7 @@ from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE
 from corfu.tools.cli.local.restoring import RestoreEnd, check_restore_options, restore_options
 
+from .apply import apply
 from .deploy_file import PLATFORMS, load_cluster_file
 from .deploy_format import EmptyFolder, format_server, remove_durably
 from .deploy_kubernetes import kubernetes_warnings, write_for_kubernetes
@@ -62,13 +63,15 @@ def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> di
 \b
 Examples:
   corfu deploy init cluster.toml
+  corfu deploy apply cluster.toml
   corfu deploy restart cluster.toml
 """
 )
 def deploy() -> None:
-    """Set up, restart or upgrade a cluster on your own machines."""
+    """Set up, change, restart or upgrade a cluster on your own machines."""
 
 
+deploy.add_command(apply)
 deploy.add_command(restart)
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from corfu.messages import StatusIs
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.key_files import find_cluster_keys
-from corfu.runtime.portability import sync_folder
+from corfu.runtime.portability import sync_file, sync_folder
 from corfu.runtime.server_command import ExitError
 from corfu.runtime.serving import LOCK_NAME, formatting, locked
 from corfu.sequencer.paxos import storage as replica_storage
@@ -142,6 +142,19 @@ def remove_durably(file: Path) -> None:
     if not file.exists():
         return
     file.unlink()
+    sync_folder(file.parent)
+
+
+def write_atomically(file: Path, text: str) -> None:
+    """Replace a file durably, and keep its mode. An interruption leaves the old or the new text."""
+    new = file.with_name(f"{file.name}.new")
+    with new.open("w") as stream:
+        if file.exists():
+            new.chmod(file.stat().st_mode)
+        stream.write(text)
+        stream.flush()
+        sync_file(stream.fileno())
+    new.replace(file)
     sync_folder(file.parent)
 
 

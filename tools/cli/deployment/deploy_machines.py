@@ -257,11 +257,15 @@ def template(name: str) -> Template:
 
 def with_image(text: str, image: str) -> str:
     """Return generated YAML with another image. Those of added containers are kept."""
-    names = re.findall(r"^ +image: (\S+)$", text, re.MULTILINE)
+    return text.replace(f" image: {image_in(text)}\n", f" image: {image}\n")
+
+
+def image_in(text: str) -> str:
+    """Return the image of the servers in generated YAML."""
+    names: list[str] = re.findall(r"^ +image: (\S+)$", text, re.MULTILINE)
     if not names:
         raise UsageError("the deployment file has no line 'image: NAME': change the image yourself")
-    own = max(names, key=names.count)
-    return text.replace(f" image: {own}\n", f" image: {image}\n")
+    return max(names, key=names.count)
 
 
 def tcp_probe(address: Address) -> str:

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 import msgspec
 
 from corfu.addresses import parse_addresses, parse_reachable
+from corfu.config import MIN_REPLICAS_DEFAULT
 from corfu.tools.cli.common.tables import counted
-from corfu.tools.cli.local.formatting import CHAIN_UNITS_MIN
 from corfu.types import Address, SyncMode
 
 from .deploy_hosts import address_of
@@ -173,7 +173,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def chain_units_min(self) -> int:
         """The fewest units that a chain needs to accept appends: `min_replicas` or its default."""
-        return self.min_replicas or min(CHAIN_UNITS_MIN, self.copies)
+        return self.min_replicas or min(MIN_REPLICAS_DEFAULT, self.copies)
 
     @property
     def is_ipv6(self) -> bool:

@@ -29,6 +29,45 @@ def _parse_command(text: str) -> list[str]:
     return words
 
 
+def _checked_ignore(
+    _context: click.Context, _option: click.Parameter, ignore: tuple[str, ...]
+) -> tuple[str, ...]:
+    if not all(map(str.strip, ignore)):
+        raise click.UsageError("--ignore needs a part of a problem that corfu status prints")
+    return ignore
+
+
+ssh_option = click.option(
+    "--ssh",
+    type=ParsedType("command", _parse_command),
+    default="ssh -l root",
+    show_default=True,
+    help="Reach a machine with this command, followed by the host and a shell command.",
+)
+sudo_option = click.option(
+    "--sudo", is_flag=True, help="Run the commands on the machines with sudo."
+)
+ignore_option = click.option(
+    "--ignore",
+    multiple=True,
+    metavar="TEXT",
+    callback=_checked_ignore,
+    help="Continue despite the problems that contain this text; may be repeated.",
+)
+
+
+def rolling_restart(platform: Platform, wait_s: int, ignore: tuple[str, ...]) -> RollingRestart:
+    """Return a rolling restart that uses the real clock, and reports to stderr."""
+    return RollingRestart(
+        platform=platform,
+        wait_s=wait_s,
+        ignored=ignore,
+        now=time.monotonic,
+        sleep=time.sleep,
+        report=lambda line: click.echo(f"{time.strftime('%H:%M:%S')} {line}", err=True),
+    )
+
+
 @click.command(
     epilog="""\
 \b
@@ -62,14 +101,8 @@ failed. To roll back, give it the previous wheel or image. Run only one at a tim
 )
 @click.option("--wheel", metavar="FILE[EXTRAS]", help="Install this wheel first (systemd).")
 @click.option("--image", metavar="IMAGE", help="Change to this image (Compose and Kubernetes).")
-@click.option(
-    "--ssh",
-    type=ParsedType("command", _parse_command),
-    default="ssh -l root",
-    show_default=True,
-    help="Reach a machine with this command, followed by the host and a shell command.",
-)
-@click.option("--sudo", is_flag=True, help="Run the commands on the machines with sudo.")
+@ssh_option
+@sudo_option
 @click.option(
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),
@@ -88,12 +121,7 @@ failed. To roll back, give it the previous wheel or image. Run only one at a tim
 @click.option(
     "--skip", multiple=True, metavar="NAME", help="Leave out this service; may be repeated."
 )
-@click.option(
-    "--ignore",
-    multiple=True,
-    metavar="TEXT",
-    help="Continue despite the problems that contain this text; may be repeated.",
-)
+@ignore_option
 @click.option("--dry-run", is_flag=True, help="Print the services in order, and change nothing.")
 @key_option
 @output_option
@@ -112,7 +140,7 @@ def restart(
     output: str,
 ) -> None:
     """Restart or upgrade a cluster, one server at a time."""
-    _check_options(how, wheel, image, ignore)
+    _check_options(how, wheel, image)
     folder = (folder or file.with_suffix("")).absolute()
     plan, placement = load_cluster_file(file, how, folder.name)
     platform: Platform
@@ -123,14 +151,7 @@ def restart(
         kind = SystemdPlatform if how == "systemd" else ComposePlatform
         # CORFU_CLUSTER is not used, because it may name another cluster than these machines'.
         platform = kind(plan.hosts_with("is_used"), placement.cluster, ssh, wait_s, sudo=sudo)
-    rolling = RollingRestart(
-        platform=platform,
-        wait_s=wait_s,
-        ignored=ignore,
-        now=time.monotonic,
-        sleep=time.sleep,
-        report=lambda line: click.echo(f"{time.strftime('%H:%M:%S')} {line}", err=True),
-    )
+    rolling = rolling_restart(platform, wait_s, ignore)
     with exit_on_sigterm():
         services = rolling.plan(skip)
         if not dry_run:
@@ -143,12 +164,10 @@ def restart(
         click.echo(f"restarted {counted(len(services), 'service')}")
 
 
-def _check_options(how: str, wheel: str | None, image: str | None, ignore: tuple[str, ...]) -> None:
+def _check_options(how: str, wheel: str | None, image: str | None) -> None:
     if (image if how == "systemd" else wheel) is not None:
         raise click.UsageError("use --wheel with systemd, and --image with the other platforms")
     if wheel is not None:
         parse_wheel(wheel)
     if image is not None and not re.fullmatch(r"\w[\w.:/@-]*\w", image):
         raise click.UsageError(f"{image!r} is not the name of an image, such as corfu-log:2")
-    if not all(map(str.strip, ignore)):
-        raise click.UsageError("--ignore needs a part of a problem that corfu status prints")

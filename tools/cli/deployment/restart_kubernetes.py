@@ -33,6 +33,8 @@ class KubernetesPlatform:
         """`folder` holds the manifests, and has the name of the cluster."""
         self._name, self._manifests = folder.name, folder / "kubernetes.yaml"
         self._namespace, self._limit_s = namespace, limit_s
+        self.cluster = ""
+        """The replicas that `corfu` connects to. The default is the cluster string of its pod."""
         self._image: str | None = None
         self._workloads: dict[str, _Object] = {}
 
@@ -80,7 +82,7 @@ class KubernetesPlatform:
         """Delete a pod, or begin the rollout of a workload."""
         if service.role in SERVERS:
             # An eviction would be refused, because no pod is ready during a unit's maintenance.
-            self._kubectl("delete", service.location, "--ignore-not-found")
+            self.kubectl("delete", service.location, "--ignore-not-found")
             return
         annotations = {"kubectl.kubernetes.io/restartedAt": datetime.now(UTC).isoformat()}
         images = self._images(self._workloads[service.location])
@@ -89,7 +91,7 @@ class KubernetesPlatform:
 
     def process(self, service: Service) -> str | None:
         """Return the id of a started pod, or the generation of a completed rollout."""
-        text = self._kubectl("get", service.location, "--ignore-not-found", "--output=json")
+        text = self.kubectl("get", service.location, "--ignore-not-found", "--output=json")
         if not text:
             return None
         found = json.loads(text)
@@ -103,8 +105,12 @@ class KubernetesPlatform:
     def corfu(self, *arguments: str) -> Output:
         """Run a command in a replica's pod, which can reach the servers and has the cluster key."""
         pods = filter(_process_of, self._list("pods", "app.kubernetes.io/component=sequencer"))
-        if (pod := next(pods, None)) is None:
+        # A replica that has been removed exits, and its pod then keeps restarting.
+        pod = min(pods, key=lambda e: f"{e['metadata']['name']}." not in self.cluster, default=None)
+        if pod is None:
             raise CommandError("no replica's pod is running", Status.UNAVAILABLE)
+        if self.cluster:
+            arguments = *arguments, "--cluster", self.cluster
         return self._run("exec", _reference(pod), "--container=server", "--", "corfu", *arguments)
 
     def _role(self, workload: _Object) -> str:
@@ -122,18 +128,21 @@ class KubernetesPlatform:
         return patch
 
     def _patch(self, reference: str, spec: _Object) -> None:
-        self._kubectl("patch", reference, "--patch", json.dumps({"spec": spec}))
+        self.kubectl("patch", reference, "--patch", json.dumps({"spec": spec}))
 
     def _list(self, kinds: str, *labels: str) -> list[_Object]:
         own = "app.kubernetes.io/name=corfu-log", f"app.kubernetes.io/instance={self._name}"
-        text = self._kubectl("get", kinds, "--selector", ",".join(own + labels), "--output=json")
+        text = self.kubectl("get", kinds, "--selector", ",".join(own + labels), "--output=json")
         return list(json.loads(text)["items"])
 
-    def _kubectl(self, verb: str, target: str, *options: str) -> str:
-        return checked(self._run(verb, target, *options), f"{verb} {target}")
+    def kubectl(self, verb: str, target: str, *options: str, stdin: bytes = b"") -> str:
+        """Run kubectl in the cluster's namespace, and return its stdout."""
+        return checked(self._run(verb, target, *options, stdin=stdin), f"{verb} {target}")
 
-    def _run(self, *arguments: str) -> Output:
-        return run_program(("kubectl", f"--namespace={self._namespace}", *arguments), self._limit_s)
+    def _run(self, *arguments: str, stdin: bytes = b"") -> Output:
+        return run_program(
+            ("kubectl", f"--namespace={self._namespace}", *arguments), self._limit_s, stdin
+        )
 
 
 def _reference(found: _Object) -> str:

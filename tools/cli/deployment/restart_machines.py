@@ -20,6 +20,16 @@ from .rolling_restart import ROLES, Output, Service
 _UNIT = re.compile(rf"corfu-({'|'.join(ROLES)})@(\S+)\.service +loaded +\S+ +(\S+)")
 _WITHOUT_READY_LINE = ("mirror", "backup", "console")
 _LABEL = "com.docker.compose"
+_REWRITE = """cp -p "$0" "$0.new"; cat > "$0.new"; [ "$(wc -c < "$0.new")" -eq "$1" ]
+sync "$0.new"; mv "$0.new" "$0"
+"""
+"""Replaces the file `$0` with stdin, unless a broken connection has sent fewer than `$1` bytes."""
+_DISABLE = """[ -e "/etc/systemd/system/${0%@*}@.service" ] || exit 0
+systemctl disable --now "$0"
+! systemctl is-failed --quiet "$0" || systemctl reset-failed "$0"
+[ ! -e "$1" ] || mv "$1" "$1.removed"
+"""
+"""Stops the service `$0` with the options in `$1`. A removed replica has exited as failed."""
 
 
 def parse_wheel(text: str) -> tuple[Path, str]:
@@ -38,17 +48,35 @@ class _Machines:
     def __init__(
         self, hosts: Sequence[str], cluster: str, ssh: Sequence[str], limit_s: int, *, sudo: bool
     ) -> None:
-        self._hosts, self._cluster, self._ssh, self._limit_s = hosts, cluster, ssh, limit_s
+        self.hosts, self.cluster, self._ssh, self._limit_s = hosts, cluster, ssh, limit_s
         self._prefix = ("sudo", "-n") if sudo else ()
 
     def corfu(self, *arguments: str) -> Output:
         """See `Platform`."""
-        argv = sys.executable, "-Pm", "corfu.tools", *arguments, "--cluster", self._cluster
+        argv = sys.executable, "-Pm", "corfu.tools", *arguments, "--cluster", self.cluster
         return run_program(argv, self._limit_s)
 
-    def _run(self, host: str, action: str, *command: str, stdin: bytes = b"") -> str:
+    def run(self, host: str, action: str, *command: str, stdin: bytes = b"") -> str:
+        """Run a command on a machine, and return its stdout. `action` describes it in an error."""
         argv = *self._ssh, host, shlex.join((*self._prefix, *command))
         return checked(run_program(argv, self._limit_s, stdin), f"{action} on {host}")
+
+    def is_reachable(self, host: str) -> bool:
+        """Return True if ssh can run a command on a machine."""
+        return not run_program((*self._ssh, host, "true"), self._limit_s).status
+
+    def rewrite(self, host: str, file: str, text: str) -> None:
+        """Replace the text of a machine's file atomically, and keep its owner and mode."""
+        self.run(
+            host,
+            f"write {file}",
+            "sh",
+            "-ec",
+            _REWRITE,
+            file,
+            str(len(text.encode())),
+            stdin=text.encode(),
+        )
 
 
 class SystemdPlatform(_Machines):
@@ -59,8 +87,8 @@ class SystemdPlatform(_Machines):
         listing = "systemctl", "list-units", "--plain", "--full", "--no-legend", "corfu-*.service"
         return [
             Service(role, name, host, state == "running")
-            for host in self._hosts
-            for role, name, state in _UNIT.findall(self._run(host, "list the services", *listing))
+            for host in self.hosts
+            for role, name, state in _UNIT.findall(self.run(host, "list the services", *listing))
         ]
 
     def install(self, release: str) -> None:
@@ -68,20 +96,25 @@ class SystemdPlatform(_Machines):
         wheel, extras = parse_wheel(release)
         script = (resources.files("corfu.deploy") / "upgrade.sh").read_text()
         command = "sh", "-c", script, "upgrade.sh", wheel.name, extras
-        for host in self._hosts:
-            warnings = self._run(host, "install the wheel", *command, stdin=wheel.read_bytes())
+        for host in self.hosts:
+            warnings = self.run(host, "install the wheel", *command, stdin=wheel.read_bytes())
             for line in warnings.splitlines():
                 warn(f"{host}: {line}")
 
     def restart(self, service: Service) -> None:
         """Restart a service."""
         command = "systemctl", "restart", f"corfu-{service.role}@{service.name}"
-        self._run(service.location, f"restart {service.name}", *command)
+        self.run(service.location, f"restart {service.name}", *command)
+
+    def remove(self, service: Service) -> None:
+        """Stop a service, if it exists, so that a reboot does not start it."""
+        arguments = f"corfu-{service.role}@{service.name}", f"/etc/corfu/{service.name}.env"
+        self.run(service.location, f"stop {service.name}", "sh", "-ec", _DISABLE, *arguments)
 
     def process(self, service: Service) -> str | None:
         """Return the service's invocation id, once it has printed its ready line."""
         host, unit = service.location, f"corfu-{service.role}@{service.name}"
-        shown = self._run(
+        shown = self.run(
             host, f"query {unit}", "systemctl", "show", "-pSubState,InvocationID", unit
         )
         found = re.search(r"InvocationID=(\w+)", shown)
@@ -90,7 +123,7 @@ class SystemdPlatform(_Machines):
         if service.role in _WITHOUT_READY_LINE:
             return found[1]
         command = "journalctl", "--output=cat", f"_SYSTEMD_INVOCATION_ID={found[1]}"
-        log = self._run(host, f"read the log of {unit}", *command)
+        log = self.run(host, f"read the log of {unit}", *command)
         return found[1] if re.search("^ready", log, re.MULTILINE) else None
 
 
@@ -100,36 +133,41 @@ class ComposePlatform(_Machines):
     def services(self) -> list[Service]:
         """Return the running and the restarting services, but not the stopped ones."""
         found = []
-        self._files: dict[str, list[str]] = {}
-        for host in self._hosts:
+        self.files: dict[str, list[str]] = {}
+        for host in self.hosts:
             for name, (_, state, files) in self._containers(host).items():
                 if (role := name.partition("-")[0]) in ROLES:
                     found.append(Service(role, name, host, state == "running"))
-                    self._files[host] = files.split(",")
+                    self.files[host] = files.split(",")
         return found
 
     def install(self, release: str) -> None:
         """Check that every machine has an image, and then name it in their Compose files."""
         fetch = 'docker image inspect "$0" > /dev/null 2>&1 || docker pull --quiet "$0"'
-        for host in self._files:
-            self._run(host, f"get the image {release}", "sh", "-c", fetch, release)
-        for host, (file, *_) in self._files.items():
-            text = with_image(self._run(host, f"read {file}", "cat", file), release)
-            write = 'cp -p "$0" "$0.new" && printf %s "$1" > "$0.new" && mv "$0.new" "$0"'
-            self._run(host, f"write {file}", "sh", "-c", write, file, text)
+        for host in self.files:
+            self.run(host, f"get the image {release}", "sh", "-c", fetch, release)
+        for host, (file, *_) in self.files.items():
+            text = with_image(self.run(host, f"read {file}", "cat", file), release)
+            self.rewrite(host, file, text)
 
     def restart(self, service: Service) -> None:
         """Replace a container, which also applies the changes to its Compose file."""
-        files = (f"--file={each}" for each in self._files[service.location])
+        files = (f"--file={each}" for each in self.files[service.location])
         up = "up", "--detach", "--no-deps", "--force-recreate", service.name
-        self._run(service.location, f"restart {service.name}", "docker", "compose", *files, *up)
+        self.run(service.location, f"restart {service.name}", "docker", "compose", *files, *up)
+
+    def remove(self, service: Service) -> None:
+        """Stop and remove a service's container, if it runs. Its data stays on the host."""
+        if (container := self._containers(service.location).get(service.name)) is not None:
+            for verb in ("stop", "rm"):
+                self.run(service.location, f"stop {service.name}", "docker", verb, container[0])
 
     def process(self, service: Service) -> str | None:
         """Return the container's start time, once it runs and passes its health check, if any."""
         if (container := self._containers(service.location).get(service.name)) is None:
             return None
         command = "docker", "inspect", container[0]
-        (found,) = json.loads(self._run(service.location, f"query {service.name}", *command))
+        (found,) = json.loads(self.run(service.location, f"query {service.name}", *command))
         state = found["State"]
         is_healthy = not state.get("Health") or state["Health"]["Status"] == "healthy"
         return str(state["StartedAt"]) if state["Status"] == "running" and is_healthy else None
@@ -144,5 +182,5 @@ class ComposePlatform(_Machines):
         )
         filters = (f"--filter=label={_LABEL}.{e}" for e in ("project=corfu", "oneoff=False"))
         columns = " ".join("{{" + each + "}}" for each in fields)
-        text = self._run(host, "list the containers", "docker", "ps", *filters, "--format", columns)
+        text = self.run(host, "list the containers", "docker", "ps", *filters, "--format", columns)
         return {name: rest for name, *rest in (line.split(" ", 3) for line in text.splitlines())}

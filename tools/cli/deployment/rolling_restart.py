@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -61,6 +61,9 @@ class Output(NamedTuple):
 
 class Platform(Protocol):
     """The supervisor of a cluster's processes. A method raises CommandError if it fails."""
+
+    cluster: str
+    """The replicas that `corfu` connects to."""
 
     def services(self) -> list[Service]:
         """Return the services that are meant to run. Call this first."""
@@ -131,7 +134,7 @@ class RollingRestart:
             CommandError: A replica or unit has no service, or the cluster does not respond.
         """
         services = self.platform.services()
-        status = self._query(_Status, "status")
+        status = self.query(_Status, "status")
         names, servers = {each.name for each in services}, status.servers
         if unknown := sorted({*skipped} - names - {*servers}):
             text = f"cannot skip {unknown[0]}: the services are {', '.join(sorted(names))}"
@@ -147,12 +150,8 @@ class RollingRestart:
             is_member = service.role not in ("sequencer", "storage") or service.name in servers
             return not is_member and not service.is_running
 
-        def order(service: Service) -> tuple[int, ...]:
-            leads = service.name == f"sequencer-{status.leader}"
-            return not _has_failed(service), ROLES.index(service.role), leads, service.id or 0
-
         wanted = (each for each in services if each.name not in skipped and not was_removed(each))
-        return sorted(wanted, key=order)
+        return in_restart_order(wanted, status.leader)
 
     def run(self, services: Sequence[Service], release: str | None) -> None:
         """Install a release, if one is given, and restart the services of a `plan`.
@@ -171,7 +170,7 @@ class RollingRestart:
             self.report(f"starting {service}, which is not running")
             self.platform.restart(service)
         for service in failed:
-            self._wait_until_started(service)
+            self.wait_until_started(service)
             if service.role == "storage":
                 self._maintenance("end", service, "--wait")
         status = self._wait_until_healthy()
@@ -202,7 +201,7 @@ class RollingRestart:
         try:
             if may_be_in_maintenance := self._maintenance("start", unit, "--for"):
                 self.platform.restart(unit)
-                self._wait_until_started(unit)
+                self.wait_until_started(unit)
                 self._maintenance("end", unit, "--wait")
             else:
                 # The reason for the refusal may be that another unit has just failed.
@@ -223,8 +222,9 @@ class RollingRestart:
             raise CommandError(f"corfu {' '.join(arguments)} failed: {done.error}", Status.UNKNOWN)
         return done.status == Status.OK
 
-    def _wait_until_started(self, service: Service) -> None:
-        self._wait(lambda: self._process(service))
+    def wait_until_started(self, service: Service) -> None:
+        """Wait until a service's process has started."""
+        self.wait(lambda: self._process(service))
 
     def _process(self, service: Service) -> str:
         if (process := self.platform.process(service)) is None:
@@ -239,24 +239,25 @@ class RollingRestart:
                 raise CommandError(f"{restarted} has exited after its start", Status.NO)
             # A replica responds while it catches up, but cannot yet stand in for another.
             applied = max(each.applied or 0 for each in first.replicas)
-            for each in self._query(_Replicas, "sequencer", "status").replicas:
+            for each in self.query(_Replicas, "sequencer", "status").replicas:
                 if each.applied is not None and (each.applied < applied or not each.votes):
                     raise CommandError(f"replica {each.id} is catching up", Status.NO)
             if (last := self._healthy_status()).epoch != first.epoch:
                 raise CommandError("the layout is still changing", Status.NO)
             return last
 
-        return self._wait(check)
+        return self.wait(check)
 
     def _healthy_status(self) -> _Status:
-        status = self._query(_Status, "status")
+        status = self.query(_Status, "status")
         for problem in status.problems:
             # Lost offsets do not come back, and are reported until they are trimmed.
             if not problem.startswith("lost") and not any(e in problem for e in self.ignored):
                 raise CommandError(problem, Status.NO)
         return status
 
-    def _query(self, kind: type[T], *command: str) -> T:
+    def query(self, kind: type[T], *command: str) -> T:
+        """Return the decoded JSON output of a `corfu` command."""
         done = self.platform.corfu(*command, "-o", "json")
         try:
             return msgspec.json.decode(done.text, type=kind)
@@ -265,7 +266,7 @@ class RollingRestart:
             text = f"corfu {' '.join(command)} failed: {done.error or error}"
             raise CommandError(text, status) from error
 
-    def _wait(self, check: Callable[[], T]) -> T:
+    def wait(self, check: Callable[[], T]) -> T:
         """Repeat a check until it raises no CommandError, and report each new reason."""
         deadline, reason = self.now() + self.wait_s, ""
         while True:
@@ -279,6 +280,16 @@ class RollingRestart:
                     reason = str(error)
                     self.report(f"  waiting: {reason}")
             self.sleep(_POLL_S)
+
+
+def in_restart_order(services: Iterable[Service], leader: int | None) -> list[Service]:
+    """Sort services by role, with failed ones first, and the leader after the other replicas."""
+
+    def order(service: Service) -> tuple[int, ...]:
+        leads = service.name == f"sequencer-{leader}"
+        return not _has_failed(service), ROLES.index(service.role), leads, service.id or 0
+
+    return sorted(services, key=order)
 
 
 def _has_failed(service: Service) -> bool:

@@ -1,0 +1,74 @@
+"""`corfu deploy apply` with real servers and the real install.sh, on loopback addresses."""
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.deployments import NETWORK, ROLLOUT_CLIENT, appending, needs_unshare
+from tests.integration.loopback_machines import loopback_machines, running_servers
+from tests.integration.running import (
+    background,
+    command,
+    environment,
+    healthy_status,
+    json_of,
+    output_of,
+    remove_journals,
+)
+
+pytestmark = [pytest.mark.processes, pytest.mark.more, needs_unshare, pytest.mark.timeout(600)]
+
+HOSTS = [f"{NETWORK}{number}" for number in range(101, 107)]
+APPLY_S_MAX = 280
+
+
+def describe(file, settings, hosts, replicas):
+    lines = (f'"{e}" = {{units = 1, replica = {json.dumps(e in replicas)}}}' for e in hosts)
+    file.write_text("\n".join(["keys = true\njournal_mb = 4", settings, "[machines]", *lines]))
+
+
+def interrupt_at(text, *arguments):
+    with background(command(*arguments), stderr=subprocess.PIPE, text=True) as process:
+        lines = []
+        while text not in (line := process.stderr.readline()):
+            assert line, lines
+            lines.append(line)
+        process.send_signal(signal.SIGINT)
+        assert "the same command continues" in process.stderr.read()
+
+
+def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, monkeypatch):
+    file, folder, machines = (tmp_path / each for each in ("shop.toml", "shop", "machines"))
+    describe(file, "copies = 1", HOSTS[:1], HOSTS)
+    output_of(None, "deploy", "init", file)
+    monkeypatch.setenv("CORFU_KEY", str(folder / "admin.key"))
+    first = f"{HOSTS[0]}:9700"
+    with loopback_machines(machines, HOSTS) as ssh:
+        shutil.copytree(folder / HOSTS[0], machines / HOSTS[0] / "corfu")
+        subprocess.run([ssh, HOSTS[0], "sh corfu/install.sh"], check=True)
+        for key in folder.rglob("cluster.key"):
+            key.unlink()
+        healthy_status(first)
+        apply = "deploy", "apply", file, "--ssh", ssh
+        with appending([sys.executable, ROLLOUT_CLIENT], env=environment(first)):
+            describe(file, "chains = 2", HOSTS[::-1], HOSTS[:5])
+            interrupt_at("corfu chain copies", *apply)
+            status = healthy_status(json_of(None, *apply, seconds=APPLY_S_MAX)["cluster"])
+            assert (len(status["replicas"]), list(map(len, status["chains"]))) == (5, [3, 3])
+            describe(file, "", HOSTS[1:4], HOSTS)
+            result = json_of(None, *apply, seconds=APPLY_S_MAX)
+        status = healthy_status(result["cluster"])
+        assert (len(status["replicas"]), list(map(len, status["chains"]))) == (3, [3])
+        servers = {(each["host"], each["name"]) for each in result["servers"]}
+        assert running_servers(machines).keys() == servers
+        assert {host for host, _ in servers} == {*HOSTS[1:4]}
+        listed = json_of(None, "deploy", "restart", file, "--ssh", ssh, "--dry-run")["services"]
+        assert {(each["location"], each["name"]) for each in listed} == servers
+    options = [each.read_text() for each in machines.glob("*/upper/corfu/storage-*.env")]
+    assert [f"--sequencers {result['cluster']} " in each for each in options] == [True] * 3
+    assert len(list(machines.glob("*/lib/corfu/*/identity"))) == 11
+    remove_journals(machines)

@@ -1,0 +1,313 @@
+"""Test helpers: a cluster, Docker and Kubernetes in memory, behind the programs that deploy runs.
+
+Shell commands for a machine run in a folder of its own.
+"""
+
+import dataclasses
+import json
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import yaml
+from click.testing import CliRunner
+
+from corfu.tools.cli.deployment import apply, restart, restart_kubernetes, restart_machines
+from corfu.tools.cli.deployment.deploy import deploy
+from corfu.tools.cli.deployment.rolling_restart import ROLES, Output
+from tests.unit.tools.cli.deployment.generated_files import generate
+
+LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+
+
+class FakeCluster:
+    """A goal takes three status queries, of which one finds no leader."""
+
+    def __init__(self, bootstrap, placement):
+        self.id = json.loads(bootstrap)["cluster"]
+        self.has_keys = placement["key"] is not None
+        self.replicas = {each["id"]: each["address"] for each in placement["replicas"]}
+        self.chains = placement["chains"]
+        self.copies = len(self.chains[0])
+        self.min_replicas = min(2, self.copies)
+        self.running, self.units = {}, {}
+        self.drained = set()
+        self.commands = []
+        self.can_upgrade = True
+        self.archive = self.goal = None
+        self.queries_left = 0
+        self.copying = {}
+        """The number of status queries for which each new archiver lacks files."""
+
+    def start(self, name, command):
+        option = next((each for each in ("--advertise", "--listen") if each in command), None)
+        address = option and command[command.index(option) + 1]
+        assert self.running.setdefault(name, address) == address
+        role, _, id_ = name.partition("-")
+        if role == "storage":
+            assert list(self.running.values()).count(address) == 1
+            assert self.units.setdefault(int(id_), address) == address
+        elif role == "archiver":
+            self.copying.setdefault(name, 6 if self.archive else 0)
+
+    def stop(self, name):
+        role, _, id_ = name.partition("-")
+        assert role != "sequencer" or int(id_) not in self.replicas
+        assert role != "storage" or int(id_) in self.drained - self._used()
+        assert role != "archiver" or not any(self.copying.values())
+        del self.running[name]
+
+    def corfu(self, *arguments):
+        words = [each for each in arguments if each != "--no-wait"]
+        if "--cluster" in words:
+            assert {*words[-1].split(",")} & {*self.replicas.values()}
+            del words[-2:]
+        if "status" in words:
+            return json.dumps(self._status())
+        if words[0] != "maintenance" and words[1] != "transfer":
+            assert self.goal is None
+            self.commands.append(" ".join(words))
+            self.goal = [int(each) if each.isdecimal() else each for each in words]
+            self.queries_left = 3
+        return ""
+
+    def _used(self):
+        return {id_ for chain in self.chains for id_ in chain}
+
+    def _complete(self):
+        spares = sorted(self.units.keys() - self._used() - self.drained)
+        match self.goal:
+            case ["sequencer", _, *changes]:
+                for each in changes:
+                    if isinstance(each, int):
+                        del self.replicas[each]
+                    else:
+                        (name,) = (name for name, at in self.running.items() if at == each)
+                        self.replicas[int(name.removeprefix("sequencer-"))] = each
+            case ["unit", "drain", id_, "--undo"]:
+                self.drained.remove(id_)
+            case ["unit", "drain", id_] if id_ in spares:
+                self.drained.add(id_)
+            case ["unit", "replace", old, new] if new in spares:
+                self.chains = [[new if e == old else e for e in chain] for chain in self.chains]
+                self.drained.add(old)
+            case ["chain", "add", *ids] if {*ids} <= {*spares}:
+                self.chains.append(ids)
+            case ["chain", "retire", *ids, "--move"]:
+                self.chains.remove(ids)
+                self.drained.update(ids)
+            case ["chain", "copies", copies, "--min-replicas", least]:
+                # These choices differ from the planner's predictions.
+                for chain in self.chains:
+                    chain[:] = chain[-copies:] + [spares.pop() for _ in range(copies - len(chain))]
+                self.copies = copies
+                self.min_replicas = least
+            case ["archive", "on", "--copies", copies, "--yes"]:
+                self.archive["copies_wanted"] = copies
+            case _:
+                raise AssertionError(self.goal)
+        self.goal = None
+
+    def _status(self):
+        self.queries_left -= 1
+        if self.queries_left == 0:
+            self._complete()
+        self.copying = {name: max(0, left - 1) for name, left in self.copying.items()}
+        archivers = [
+            {"address": self.running[name], "complete": not left}
+            for name, left in self.copying.items()
+            if name in self.running
+        ]
+        is_reply_lost = 3 in self.copying.values()
+
+        def members(role, addresses):
+            return [
+                {"id": id_, "address": at, "up": f"{role}-{id_}" in self.running}
+                for id_, at in addresses.items()
+            ]
+
+        return {
+            "cluster_id": self.id,
+            "leader": None if self.queries_left == 2 else min(self.replicas),
+            "epoch": 1,
+            "problems": [],
+            "sync": "always",
+            "replicas": members("sequencer", self.replicas),
+            "units": members("storage", self.units),
+            "segments": [{"chains": self.chains}],
+            "chains": self.chains,
+            "wanted": {
+                "chains": len(self.chains),
+                "replicas": self.copies,
+                "min_replicas": self.min_replicas,
+            },
+            "drained": sorted(self.drained),
+            "goals": [{"kind": self.goal[1]}] if self.queries_left == 1 else [],
+            "keys": {"required": self.has_keys},
+            "can_upgrade": self.can_upgrade,
+            "has_archive": self.archive is not None,
+            "archive": None
+            if is_reply_lost
+            else self.archive and self.archive | {"archivers": archivers},
+        }
+
+
+class Site:
+    """A started deployment. With `interrupts`, Ctrl-C follows the first run of each change."""
+
+    def __init__(self, root, monkeypatch, text, how):
+        self.root = root
+        self.how = how
+        self.folder, printed = generate(root, text, how, "--json")
+        self.containers, self.objects = {}, {}
+        self.unreachable, self.changes = set(), set()
+        self.interrupts = False
+        self.time = 0
+        for module in (restart_machines, restart_kubernetes):
+            monkeypatch.setattr(module, "run_program", self._run)
+        monkeypatch.setattr(apply, "rolling_restart", self._rolling_restart)
+        if how == "kubernetes":
+            text = (self.folder / "kubernetes.yaml").read_text()
+            bootstrap = list(yaml.load_all(text, LOADER))[1]["data"]["bootstrap.json"]
+            self.cluster = FakeCluster(bootstrap, json.loads(printed))
+            self._kubectl(["apply", "--filename=-"], text)
+            del self.objects["configmap/shop-first-start"]
+        else:
+            bootstrap = next(self.folder.glob("*/bootstrap.json")).read_text()
+            self.cluster = FakeCluster(bootstrap, json.loads(printed))
+            for machine in filter(Path.is_dir, self.folder.iterdir()):
+                shutil.copytree(machine, self.remote(machine.name))
+                self._up(machine.name, self.compose(machine.name)["services"])
+        for key in self.folder.rglob("cluster.key"):
+            key.unlink()
+
+    def remote(self, host):
+        return self.root / "machines" / host / "corfu"
+
+    def compose(self, host):
+        return yaml.load((self.remote(host) / "compose.yaml").read_text(), LOADER)
+
+    def deploy(self, verb, *options):
+        argv = verb, str(self.root / "shop.toml"), "--for", self.how, "--ssh=fake-ssh", "-ojson"
+        return CliRunner().invoke(deploy, [*argv, *options])
+
+    def attempt(self, text, *options):
+        (self.root / "shop.toml").write_text(text)
+        return self.deploy("apply", *options)
+
+    def apply(self, text, *options):
+        while "Aborted" in (result := self.attempt(text, *options)).output:
+            assert self.interrupts
+        assert result.exit_code == 0, (result.output, result.exception)
+        return json.loads(result.stdout)
+
+    def _rolling_restart(self, *arguments):
+        def sleep(seconds):
+            self.time += seconds
+
+        rolling = restart.rolling_restart(*arguments)
+        return dataclasses.replace(rolling, now=lambda: self.time, sleep=sleep)
+
+    def _run(self, argv, _limit_s, stdin=b""):
+        before = repr((self.cluster.commands, self.cluster.running))
+        if argv[0] == sys.executable:
+            text = self.cluster.corfu(*argv[3:])
+        elif argv[0] == "kubectl":
+            text = self._kubectl(list(argv[2:]), stdin)
+        elif argv[1] in self.unreachable:
+            return Output(255, "", "No route to host")
+        elif argv[2].startswith("docker"):
+            text = self._docker(argv[1], shlex.split(argv[2])[1:])
+        else:
+            (home := self.remote(argv[1]).parent).mkdir(exist_ok=True)
+            text = subprocess.check_output(shlex.split(argv[2]), input=stdin, cwd=home).decode()
+        is_change = stdin or before != repr((self.cluster.commands, self.cluster.running))
+        if is_change and (*argv, len(stdin)) not in self.changes:
+            self.changes.add((*argv, len(stdin)))
+            if self.interrupts:
+                raise KeyboardInterrupt
+        return Output(0, text, "")
+
+    def _up(self, host, names):
+        file = self.compose(host)
+        services = file["services"]
+        assert services["owner"]["depends_on"].keys() <= services.keys()
+        for name in names:
+            if name.partition("-")[0] in ROLES:
+                for secret in services[name]["secrets"]:
+                    source = secret if isinstance(secret, str) else secret["source"]
+                    assert (self.remote(host) / file["secrets"][source]["file"]).exists()
+                self.containers[host, name] = services[name]
+                self.cluster.start(name, services[name]["command"])
+
+    def _docker(self, host, words):
+        match words:
+            case ["ps", *_]:
+                file = self.remote(host) / "compose.yaml"
+                return "".join(
+                    f"{e} {e} running {file}\n" for at, e in self.containers if at == host
+                )
+            case ["inspect", _]:
+                return '[{"State": {"Status": "running", "StartedAt": "1"}}]'
+            case ["compose", _, "up", *names]:
+                self._up(host, names)
+            case ["stop", name]:
+                del self.containers[host, name]
+                self.cluster.stop(name)
+            case _:
+                assert words[0] == "rm"
+        return ""
+
+    def _pods(self):
+        """Return the server and the command of each pod with a volume."""
+        pods = {}
+        for each in self.objects.values():
+            if "volumeClaimTemplates" in (spec := each.get("spec", {})):
+                role = spec["template"]["metadata"]["labels"]["app.kubernetes.io/component"]
+                command = spec["template"]["spec"]["containers"][0]["command"]
+                first = spec["ordinals"]["start"]
+                for id_ in range(first, first + spec["replicas"]):
+                    pod = f"{each['metadata']['name']}-{id_}"
+                    pods[pod] = f"{role}-{id_}", [word.replace("$(POD)", pod) for word in command]
+        return pods
+
+    def _change_objects(self, verb, text):
+        for each in yaml.load_all(text, LOADER):
+            reference = f"{each['kind'].lower()}/{each['metadata']['name']}"
+            self.objects.pop(reference, None)
+            if verb == "apply":
+                count = each.get("spec", {}).get("replicas")
+                status = dict.fromkeys(("replicas", "updatedReplicas", "readyReplicas"), count)
+                each["metadata"]["generation"] = status["observedGeneration"] = 1
+                self.objects[reference] = each | {"status": status}
+        servers = dict(self._pods().values())
+        assert len(servers) == len(self._pods())
+        for name in self.cluster.running.keys() - servers.keys():
+            self.cluster.stop(name)
+        for each in servers.items():
+            self.cluster.start(*each)
+
+    def _kubectl(self, words, stdin):
+        status = {"containerStatuses": [{"name": "server", "started": True, "restartCount": 0}]}
+        pods = {
+            f"pod/{name}": {"kind": "Pod", "metadata": {"name": name, "uid": 1}, "status": status}
+            for name in self._pods()
+        }
+        match words:
+            case ["exec", _, _, "--", "corfu", *arguments]:
+                return self.cluster.corfu(*arguments)
+            case [verb, "--filename=-", *_]:
+                self._change_objects(verb, stdin)
+            case ["get", "pods", *_]:
+                return json.dumps({"items": list(pods.values())})
+            case ["get", "statefulsets,deployments", *_]:
+                workloads = [e for e in self.objects.values() if "template" in e.get("spec", ())]
+                return json.dumps({"items": workloads})
+            case ["get", reference, *_]:
+                found = (self.objects | pods).get(reference)
+                return json.dumps(found) if found else ""
+            case _:
+                assert (words[0], words[1] in pods) == ("delete", True)
+        return ""

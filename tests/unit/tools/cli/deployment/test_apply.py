@@ -1,0 +1,237 @@
+"""`corfu deploy apply` with Compose and Kubernetes, against a cluster in memory."""
+
+import json
+import re
+
+import pytest
+
+from tests.unit.tools.cli.deployment.fake_site import Site
+
+pytestmark = pytest.mark.more
+both_platforms = pytest.mark.parametrize("how", ["compose", "kubernetes"])
+
+SERVER = "replica = true, units = 1"
+SERVICES = "gateway = true, kinesis = true, pulsar = true, console = true, backup = true"
+SERVICES += ", mirrors = ['east']"
+SERVICE_SETTINGS = """backup_store = "s3://bucket/backup"
+mirrors.east = {from = "east:9700", streams = ["a"]}"""
+
+
+def described(top="", **machines):
+    return "\n".join([top, "[machines]", *(f"{h} = {{{text}}}" for h, text in machines.items())])
+
+
+def three(top="", **more):
+    return described(top, **dict.fromkeys("abc", SERVER) | more)
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    return lambda text, how="compose": Site(tmp_path, monkeypatch, text, how)
+
+
+def refusal(site, text):
+    site.changes.clear()
+    result = site.attempt(text)
+    assert result.exception.status == 2
+    assert not site.changes
+    return str(result.exception)
+
+
+@both_platforms
+def test_cluster_grows_and_shrinks_although_every_change_is_interrupted(start, how):
+    site = start(described("copies = 1", a=SERVER), how)
+    site.interrupts = True
+    cluster = site.cluster
+    site.apply(three("chains = 2", d=SERVER, e=SERVER, f="units = 1"))
+    assert (list(cluster.replicas), list(map(len, cluster.chains))) == ([1, 2, 3, 4, 5], [3, 3])
+    small = described("min_replicas = 3", f=SERVER, c=SERVER, b=SERVER)
+    result = site.apply(small)
+    assert (len(cluster.replicas), len(cluster.chains), cluster.min_replicas) == (3, 1, 3)
+    assert len(cluster.running) == 6
+    assert len({*cluster.commands}) == len(cluster.commands)
+    assert site.apply(small)["steps"] == []
+    deployed = json.dumps([*site.containers.values(), *site.objects.values()])
+    pattern = r'(?:--sequencers", |CORFU_CLUSTER", "value": )"(.*?)"'
+    assert {*re.findall(pattern, deployed)} == {result["cluster"]}
+    assert "configmap/shop-first-start" not in site.objects
+    assert site.deploy("restart", "--dry-run").exit_code == 0
+
+
+@both_platforms
+def test_reordered_file_needs_no_step(start, how):
+    machines = {host: f"{SERVER}, zone = '{host}', archiver = true" for host in "abc"}
+    machines["d"] = f"units = 2, zone = 'a', unit_data = ['/x', '/y/'], {SERVICES}"
+    site = start(described(SERVICE_SETTINGS, **machines), how)
+    machines["d"] = machines["d"].replace("'/x', '/y/'", "'/y', '/x'")
+    assert (
+        site.apply(described(SERVICE_SETTINGS, **dict(reversed(machines.items()))))["steps"] == []
+    )
+
+
+@both_platforms
+def test_dry_run_changes_nothing_and_predicts_the_steps(start, how):
+    site = start(three(), how)
+    files = sorted(site.folder.rglob("*"))
+    text = three("chains = 2", **dict.fromkeys("def", "units = 1"))
+    planned = site.apply(text, "--dry-run")
+    assert (site.changes, sorted(site.folder.rglob("*"))) == (set(), files)
+    assert site.apply(text) == planned | {"applied": True}
+
+
+@pytest.mark.parametrize(
+    ("how", "setting"),
+    [
+        *(
+            (how, setting)
+            for how in ("compose", "kubernetes")
+            for setting in (
+                "sync = 'os'",
+                "keys = true",
+                "ipv6 = true",
+                "image = 'b'",
+                "replica_port = 7000",
+                "unit_port = 7000",
+            )
+        ),
+        ("compose", "data = '/srv'"),
+        ("compose", "min_replicas = 4"),
+        ("kubernetes", "journal_mb = 4"),
+        ("kubernetes", "kubernetes.namespace = 'b'"),
+        ("kubernetes", "kubernetes.disk = '1Gi'"),
+        ("kubernetes", "kubernetes.storage_class = 'b'"),
+    ],
+)
+def test_change_that_cannot_be_applied_is_refused_by_name(start, how, setting):
+    name = setting.split()[0].removeprefix("kubernetes.")
+    assert f": {name} " in refusal(start(three(), how), three(setting, d="units = 1"))
+
+
+def test_cluster_of_an_older_release_is_refused_until_it_is_upgraded(start):
+    site = start(three())
+    site.cluster.can_upgrade = None
+    assert "too old" in refusal(site, three(d="units = 1"))
+
+
+def test_folder_of_another_cluster_is_refused(start):
+    site = start(three())
+    site.cluster.id = "00" * 8
+    assert "the folder belongs to cluster" in refusal(site, three(d="units = 1"))
+
+
+@both_platforms
+def test_services_are_added_and_removed(start, how):
+    site = start(three(), how)
+    site.objects["secret/shop-s3"] = {"kind": "Secret"}
+    before = {*site.containers, *site.objects}
+    site.apply(three(SERVICE_SETTINGS, c=f"{SERVER}, {SERVICES}", d="gateway = true"))
+    listed = json.loads(site.deploy("restart", "--dry-run").stdout)["services"]
+    assert len({each["role"] for each in listed}) == 8
+    assert "corfu gateway release" in site.apply(three())["notes"][-1]
+    assert {*site.containers, *site.objects} == before
+    assert not any("gateway-1:" in e.read_text() for e in site.remote("c").glob("*.yaml"))
+
+
+def test_new_machine_gets_the_keys_of_the_others_and_no_local_copy_remains(start):
+    site = start(three("keys = true"))
+    text = three("keys = true", d="units = 1", e="gateway = true")
+    assert "corfu key create writer gateway" in refusal(site, text)
+    (site.folder / "gateway.key").write_text("writer")
+    site.apply(text)
+    key = site.remote("d") / "cluster.key"
+    assert key.read_text() == (site.remote("a") / "cluster.key").read_text()
+    assert key.stat().st_mode & 0o777 == 0o600
+    assert [(site.remote("e") / f"{e}.key").read_text() for e in ("cluster", "gateway")] == [
+        "",
+        "writer",
+    ]
+    assert not any(each.read_text() for each in site.folder.rglob("cluster.key"))
+
+
+def test_workload_without_its_secret_is_refused(start):
+    site = start(three("keys = true"), "kubernetes")
+    assert "secret shop-gateway-key" in refusal(site, three("keys = true", d="gateway = true"))
+
+
+def test_archiver_stops_only_when_its_successor_has_every_file(start):
+    site = start(three(d="archiver = true"))
+    site.cluster.archive = {"store": None, "paused": False, "copies_wanted": 1}
+    assert "cannot be turned off" in refusal(site, three())
+    assert "archive_store" in refusal(
+        site, three("archive_store = 's3://new/a'", d="archiver = true")
+    )
+    site.apply(three(e="archiver = true", f="archiver = true"))
+    assert site.cluster.commands == ["archive on --copies 2 --yes"]
+    assert "archiver-1" not in site.cluster.running
+
+
+def test_edits_on_a_machine_are_kept_or_else_refused(start):
+    site = start(three())
+    file = site.remote("a") / "compose.yaml"
+    added = "  agent:\n    environment: {CORFU_CLUSTER: 'other:1'}\nvolumes:\n  own: {}"
+    file.write_text(file.read_text().replace('"--seq', '"--edited", "--seq') + added)
+    assert "were edited" in refusal(site, three("journal_mb = 8"))
+    site.apply(three(a="replica = true, units = 2", d=SERVER, e=SERVER))
+    assert "--edited" in site.containers["a", "storage-1"]["command"]
+    assert site.compose("a")["services"]["agent"]["environment"] == {"CORFU_CLUSTER": "other:1"}
+    assert site.compose("a")["volumes"] == {"own": {}}
+
+
+def test_changed_options_restart_only_their_servers(start):
+    site = start(three())
+    steps = site.apply(three("journal_mb = 8"))["steps"]
+    assert steps[-1]["servers"] == ["storage-1", "storage-2", "storage-3"]
+    assert site.containers["b", "storage-2"]["command"][-1] == "8"
+
+
+def test_removed_disk_takes_its_own_unit_and_its_id_is_not_reused(start):
+    site = start(three(d="units = 3, unit_data = ['/x', '/y', '/z']"))
+    site.apply(three(d="units = 1, unit_data = ['/y']"))
+    servers = site.apply(three(d="units = 2, unit_data = ['/z', '/y']"))["servers"]
+    assert [(each["address"], each["folder"]) for each in servers[-2:]] == [
+        ("d:9711", "/y/storage-5"),
+        ("d:9710", "/z/storage-7"),
+    ]
+
+
+def test_unreachable_machine_is_removed_with_a_warning(start):
+    site = start(described(a=SERVER, b=SERVER, failed=SERVER))
+    site.unreachable.add("failed")
+    del site.cluster.running["sequencer-3"], site.cluster.running["storage-3"]
+    result = site.attempt(three())
+    assert (result.exit_code, "failed cannot be reached" in result.output) == (0, True)
+    assert site.cluster.commands == ["sequencer replace 3 c:9700", "unit replace 3 4"]
+
+
+@both_platforms
+def test_replica_that_an_operator_has_removed_returns_with_a_new_id(start, how):
+    site = start(three(), how)
+    del site.cluster.replicas[2]
+    site.apply(three())
+    assert sorted(site.cluster.replicas) == ([1, 3, 4] if how == "compose" else [1, 4, 5])
+
+
+def test_reverted_file_returns_a_drained_and_stopped_unit_to_use(start):
+    site = start(three(d="units = 1"))
+    site.interrupts = True
+    while "storage-4" in site.cluster.running:
+        assert "Aborted" in site.attempt(three()).output
+    site.apply(three(d="units = 1"))
+    assert (site.cluster.drained, "storage-4" in site.cluster.running) == (set(), True)
+
+
+def test_unit_that_an_operator_has_added_and_drained_is_respected(start):
+    site = start(three())
+    site.cluster.start("storage-8", ["--listen", "d:9999"])
+    assert "storage-9" in site.apply(three(d="units = 2"))["steps"][0]["text"]
+    site.cluster.drained.add(8)
+    assert site.apply(three(d="units = 2"))["steps"] == []
+    assert "unit 8 is drained" in refusal(site, three("together = true\ncopies = 5", d="units = 2"))
+
+
+def test_silent_unit_stops_the_plan_before_any_goal(start):
+    site = start(three(d="units = 1"))
+    del site.cluster.running["storage-1"]
+    error = str(site.attempt(three()).exception)
+    assert "without progress: wait for a response from storage-1" in error
+    assert site.cluster.commands == []

@@ -1,0 +1,171 @@
+"""The inventory of a deployment: its servers, and how they match an edited cluster file. No I/O.
+
+The cluster file has no ids, so the inventory stores them. An id is stored before its server is
+formatted, and is never given to another server.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from .apply_status import ClusterStatus, Member
+
+INVENTORY_VERSION = 1
+MEMBER_ROLES = ("sequencer", "storage")
+
+
+class Phase(enum.StrEnum):
+    """How far a server has been set up."""
+
+    NEW = "new"
+    STARTED = "started"
+    JOINED = "joined"
+    """The cluster has listed it. A replica that is no longer listed can never return."""
+
+
+class Server(Struct, frozen=True, omit_defaults=True):
+    """A server of any role.
+
+    Attributes:
+        name: Its role and its id, such as `storage-3`.
+        host: Its machine, or its workload in Kubernetes.
+        address: The address of a replica, a unit or an archiver.
+        folder: Its data folder, if it has one on a machine.
+        options: Its generated options, without the cluster string. None in Kubernetes, and for a
+            server that an operator has set up.
+        new_options: Changed options that are not yet in its files.
+        cluster: The cluster string in its files.
+        is_leaving: Whether the cluster file no longer has it.
+        is_released: Whether a step has drained it. Such a drain is undone if the unit stays.
+        needs_restart: Whether it runs with an outdated command.
+    """
+
+    name: str
+    host: str
+    address: str = ""
+    folder: str = ""
+    zone: str | None = None
+    options: str | None = None
+    new_options: str | None = None
+    cluster: str = ""
+    phase: Phase = Phase.JOINED
+    is_leaving: bool = False
+    is_released: bool = False
+    needs_restart: bool = False
+
+    @property
+    def role(self) -> str:
+        """The role in its name."""
+        return self.name.partition("-")[0]
+
+    @property
+    def id(self) -> int:
+        """The id in its name, or 0 if it has none."""
+        suffix = self.name.partition("-")[2]
+        return int(suffix) if suffix.isdecimal() else 0
+
+    @property
+    def kind(self) -> str:
+        """Its role, or for a mirror its name."""
+        return self.name if self.role == "mirror" else self.role
+
+    def __str__(self) -> str:
+        """Return its name and its host."""
+        return f"{self.name} ({self.host})"
+
+
+class Inventory(Struct, frozen=True):
+    """The contents of `servers.json`. `last_ids` has the highest id that each role has used."""
+
+    bootstrap: str
+    servers: tuple[Server, ...]
+    last_ids: dict[str, int] = {}
+    version: int = INVENTORY_VERSION
+
+    def next_id(self, role: str) -> int:
+        """Return the lowest id above all that a role has used."""
+        return self.last_ids.get(role, 0) + 1
+
+    def with_added(self, *servers: Server) -> Inventory:
+        """Return the inventory with further servers."""
+        last_ids = dict(self.last_ids)
+        for each in servers:
+            last_ids[each.role] = max(last_ids.get(each.role, 0), each.id)
+        return replace(self, servers=(*self.servers, *servers), last_ids=last_ids)
+
+
+class Request(NamedTuple):
+    """A server that the cluster file asks for.
+
+    Attributes:
+        kind: See `Server.kind`.
+        place: Its host, or its zone in Kubernetes.
+        disk: The parent of a unit's data folder.
+    """
+
+    kind: str
+    place: str | None
+    disk: str = ""
+
+
+def with_members(
+    inventory: Inventory, status: ClusterStatus, host_of: Callable[[Member], str]
+) -> Inventory:
+    """Add the replicas and units that an operator has set up, and reserve former units' ids."""
+    omitted = {each.name for each in inventory.servers}
+    omitted |= {f"storage-{id_}" for id_ in status.drained - status.used}
+    inventory = inventory.with_added(
+        *(
+            Server(name, host_of(member), member.address, zone=member.zone)
+            for name, member in status.members.items()
+            if name not in omitted
+        )
+    )
+    former = (*status.drained, *(each.id for each in status.left))
+    last = max((inventory.last_ids.get("storage", 0), *former))
+    return replace(inventory, last_ids=inventory.last_ids | {"storage": last})
+
+
+def with_joined(servers: Iterable[Server], status: ClusterStatus) -> tuple[Server, ...]:
+    """Record which of the started servers the cluster lists."""
+    members = status.members
+    return tuple(
+        replace(each, phase=Phase.JOINED)
+        if each.phase is Phase.STARTED and each.name in members
+        else each
+        for each in servers
+    )
+
+
+def was_removed(server: Server, status: ClusterStatus) -> bool:
+    """Return True for a replica that is no longer a member."""
+    is_former = server.phase is Phase.JOINED
+    return server.role == "sequencer" and is_former and server.name not in status.members
+
+
+def match(
+    servers: Iterable[Server],
+    requests: Sequence[Request],
+    candidates: Callable[[Server], Iterable[Request]],
+) -> tuple[tuple[Server, ...], list[Request]]:
+    """Give each server, in order, one of the requests that it could fulfil.
+
+    Returns the servers, of which those without a request are leaving, and the other requests.
+    """
+    remaining = Counter(requests)
+    matched = []
+    for server in servers:
+        request = next((each for each in candidates(server) if remaining[each]), None)
+        if request is None:
+            # Its files are no longer updated, so they must be written again if it stays after all.
+            matched.append(replace(server, is_leaving=True, cluster=""))
+        else:
+            remaining[request] -= 1
+            matched.append(replace(server, is_leaving=False))
+    return tuple(matched), list(remaining.elements())

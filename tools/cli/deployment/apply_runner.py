@@ -1,0 +1,210 @@
+"""The execution of the steps of `corfu deploy apply`. All I/O is behind `Deployment`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from corfu.display import duration_text
+from corfu.errors import UsageError
+from corfu.health import percent
+from corfu.sequencer.state.model import decode_bootstrap
+from corfu.tools.cli.common.failure import CommandError, Status
+
+from .apply_inventory import Inventory, Phase, Server, with_joined
+from .apply_plan import (
+    Action,
+    Step,
+    check_archive,
+    check_fixed_settings,
+    next_step,
+    plan_steps,
+    servers_after,
+)
+from .apply_status import ClusterStatus
+from .deploy_plan import ClusterPlan
+from .rolling_restart import Platform, RollingRestart, Service, in_restart_order
+
+_POLL_S = 0.5
+_POLL_S_MAX = 5.0
+_REFUSAL_S = 30
+"""How long a refused command is repeated. A released unit is a spare only after some seconds."""
+_PROGRESS_S = 5
+
+
+class Deployment(Protocol):
+    """The files and the servers of a cluster. A method raises CommandError if it fails."""
+
+    @property
+    def platform(self) -> Platform:
+        """The supervisor of the servers."""
+
+    @property
+    def restarted_roles(self) -> Sequence[str]:
+        """The roles that keep an old cluster string, even across a crash, until restarted."""
+
+    def first_inventory(self) -> Inventory:
+        """Return the servers that `corfu deploy init` has generated."""
+
+    def assign(self, inventory: Inventory, status: ClusterStatus) -> Inventory:
+        """Mark the leaving servers and add the new ones. This changes no file and no server.
+
+        Raises:
+            UsageError: A change cannot be applied, or a new server lacks a key or a certificate.
+        """
+
+    def install(self, inventory: Inventory, servers: Sequence[Server], cluster: str) -> None:
+        """Write the files of some servers, and start the new ones. This may be repeated."""
+
+    def stop(self, inventory: Inventory, servers: Sequence[Server]) -> None:
+        """Stop some servers permanently, and keep their data. This may be repeated."""
+
+    def service_of(self, server: Server) -> Service:
+        """Return the service that runs a server."""
+
+
+class Applier:
+    """Applies a cluster file, and chooses each step from a new status of the cluster."""
+
+    def __init__(
+        self,
+        plan: ClusterPlan,
+        deployment: Deployment,
+        inventory: Inventory,
+        rolling: RollingRestart,
+        save: Callable[[Inventory], None],
+    ) -> None:
+        """Query the cluster, and assign the servers. Raises UsageError for a refused change.
+
+        `rolling` also provides the clock, the time limit and the progress report.
+        """
+        self._plan = plan
+        self._deployment = deployment
+        self._rolling = rolling
+        self._save = save
+        self.inventory = inventory
+        self._connect([each.address for each in inventory.servers if each.role == "sequencer"])
+        self.status = self._query()
+        self._await_leader()
+        check_fixed_settings(plan, self.status)
+        self.inventory = deployment.assign(self.inventory, self.status)
+        check_archive(plan, self.inventory.servers, self.status)
+
+    def steps(self) -> list[Step]:
+        """Return the predicted remaining steps."""
+        restarted = self._deployment.restarted_roles
+        return plan_steps(self._plan, self.inventory.servers, self.status, restarted)
+
+    def run(self) -> list[Step]:
+        """Carry out steps until the cluster matches the file. Return them, except the waits.
+
+        Raises:
+            CommandError: A step has failed, or has made no progress within the time limit.
+        """
+        rolling = self._rolling
+        self._save(self.inventory)
+        done: list[Step] = []
+        state = ""
+        since = reported_at = rolling.now()
+        while (step := next_step(self._plan, self.inventory.servers, self.status)) is not None:
+            is_repeated = state == (state := f"{step} {self.status.rebuilds}")
+            if not is_repeated:
+                since = rolling.now()
+            waited_s = rolling.now() - since
+            if waited_s >= rolling.wait_s:
+                text = f"stopped after {duration_text(rolling.wait_s)} without progress: {step}"
+                raise CommandError(text, Status.NO)
+            if step.action is Action.WAIT:
+                if rolling.now() - reported_at >= max(_PROGRESS_S, waited_s / 2):
+                    reported_at = rolling.now()
+                    rolling.report(f"  {step}{_rebuild_text(self.status)}")
+            else:
+                if not done or str(done[-1]) != str(step):
+                    total = len(done) + sum(e.action is not Action.WAIT for e in self.steps())
+                    done.append(step)
+                    rolling.report(f"[{len(done)}/{total}] {step}")
+                self._take(step, may_retry=waited_s < min(_REFUSAL_S, rolling.wait_s / 2))
+                reported_at = rolling.now()
+            if is_repeated or step.action is Action.WAIT:
+                rolling.sleep(min(_POLL_S + waited_s / 10, _POLL_S_MAX))
+            before = self.inventory
+            self.status = rolling.wait(self._query)
+            if self.inventory != before:
+                self._save(self.inventory)
+        return done
+
+    def _await_leader(self) -> None:
+        """Wait out a failover, because only a leader reports the keys and the archive."""
+        deadline = self._rolling.now() + _REFUSAL_S
+        while not self.status.is_complete or self.status.keys is None:
+            if self._rolling.now() >= deadline:
+                raise CommandError("no replica leads: see corfu status", Status.UNAVAILABLE)
+            self._rolling.sleep(_POLL_S)
+            self.status = self._query()
+
+    def _take(self, step: Step, *, may_retry: bool) -> None:
+        deployment = self._deployment
+        servers = servers_after(step, self.inventory.servers, deployment.restarted_roles)
+        after = replace(self.inventory, servers=servers)
+        if step.drains:
+            # The cluster may accept the command even if this process never learns of it.
+            self.inventory = after
+            self._save(after)
+        if step.action is Action.INSTALL:
+            deployment.install(self.inventory, step.servers, step.cluster)
+            new = (deployment.service_of(each) for each in step.servers if each.phase is Phase.NEW)
+            for service in dict.fromkeys(new):
+                self._rolling.wait_until_started(service)
+        elif step.action is Action.STOP:
+            deployment.stop(self.inventory, step.servers)
+        elif step.action is Action.RESTART:
+            self._restart(step.servers)
+        elif not self._submit(step.command, may_retry=may_retry):
+            return
+        self.inventory = after
+        self._save(after)
+
+    def _submit(self, command: Sequence[str], *, may_retry: bool) -> bool:
+        """Run a command. Return False if it has failed for a reason that may pass."""
+        no_wait = () if command[0] == "archive" else ("--no-wait",)
+        done = self._deployment.platform.corfu(*command, *no_wait)
+        if done.status and (done.status == Status.USAGE or not may_retry):
+            raise CommandError(f"corfu {' '.join(command)} failed: {done.error}", Status.NO)
+        return not done.status
+
+    def _restart(self, servers: Sequence[Server]) -> None:
+        listed = {str(each): each for each in self._deployment.platform.services()}
+        wanted = {str(self._deployment.service_of(each)) for each in servers}
+        for name in sorted(wanted - listed.keys()):
+            self._rolling.report(f"warning: found no started service for {name}, so it is skipped")
+        services = (each for name, each in listed.items() if name in wanted)
+        self._rolling.run(in_restart_order(services, self.status.leader), None)
+
+    def _connect(self, replicas: Sequence[str]) -> None:
+        self._deployment.platform.cluster = ",".join(dict.fromkeys(replicas))
+
+    def _query(self) -> ClusterStatus:
+        status = self._rolling.query(ClusterStatus, "status")
+        own = decode_bootstrap(self.inventory.bootstrap).cluster.hex()
+        if status.cluster_id != own:
+            raise UsageError(
+                f"the folder belongs to cluster {own}, but cluster {status.cluster_id} runs at its "
+                "addresses: give that cluster's folder with --folder"
+            )
+        is_old_leader = status.has_archive is not None and status.can_upgrade is None
+        if is_old_leader or status.wanted.min_replicas is None:
+            raise UsageError("the servers are too old: upgrade them with corfu deploy restart")
+        servers = with_joined(self.inventory.servers, status)
+        self.inventory = replace(self.inventory, servers=servers)
+        # A joining replica may be the only member by the next query.
+        joining = [e.address for e in servers if e.role == "sequencer" and e.phase is Phase.STARTED]
+        self._connect([*(each.address for each in status.replicas), *joining])
+        return status
+
+
+def _rebuild_text(status: ClusterStatus) -> str:
+    total = sum(each.end - each.start for each in status.rebuilds)
+    copied = sum(each.reached - each.start for each in status.rebuilds)
+    return f": {percent(copied, total)} % of {total:,} offsets are copied" if total else ""
