@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from corfu import sync
 from corfu.tools.cli.local.free_ports import HOST, free_base_port
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process, Program
@@ -98,7 +99,35 @@ async def test_replica_replaced_under_appends_counts_for_a_majority(tmp_path: Pa
     assert await refused.wait() == 1
 
 
-# The same goal as above, of a dead replica; the simulator's members do it amid faults.
+async def test_commands_grow_a_cluster_of_one_and_remove_its_first_replica(tmp_path):
+    async with (
+        local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster,
+        _joined(cluster, 2, tmp_path / "replica-2") as second,
+        _joined(cluster, 3, tmp_path / "replica-3") as third,
+    ):
+        added = [str(second.program.address), str(third.program.address)]
+        with await asyncio.to_thread(sync.connect, cluster.cluster) as idle:
+            planned = await run_json(cluster, "sequencer", "add", *added, "--dry-run")
+            assert (planned["cluster"], planned["goals"]) == (
+                ",".join([cluster.cluster, *added]),
+                [],
+            )
+            started = await run_json(cluster, "sequencer", "add", *added, "--no-wait")
+            resumed = await run_json(cluster, "sequencer", "add", *added)
+            assert [(each["id"], each["status"]) for each in resumed["goals"]] == [
+                (each["id"], "done") for each in started["goals"]
+            ]
+            refused = corfu("sequencer", "remove", "1", "2", "3", cluster=cluster.cluster)
+            assert refused.returncode == 1
+            assert "1 to 7 replicas" in complaint(refused)
+            removed = await run_json(cluster, "sequencer", "remove", "1", "2")
+            assert removed["cluster"] == added[1]
+            async with asyncio.timeout(DEADLINE_S):
+                assert await cluster.process("sequencer", 1).ended() == 4
+            await asyncio.to_thread(idle.append, b"x", timeout=DEADLINE_S)
+
+
+# The replacement of a dead replica; the simulator's members do it amid faults.
 @pytest.mark.long
 async def test_permanently_killed_replica_is_replaced(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=2) as cluster:
