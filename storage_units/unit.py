@@ -45,6 +45,7 @@ from corfu.messages import (
     GenerationTrimTo,
     GetFeatures,
     GetKeyUses,
+    GetLayout,
     GetRetained,
     Inspect,
     InspectHeaders,
@@ -90,6 +91,7 @@ from .handlers.empty_offsets import find_empty
 from .handlers.fills import FillHandler
 from .handlers.full_chain import FullChainReporter
 from .handlers.last_match import read_last
+from .handlers.layouts import send_layout
 from .handlers.loads import RecordLoader
 from .handlers.notices import NoticeHandler
 from .handlers.reads import FilteredReadHandler, ReadHandler
@@ -495,6 +497,7 @@ class StorageUnit:
             ReadLast: partial(read_last, self._context),
             Fill: self._fills.fill,
             Measure: self._measure,
+            GetLayout: partial(send_layout, self._context),
             UseArchive: self._use_archive,
             **dict.fromkeys(
                 (SetKeyRules, GetKeyUses), lambda message, sender, _now: [Notify((message, sender))]
