@@ -10,5 +10,6 @@ UNSTRESSED = (
     "partial_kinds=default",
     "partial_s=default",
     "first_offset=default",
+    "replica_counts=default",
 )
 """Overrides for a seed that was found before seeds drew these options."""

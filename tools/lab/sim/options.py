@@ -307,6 +307,9 @@ class Options:
     goal_load_s: float = 4.0
     """Time for which clients keep working while the last goals complete."""
 
+    replica_counts: tuple[int, ...] = ()
+    """Numbers of replicas to which an operator changes. An unchanged number moves a replica."""
+
     streams: bool = False
     """Whether clients append to streams, and read with and without a filter."""
 

@@ -69,7 +69,7 @@ def _value(name: str, text: str) -> object:
     if name == "only_faults" and isinstance(value, list):
         return frozenset(int(number) for number in value)
     if isinstance(default, tuple) and isinstance(value, list):
-        return tuple(str(each) for each in value)
+        return tuple(each if isinstance(each, int) else str(each) for each in value)
     if isinstance(default, bool) == isinstance(value, bool) and isinstance(
         value, int | float if isinstance(default, float) else type(default)
     ):

@@ -53,6 +53,7 @@ from .recovery import (
     wait_for_redundancy,
     wait_for_repair,
 )
+from .replica_changes import FAULTS_S_PER_COUNT, ReplicaChanges
 from .stalled_writers import StalledWriters
 from .transactions import TransactionWorkload, transaction_constants
 from .world import Host, World
@@ -201,6 +202,8 @@ async def _run(
     operator = Operator(world) if options.goals else None
     if operator is not None:
         operator.begin()
+    replica_changes = ReplicaChanges(world)
+    replica_changes.begin()
     if keys is not None:
         keys.begin()
     lost = await _work_under_faults(world, nemesis, archive, history)
@@ -209,7 +212,7 @@ async def _run(
     try:
         async with asyncio.timeout(options.settle_s):
             stalled.stop_writing()
-            await _end_work(options, workloads, operator)
+            await _end_work(options, workloads, operator, replica_changes)
             await large.finish()
             await stalled.finish()
             if options.has_tables:
@@ -365,8 +368,16 @@ async def _end_work(
     options: Options,
     workloads: list[tuple[Workload, asyncio.Task[None]]],
     operator: Operator | None,
+    replica_changes: ReplicaChanges,
 ) -> None:
-    finishing = None if operator is None else asyncio.create_task(operator.finish())
+    async def finish_goals() -> None:
+        # In this order, because the operator stops the joining replicas that have no goal.
+        await replica_changes.finish()
+        if operator is not None:
+            await operator.finish()
+
+    has_goals = operator is not None or options.replica_counts
+    finishing = asyncio.create_task(finish_goals()) if has_goals else None
     if finishing is not None:
         # Keep up the load during some of the remaining epoch changes. All would take too long.
         await asyncio.wait({finishing}, timeout=options.goal_load_s)
@@ -447,7 +458,8 @@ async def _work_under_faults(
 async def _work(world: World, history: list[Operation]) -> None:
     """Let clients work under faults for `seconds`, or longer if the cluster started late."""
     loop = asyncio.get_running_loop()
-    ends = loop.time() + max(world.options.seconds, world.options.partial_s)
+    changes_s = FAULTS_S_PER_COUNT * len(world.options.replica_counts)
+    ends = loop.time() + max(world.options.seconds, world.options.partial_s, changes_s)
     latest, begun = ends + FIRST_OPERATION_S_MAX, None
     while loop.time() < (ends if begun is not None else latest):
         await asyncio.sleep(0.1)

@@ -44,6 +44,7 @@ from .indexes import with_some_keyed_reads
 from .limits import check_limits, draw_limits
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
+from .replica_changes import with_some_replica_changes
 from .seed import SeedReport
 from .seed import simulate as run_seed
 from .shrink import ShrinkResult, shrink
@@ -122,6 +123,7 @@ class SeedChoices:
         options = with_some_keyed_reads(self._drawn_workloads(seed), seed)
         options = with_cancellations_and_bursts(options, seed)
         options = with_some_high_offsets(with_some_partial_failures(options, seed), seed)
+        options = with_some_replica_changes(options, seed)
         return replace(options, limits=draw_limits(options, seed))
 
     def _drawn_workloads(self, seed: int) -> Options:

@@ -424,9 +424,10 @@ class World:
                 self.replicas.append(host)
 
     def retire(self, host: Host) -> None:
-        """Remove a replaced replica's machine from the cluster."""
-        if host in self.replicas:
-            self.replicas.remove(host)
+        """Remove a former replica's machine from the cluster."""
+        for hosts in (self.replicas, self.joining):
+            if host in hosts:
+                hosts.remove(host)
 
     def states(self) -> list[ReplicaState]:
         """Return the applied states of the running replicas."""
