@@ -13,6 +13,8 @@ from corfu.storage_units.settings import UnitSettings
 from corfu.types import Digest, EntryId, Epoch, Offset, Range
 
 from .identity import FORMAT_VERSION, WITH_KEYS_VERSION, FolderError, UnitIdentity, write_identity
+from .index_pager import BlockingIndex
+from .index_pages import PAGES_PREFIX
 from .records import closed_record
 from .recovery import create_journal, recover_store
 
@@ -40,7 +42,9 @@ class UnitLoader:
         self._end = offsets.end
         self._uncommitted = 0
         create_journal(disk, identity, settings)
-        self._store = recover_store(disk, identity, replace(settings, cache_bytes_max=0))
+        self._settings = replace(settings, cache_bytes_max=0)
+        self._store = recover_store(disk, identity, self._settings, paged=True)
+        self._index = BlockingIndex(self._store.pages, disk)
         self._store.index.expect_step(self._step)
         self._commit()
         self._store.raise_marks(*offsets)
@@ -50,7 +54,7 @@ class UnitLoader:
         """Store the chain's next entry, or with None, record that its offset is LOST."""
         self._add_junk(offset)
         self._next = Offset(offset + self._step)
-        self._make_room(len(entry or b""))
+        self._make_room(offset, len(entry or b""))
         if entry is None:
             self._store.put_lost([Range(offset, Offset(offset + 1))])
             return
@@ -64,6 +68,9 @@ class UnitLoader:
         self._commit()
         if operations := self._store.journal.mark(clean=True):
             execute_all(self._disk, operations)
+        for name in self._disk.names():
+            if name.startswith(PAGES_PREFIX):
+                self._disk.remove(name)
         if required:
             execute_all(self._disk, rules_operations(REQUIRED))
         write_identity(
@@ -72,10 +79,10 @@ class UnitLoader:
 
     def _add_junk(self, end: Offset) -> None:
         if self._next < end:
-            self._make_room(0)
+            self._make_room(self._next, 0)
             self._store.put_junk(Range(self._next, end), self._step, Epoch(0))
 
-    def _make_room(self, body_bytes: int) -> None:
+    def _make_room(self, offset: Offset, body_bytes: int) -> None:
         if not self._store.fits(body_bytes):
             raise FolderError(
                 f"an entry of {body_bytes:,} bytes does not fit a journal file: use larger ones"
@@ -84,6 +91,8 @@ class UnitLoader:
             body_bytes, reserve=False
         ):
             self._commit()
+            # With a small limit, that has paged out the block of the next record.
+            self._index.get(offset)
         self._uncommitted += record_bytes(body_bytes)
 
     def _commit(self) -> None:
@@ -96,9 +105,10 @@ class UnitLoader:
         store.release_committed()
         store.fresh.clear()
         store.files.drain_finished()
-        while (index := store.next_index()) is not None:
+        while (index := self._index.call(store.next_index)) is not None:
             execute_all(self._disk, index[1])
             store.index_done(index[0], None)
         while (allocation := journal.spare_wanted()) is not None:
             execute_all(self._disk, allocation)
             journal.spare_ready()
+        self._index.shrink(self._settings.journal_file_bytes)

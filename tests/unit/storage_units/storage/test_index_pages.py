@@ -13,9 +13,10 @@ from corfu.journal.format import Location, journal_name
 from corfu.storage_units.storage.index import SERIAL_AT, OffsetIndex, PagedOutError, pack_cell
 from corfu.storage_units.storage.index_pager import BlockingIndex
 from corfu.storage_units.storage.index_pages import page_file_name
+from corfu.storage_units.storage.loader import UnitLoader
 from corfu.tools.lab.sim.limits import lowered_limits
 from corfu.tools.lab.sim.options import Options
-from corfu.types import State
+from corfu.types import Range, State
 from tests.unit.storage_units.unit_bench import (
     LEADER,
     SETTINGS,
@@ -113,6 +114,21 @@ def test_start_exceeds_the_limit_by_at_most_one_journal_file(bench, monkeypatch,
     run_timers(bench)
     # Only the trim mark's block was read: the search for gaps skips complete blocks.
     assert (bench.unit.store.gaps.can_continue, bench.unit.store.pages.reads) == (False, 1)
+
+
+@pytest.mark.parametrize("limit", [0, LIMIT])
+def test_restore_of_a_folder_pages_its_index_out(bench, limit):
+    restored = Bench(1, settings=replace(SETTINGS, offset_index_bytes_max=limit))
+    loader = UnitLoader(restored.disk, bench.identity, restored.settings, Range(0, 900), (0, 1))
+    for offset in range(0, 900, 3):
+        loader.add(offset, b"entry %d" % (offset + 1))
+    assert loader._store.index.is_paged_out(32)
+    loader.finish(required=False)
+    assert page_file_name(0) not in restored.disk.names()
+    restored.start()
+    restored.epoch(layout(1, [1]))
+    page_out(restored)
+    assert_readable(restored, range(0, 900, 33))
 
 
 def test_offsets_of_a_missing_journal_file_are_found_in_paged_out_blocks(bench):
