@@ -20,7 +20,7 @@ from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
 from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.layout import Unit
 from corfu.messages import GetImage, GetState, ImagePart, StateIs
-from corfu.ports import DeniedError, UnansweredError
+from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.binding import ServerAddresses, choose_server_addresses
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.endpoint import client_driver
@@ -258,6 +258,7 @@ def _chain(text: str) -> tuple[UnitId, ...]:
 
 _KEEP_FOLDER = ". If no other replica leads, keep this folder and see corfu recover --help"
 _ASK_S = 3.0
+_DOWNLOAD_ATTEMPTS = 3
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -434,13 +435,27 @@ async def _newest_state(
         if newest.state:
             return newest.slot, schema.unpack(ReplicaState, newest.state), Directory()
         driver.link.cluster = newest.cluster
-        image = b""
-        while True:
-            wanted = GetImage(driver.new_request(), newest.slot, len(image))
-            part = await driver.ask(source, wanted, _ASK_S)
-            if not isinstance(part, ImagePart) or not part.data:
-                return decode_image(image)
-            image += part.data
+        for _ in range(_DOWNLOAD_ATTEMPTS - 1):
+            with contextlib.suppress(UnansweredError):
+                return await _download_image(driver, source)
+        return await _download_image(driver, source)
+
+
+async def _download_image(
+    network: Network, source: Address
+) -> tuple[Slot, ReplicaState, Directory]:
+    """Download a replica's image. Raises UnansweredError if it has been replaced by a newer one."""
+    # An earlier offer may have expired during the wait for a silent replica.
+    offer = await network.ask(source, GetState(network.new_request()), _ASK_S)
+    if not isinstance(offer, StateIs):
+        raise UnansweredError
+    image = b""
+    while True:
+        wanted = GetImage(network.new_request(), offer.slot, len(image))
+        part = await network.ask(source, wanted, _ASK_S)
+        if not isinstance(part, ImagePart) or not part.data:
+            return decode_image(image)
+        image += part.data
 
 
 def _incarnation(bootstrap: Bootstrap, id_: ReplicaId) -> Incarnation:
