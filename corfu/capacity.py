@@ -15,6 +15,18 @@ _OLDER_FILE_BYTES = 32 << 20
 JOURNAL_ROOM_COUNTER = "journal_room_bytes"
 """Counter of a unit: the unused space in its allocated journal files, including the reserve."""
 
+ROOM_COUNTER = "room_bytes"
+"""Counter of the leader: the bytes that the chains can still take, counting one copy."""
+
+GROWTH_COUNTER = "growth_bytes_per_hour"
+"""Counter of the leader: the recent growth net of trims, or 0. It is absent until it is known."""
+
+SEGMENTS_MAX = 128
+"""With this many segments in the layout, full chains stay in the open segment.
+
+From half as many, a chain leaves only when it is full, and returns only when all open chains are.
+"""
+
 _LOW_SHARE = 0.02
 """A chain is low on space with less than this share of a unit's capacity left."""
 

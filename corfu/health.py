@@ -11,6 +11,7 @@ from msgspec import structs
 
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
 from corfu.display import duration_text, retention_text, size_text
+from corfu.lineages import outside_chains
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.maintenance import RELEASED_COUNTER, detached_units
 from corfu.messages import (
@@ -23,7 +24,8 @@ from corfu.messages import (
     StatusIs,
     UnitStatus,
 )
-from corfu.placement import UnitLocation
+from corfu.placement import Chain, UnitLocation
+from corfu.retirement import retired_units
 from corfu.types import Address, Offset, Range, ReplicaId, SyncMode, UnitId
 
 SILENT_MS = 2000
@@ -494,8 +496,24 @@ def is_retired(best: StatusIs, unit: UnitStatus) -> bool:
 
 def is_detached(best: StatusIs, unit: UnitStatus) -> bool:
     """Return True if the unit has left its chains for maintenance."""
+    if any(each.unit == unit.unit for each in best.rebuilds):
+        return False  # it copies a read-only chain
     key = (unit.unit, unit.incarnation)
     return any((each.id, each.incarnation) == key for each in detached_units(best.layout))
+
+
+def all_chains(best: StatusIs) -> tuple[Chain, ...]:
+    """Return the open chains, followed by the newest chain of each other lineage."""
+    retired = retired_units(best.goal_records)
+    outside = outside_chains(best.layout, best.wanted_chains, best.drained, retired)
+    return best.layout.open_segment.chains + outside
+
+
+def read_only_chains(best: StatusIs) -> tuple[Chain, ...]:
+    """Return the chains that are outside the open segment, although they have enough units."""
+    up = {unit.unit for unit in best.units if is_up(unit)}
+    outside = all_chains(best)[len(best.layout.open_segment.chains) :]
+    return tuple(each for each in outside if len(up.intersection(each)) >= best.layout.min_replicas)
 
 
 def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId]) -> list[str]:
@@ -527,7 +545,10 @@ def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId])
         "takes no writes: it saw a conflict": unit.frozen,
         f"is still in epoch {unit.epoch}": unit.epoch < best.layout.epoch and listed,
         f"has only {unit.free_bytes >> 20} MiB of free disk: make space there, or delete "
-        "old entries (corfu trim OFFSET)": (unit.free_bytes < FREE_BYTES_MIN),
+        "old entries (corfu trim OFFSET)": (
+            unit.free_bytes < FREE_BYTES_MIN
+            and all(unit.unit not in chain for chain in read_only_chains(best))
+        ),
     }
     return [f"{name} {what}" for what, holds in conditions.items() if holds]
 
@@ -595,8 +616,9 @@ def with_excluded_units(health: Health, units: Collection[UnitId], remedy: str) 
 
 
 def _short_chains(best: StatusIs, remedy: str | None = None) -> list[str]:
-    """Describe what the open segment lacks for full redundancy."""
-    chains, wanted = best.layout.open_segment.chains, best.wanted_replicas
+    """Describe what the open and the read-only chains lack for full redundancy."""
+    chains = best.layout.open_segment.chains + read_only_chains(best)
+    wanted = best.wanted_replicas
     lacking_units = best.wanted_chains * wanted - sum(map(len, chains))
     if remedy is None and len(_spares(best)) >= lacking_units:
         remedy = "spares join in some seconds"

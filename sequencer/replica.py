@@ -119,7 +119,7 @@ from .events import (
 from .handlers import grants as fallback
 from .handlers.archive import ArchiveHandler
 from .handlers.backup import BackupHandler
-from .handlers.capacity import CapacityReport
+from .handlers.capacity import CapacityReport, FullChain
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
 from .handlers.features import FeatureHandler
@@ -405,6 +405,7 @@ class ReplicaCore:
             },
             **self.disk_check.counts(now),
             **self.slow_disk_counts,
+            **self.capacity.counts,
             **fault_counters(self.network_handler.faults(now)),
             **self.maintenance_handler.counts(now),
             COPIED_COUNTER: self.rebuild_copied_bytes,
@@ -481,6 +482,11 @@ class ReplicaCore:
     def outage(self) -> Outage:
         """The chains whose offsets are currently skipped when tokens are granted."""
         return NO_OUTAGE if self._token_handler is None else self._token_handler.outage
+
+    def set_full_chain(self, chain: FullChain | None) -> None:
+        """Refuse tokens in the current epoch because of this chain; None grants them again."""
+        if self._token_handler is not None:
+            self._token_handler.full_chain = chain
 
     @property
     def window_end(self) -> Offset:

@@ -47,6 +47,11 @@ groups:
         for: 10m
         annotations:
           summary: The disk of unit {{ $labels.unit }} is nearly full or will fill within a day (run corfu trim, or add a unit)
+      - alert: CorfuClusterFillsUp
+        expr: corfu_time_until_full_seconds < 86400
+        for: 10m
+        annotations:
+          summary: All chains will be full within a day (run corfu trim, or add a chain)
       - alert: CorfuTrimHeldBack
         expr: corfu_trim_held > 0
         for: 15m

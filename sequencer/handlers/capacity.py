@@ -2,9 +2,30 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from corfu.placement import Chain
 from corfu.sequencer.state.model import ReplicaState
-from corfu.types import Epoch
+from corfu.types import Epoch, StreamId
+
+
+class FullChain(NamedTuple):
+    """An open chain that refuses entries, and the streams that may still use its reserve."""
+
+    units: Chain
+    gateway_streams: frozenset[StreamId]
+
+    def admits(self, streams: tuple[StreamId, ...] | None) -> bool:
+        """Return True if a token may be for the gateway state. Older gateways name no streams."""
+        if streams is None:
+            return bool(self.gateway_streams)
+        return not self.gateway_streams.isdisjoint(streams)
+
+    @property
+    def refusal(self) -> str:
+        """The text for clients, which recognise a full disk by its last words."""
+        others = " or one after it" if len(self.units) > 1 else ""
+        return f"the disk of unit {self.units[0]}{others} is full"
 
 
 class CapacityReport:
@@ -13,6 +34,8 @@ class CapacityReport:
     def __init__(self) -> None:
         self._epoch = Epoch(0)
         self._targets: tuple[Chain, ...] = ()
+        self.counts: dict[str, int] = {}
+        """The counters for the remaining room and the growth."""
 
     def targets(self, state: ReplicaState) -> tuple[Chain, ...]:
         """Return the latest result of `rebuild_targets` for the active layout."""

@@ -41,6 +41,7 @@ from corfu.sequencer.state.dropped_tables import DroppedTable
 from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.types import Address, Epoch, Offset, RequestId
 
+from .capacity import FullChain
 from .conditions import is_well_formed
 from .grants import GrantFields, Grants
 from .row_locks import RowLocks
@@ -88,6 +89,8 @@ class TokenHandler:
         self._dropped: set[int] = set()
         self.outage = NO_OUTAGE
         """The chains that accept no appends."""
+        self.full_chain: FullChain | None = None
+        """The chain whose reserve must take no more junk (rule `reserve-stops-tokens`)."""
         self.after_wait: Callable[[TokenReply, float], list[TokenReply]] = lambda reply, _: [reply]
         """Returns the messages to send for the reply to a request that has waited."""
 
@@ -108,7 +111,8 @@ class TokenHandler:
 
     def active_handler(self) -> FastPathHandler | None:
         """Return the fast-path handler; None while Python must handle every request."""
-        return None if self._waiting or self.outage.chains else self._fast_handler
+        is_unusual = self._waiting or self.outage.chains or self.full_chain
+        return None if is_unusual else self._fast_handler
 
     def handle(
         self, request: GetToken, sender: Address, now: float, *, paused: bool
@@ -139,7 +143,8 @@ class TokenHandler:
             return [self._reject(request, sender, Rejection.TOO_OLD, "")]
         if request.request in self._waiting or self.locks.is_delayed(request.request):
             return []
-        if self.outage.is_total and not paused:
+        is_full = self.full_chain and not self.full_chain.admits(_streams_of(request))
+        if (self.outage.is_total or is_full) and not paused:
             return [self._reject_for_outage(request, sender)]
         if isinstance(request, GetTokenIf) and (refusal := self._admit(request, sender, now)):
             return [refusal]
@@ -302,6 +307,8 @@ class TokenHandler:
     def _reject_for_outage(self, request: GetToken, sender: Address) -> TokenReply:
         units = ", ".join(map(str, self.outage.missing))
         text = f"no chain takes appends; units that do not answer: {units}"
+        if self.full_chain and not self.outage.is_total:
+            text = self.full_chain.refusal
         return self._reject(request, sender, Rejection.NO_CHAINS, text)
 
     def _reject(

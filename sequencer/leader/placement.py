@@ -31,7 +31,8 @@ from corfu.placement import (
 from corfu.sequencer.state.machine import active_goals
 from corfu.sequencer.state.model import ProposeLayout, ReplicaState
 from corfu.sequencer.units.pins import pinned_units
-from corfu.sequencer.units.planner import UnitSurvey, changes, rebuilds
+from corfu.sequencer.units.planner import UnitSurvey, changes, rebuild_targets, rebuilds
+from corfu.sequencer.units.read_only import newest_chains
 from corfu.sequencer.units.tracker import known_units
 from corfu.types import Address, Epoch, Incarnation, UnitId
 
@@ -207,7 +208,7 @@ class PlacementRepair:
 
 def is_stable(state: ReplicaState, survey: UnitSurvey, proposal: ProposeLayout) -> bool:
     """Return True if all chains are complete and healthy, and no other change is in progress."""
-    chains = state.active.open_segment.chains
+    chains = newest_chains(state)
     return (
         len(chains) >= state.wanted_chains
         and all(len(chain) >= state.wanted_replicas for chain in chains)
@@ -216,7 +217,7 @@ def is_stable(state: ReplicaState, survey: UnitSurvey, proposal: ProposeLayout) 
         and not (survey.leaving or detached_units(state.active))
         and not active_goals(state, *GoalKind)
         and not changes(state, proposal)
-        and not rebuilds(state)
+        and not rebuilds(state, rebuild_targets(state, survey))
     )
 
 

@@ -5,8 +5,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from corfu.capacity import DiskSpace, SpaceLevel, disk_space
+from corfu.capacity import (
+    FILE_BYTES_COUNTER,
+    GROWTH_COUNTER,
+    JOURNAL_ROOM_COUNTER,
+    ROOM_COUNTER,
+    DiskSpace,
+    SpaceLevel,
+    disk_space,
+)
 from corfu.layout import Unit
+from corfu.messages import INTERNAL_STREAMS
+from corfu.retirement import retired_units
+from corfu.sequencer.handlers.capacity import FullChain
+from corfu.sequencer.units.growth import GrowthEstimator
+from corfu.sequencer.units.read_only import newest_chains
 from corfu.sequencer.units.tracker import known_units
 from corfu.types import UnitId
 
@@ -16,6 +29,9 @@ from .placement import LocationTracker, server_counters
 _IDLE_S = 2.0
 _REFRESH_SHARE = 0.02
 """A unit's capacity is requested again when its free space has changed by this share of it."""
+
+_RESERVE_KEPT_SHARE = 0.875
+"""Tokens are refused with less of a unit's reserve left. The unit accepts junk down to half."""
 
 
 class SpaceMonitor:
@@ -31,6 +47,9 @@ class SpaceMonitor:
         self._counters = locations.counters
         self._wake = wake
         self._free_at_refresh: dict[UnitId, int] = {}
+        self._levels: dict[UnitId, SpaceLevel] = {}
+        """The units that are low on space or full."""
+        self._growth = GrowthEstimator()
 
     def spaces(self, dead: frozenset[UnitId] = frozenset()) -> dict[UnitId, DiskSpace | None]:
         """Return the space of each unit, omitting the dead ones that have not reported any."""
@@ -45,27 +64,70 @@ class SpaceMonitor:
         return disk_space(counters, reply.probed.free_bytes)
 
     async def run(self) -> None:
-        """Wake the planner whenever a unit's level changes, until cancelled."""
+        """Take samples until cancelled, more often once a disk is half full."""
         context = self._context
-        levels: dict[UnitId, SpaceLevel] = {}
-        while True:
-            known = {id_: space for id_, space in self.spaces().items() if space is not None}
-            before = levels
-            levels = {id_: at for id_, space in known.items() if (at := space.level(is_open=True))}
-            if levels != before:
-                self._wake()
-            outdated = [u for u in known_units(context.state) if self._is_outdated(u)]
-            await asyncio.gather(*map(self._refresh, outdated))
-            is_filling = any(2 * space.room < space.capacity for space in known.values())
-            await context.driver.sleep_coalesced(
-                context.settings.probe_s if is_filling else _IDLE_S
-            )
+        try:
+            while True:
+                known = {id_: space for id_, space in self.spaces().items() if space is not None}
+                self._check_levels(known)
+                self._estimate(known)
+                outdated = filter(self._is_outdated, known_units(context.state))
+                await asyncio.gather(*map(self._refresh, outdated))
+                context.core.set_full_chain(self._chain_without_reserve())
+                is_filling = any(2 * space.room < space.capacity for space in known.values())
+                pause_s = context.settings.probe_s if is_filling else _IDLE_S
+                await context.driver.sleep_coalesced(pause_s)
+        finally:
+            context.core.capacity.counts = {}
+
+    def _check_levels(self, spaces: dict[UnitId, DiskSpace]) -> None:
+        """Wake the planner if a unit's level has changed."""
+        levels = {id_: level for id_, each in spaces.items() if (level := each.level(is_open=True))}
+        if levels != self._levels:
+            self._levels = levels
+            self._wake()
+
+    def _estimate(self, spaces: dict[UnitId, DiskSpace]) -> None:
+        context = self._context
+        retired = retired_units(context.state.goals)
+        chains = [
+            known
+            for chain in filter(retired.isdisjoint, newest_chains(context.state))
+            if (known := [id_ for id_ in chain if id_ in spaces])
+        ]
+        if not chains:
+            return
+        # A head is its chain's oldest unit, so rebuilds do not count as growth.
+        self._growth.add_sample(
+            {chain[0]: spaces[chain[0]].free for chain in chains}, context.now()
+        )
+        counts = {ROOM_COUNTER: sum(min(spaces[id_].room for id_ in chain) for chain in chains)}
+        if (growth := self._growth.bytes_per_hour) is not None:
+            counts[GROWTH_COUNTER] = growth
+        context.core.capacity.counts = counts
+
+    def _chain_without_reserve(self) -> FullChain | None:
+        """Return an open chain in which junk has used its share of a unit's reserve, if any."""
+        core = self._context.core
+        for chain in core.state.active.open_segment.chains:
+            if any(map(self._lacks_reserve, chain)):
+                streams = map(core.directory.stream_id, INTERNAL_STREAMS)
+                return FullChain(chain, frozenset(id_ for id_ in streams if id_ is not None))
+        return None
+
+    def _lacks_reserve(self, id_: UnitId) -> bool:
+        counters = self._counters.get(id_, {})
+        kept = _RESERVE_KEPT_SHARE * counters.get(FILE_BYTES_COUNTER, 0)
+        is_full = self._levels.get(id_) is SpaceLevel.FULL
+        return is_full and counters.get(JOURNAL_ROOM_COUNTER, 0) < kept
 
     def _is_outdated(self, unit: Unit) -> bool:
         context = self._context
         space = self._space(unit)
         if space is None or context.core.tracker.is_missing(unit):
             return False
+        if not space.room and any(unit.id in c for c in context.state.active.open_segment.chains):
+            return True  # only the counters show the reserve
         change = space.free - self._free_at_refresh.setdefault(unit.id, space.free)
         return abs(change) > _REFRESH_SHARE * space.capacity
 

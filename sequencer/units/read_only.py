@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 
-from corfu.capacity import DiskSpace, SpaceLevel
+from corfu.capacity import SEGMENTS_MAX, DiskSpace, SpaceLevel
 from corfu.goals import GoalKind
 from corfu.lineages import outside_chains
 from corfu.maintenance import detached_units
@@ -22,12 +22,6 @@ from corfu.sequencer.state.retirement import writable_chain_count
 from corfu.types import UnitId
 
 from .lineages import open_chain_indexes
-
-SEGMENTS_MAX = 128
-"""With this many segments in the layout, full chains stay in the open segment.
-
-From half as many, a chain leaves only when it is full, and returns only when all open chains are.
-"""
 
 _SIMILAR_SIZE_FACTOR = 1.2
 

@@ -75,7 +75,7 @@ class FillHandler:
             # The first offset is damaged, so there is no shorter range to reply for.
             return context.refuse(message, Reason.DAMAGED, sender)
         if plan.empty:
-            reason = self._cannot_store_junk(len(plan.empty))
+            reason = self._cannot_store_junk(len(plan.empty), plan.end)
             if reason is not None:
                 return context.refuse(message, reason, sender)
             self._store_junk(plan.empty, position, message.epoch)
@@ -119,7 +119,7 @@ class FillHandler:
     ) -> list[Effect]:
         context, client = self._context, message.client
         if work.missing or work.empty or work.lost:
-            reason = self._cannot_store_junk(len(work.empty) + len(work.lost))
+            reason = self._cannot_store_junk(len(work.empty) + len(work.lost), message.end)
             if reason is not None:
                 return context.refuse(message, reason, client)
         if work.missing:
@@ -141,14 +141,15 @@ class FillHandler:
         self._store_junk(work.empty, position, message.epoch)
         return _forward_list_or_reply(message, position, message, client)
 
-    def _cannot_store_junk(self, runs: int) -> Reason | None:
+    def _cannot_store_junk(self, runs: int, end: Offset) -> Reason | None:
         context = self._context
         if context.unit_state.frozen:
             return Reason.CONFLICT
         # Junk may use the reserve, because a full unit must still settle offsets.
-        if not context.store.has_junk_room(runs):
-            return context.no_room_reason()
-        return None
+        layout, store = context.unit_state.layout, context.store
+        is_closing = layout is not None and end <= layout.first_offset
+        fits = store.has_closing_room(runs) if is_closing else store.has_junk_room(runs)
+        return None if fits else context.no_room_reason()
 
     def _store_junk(self, runs: Sequence[Range], position: ChainPosition, epoch: Epoch) -> None:
         for run in runs:

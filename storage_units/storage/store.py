@@ -241,6 +241,13 @@ class Store:
         """
         return self._has_records_room(count, keep_free=self.journal.record_bytes_max() // 2)
 
+    def has_closing_room(self, count: int) -> bool:
+        """Return True if `count` junk records of ended epochs fit, which get more room than others.
+
+        Until those offsets are closed, readers wait for them, and the unit cannot be replaced.
+        """
+        return self._has_records_room(count, keep_free=3 * self.journal.record_bytes_max() // 8)
+
     def has_order_room(self, count: int) -> bool:
         """Return True if `count` seal, layout or repair records fit, with room for a trim."""
         return self._has_records_room(count, keep_free=self.journal.record_bytes_max() // 8)

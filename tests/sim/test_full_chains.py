@@ -5,9 +5,11 @@ import contextlib
 
 import pytest
 
-from corfu.errors import AppendError
+from corfu.capacity_health import capacity_of, with_chain_space
+from corfu.errors import AppendError, NotAppendedError
 from corfu.goals import Goal, GoalKind, GoalStatus
-from corfu.tools.cli.clients.goal_client import set_goal, watch
+from corfu.health import assess
+from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
 from corfu.tools.cli.clients.maintenance_client import end_maintenance, start_maintenance
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.cluster import FIRST_USE
@@ -38,7 +40,7 @@ class Filling(Scenario):
             await asyncio.sleep(0.5)
         await asyncio.sleep(1)
 
-    async def fill_all(self, record=RECORD):
+    async def fill_all(self, record=RECORD, gap_s=0.15):
         """Append until that fails; return the duration of each append."""
         times = []
         with contextlib.suppress(AppendError):
@@ -46,13 +48,19 @@ class Filling(Scenario):
                 began = self.loop.time()
                 self.records[await self.writer.append(record, timeout=3)] = record
                 times.append(self.loop.time() - began)
-                await asyncio.sleep(0.15)
+                await asyncio.sleep(gap_s)
         return times
 
     async def trim(self, kept=0):
         positions = sorted(self.records)[len(self.records) - kept :]
         await self.writer.trim(positions[0].offset if kept else await self.writer.tail())
         self.records = {each: self.records[each] for each in positions}
+
+    async def report(self):
+        """Return the health and the capacity, as `corfu status` finds them."""
+        counts = {host.address: host.process.core.counts(host.clock) for host in self.hosts}
+        health = with_chain_space(assess((), [await newest_status(self.operator)]), counts)
+        return health, capacity_of(health, counts)
 
     async def reach(self, kind, *units):
         goal = Goal(self.rng.randbytes(16), kind, units)
@@ -174,13 +182,16 @@ async def test_retention_at_the_limit_accumulates_no_segments(world):
         await world.until(lambda: len(world.layout.segments) <= 3, 5)
 
 
+@pytest.mark.rule("reserve-stops-tokens")
 @pytest.mark.parametrize("remedy", ["trim", "add", "replace"])
 @disks(1, 2, 9, copies=1, sequencer=FIRST_USE)
 async def test_full_cluster_refuses_appends_clearly_until_it_gets_space(world, remedy):
     await world.fill_all()
-    for _ in range(1):
-        with pytest.raises(AppendError, match=r"the disk of unit .* is full$"):
-            await world.writer.append(RECORD, timeout=0.1)
+    tail = None
+    while tail != (tail := await world.writer.tail()):
+        for _ in range(5):
+            with pytest.raises(NotAppendedError, match=r"the disk of unit \d is full$"):
+                await world.writer.append(RECORD, timeout=0.2)
     await world.check_records()
     if remedy == "trim":
         await world.trim()
@@ -193,3 +204,24 @@ async def test_full_cluster_refuses_appends_clearly_until_it_gets_space(world, r
     async with world.appending():
         for _ in range(10):
             await world.append(RECORD)
+
+
+@disks(1, 9, 999, 999, replicas=1)
+async def test_status_is_healthy_and_names_the_read_only_chain_and_its_unusable_space(world):
+    await world.fill_first_chain()
+    health, _ = await world.report()
+    read_only, unequal = health.remarks
+    assert health.problems == ()
+    assert read_only.startswith("chain 1-2 is read-only, because unit 1 has only")
+    assert unequal.startswith("chain 1-2 cannot use 8.")
+
+
+@disks(2, 5, copies=1, replicas=1)
+async def test_time_until_full_is_estimated_within_a_fifth(world):
+    began = world.loop.time()
+    filling = asyncio.ensure_future(world.fill_all(gap_s=1))
+    assert (await world.report())[1].full_in_s is None
+    await asyncio.sleep(45)
+    _, capacity = await world.report()
+    await filling
+    assert capacity.full_in_s == pytest.approx(world.loop.time() - began - 48, rel=0.2)

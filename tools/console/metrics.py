@@ -26,6 +26,7 @@ from corfu.tools.mirror.status import MirrorStatus
 
 from .archive_metrics import archive_gauges
 from .backlogs import backlog_gauges
+from .capacity_metrics import capacity_gauges
 from .client_metrics import slow_client_gauges
 from .gateway_metrics import kinesis_counters, kinesis_gauges, pulsar_counters, pulsar_gauges
 from .kafka_metrics import kafka_counters, kafka_gauges
@@ -98,6 +99,7 @@ def exposition(
     gauges = [
         *_gauges(snapshot),
         _live_chains(snapshot),
+        *capacity_gauges(snapshot),
         *_load_gauges(snapshot),
         *slow_client_gauges(snapshot.slow_clients),
         *_group_gauges(listing, snapshot.health.best.trim_mark),

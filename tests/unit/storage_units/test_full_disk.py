@@ -62,6 +62,13 @@ def test_unit_full_of_junk_is_sealed_and_gets_its_layout(full: tuple[Bench, int]
     assert isinstance(bench.install(layout(2, [1])), Installed)
 
 
+def test_unit_full_of_junk_closes_the_offsets_of_an_ended_epoch(full: tuple[Bench, int]) -> None:
+    bench, tail = full
+    bench.epoch(layout(2, [1], first_offset=tail + 1))
+    assert isinstance(bench.reply(fill(tail, epoch=2)), Filled)
+    assert bench.reply(fill(tail + 1, epoch=2)).reason is Reason.NO_SPACE
+
+
 def test_unit_full_of_junk_and_seals_is_trimmed_and_accepts_entries_again(
     full: tuple[Bench, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

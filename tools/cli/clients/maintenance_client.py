@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from corfu.client.cluster import Cluster
 from corfu.errors import CorfuError, UnavailableError
-from corfu.health import is_up, rebuild_problems, released_problems
+from corfu.health import all_chains, is_up, rebuild_problems, released_problems
 from corfu.maintenance import COPIED_COUNTER, detached_units
 from corfu.messages import (
     CountsAre,
@@ -133,7 +133,7 @@ async def _unfinished(cluster: Cluster, needed: Sequence[UnitId]) -> str | None:
     up = {each.unit for each in status.units if is_up(each)}
     spares = up - {unit.id for unit in status.layout.units} - {*status.drained}
     places = status.wanted_chains * status.wanted_replicas - len(detached_units(status.layout))
-    has_room = sum(map(len, status.layout.open_segment.chains)) < places
+    has_room = sum(map(len, all_chains(status))) < places
     found = [
         *(f"unit {id_} does not answer: start it" for id_ in needed if id_ not in up),
         *(f"unit {id_} is about to join a chain" for id_ in needed if has_room and id_ in spares),

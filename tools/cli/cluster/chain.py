@@ -12,7 +12,7 @@ from rich.table import Table
 
 from corfu.display import duration_text
 from corfu.goals import GoalKind
-from corfu.health import Health, percent
+from corfu.health import Health, all_chains, percent, read_only_chains
 from corfu.messages import RebuildStatus, StatusIs
 from corfu.retirement import MOVE
 from corfu.tools.cli.clients.admin_client import AdminClient, cluster_health, run_admin
@@ -34,7 +34,7 @@ from corfu.tools.cli.common.tables import (
     table_console,
 )
 from corfu.tools.cli.reports.status_archive import find_archive
-from corfu.tools.cli.reports.unit_status import ChainUnit, Rebuilds, chain_units, rebuilds_of
+from corfu.tools.cli.reports.unit_status import Rebuilds, chain_units, rebuilds_of
 from corfu.types import Offset, Range, UnitId
 
 from .goals import GOAL_HELP, goal_options, run_goal, wanted_replicas
@@ -73,27 +73,27 @@ older offsets.
 )
 @common_options
 def ls(opts: CommonOptions) -> None:
-    """List the chains that accept appends, head to tail."""
+    """List the chains, head to tail. Those that accept appends come first."""
     status = cluster_health(opts).best
     if opts.as_json:
-        numbers = range(len(status.layout.open_segment.chains))
-        click.echo(json.dumps([_as_json(each, chain_units(status, each)) for each in numbers]))
+        numbers = range(len(all_chains(status)))
+        click.echo(json.dumps([_as_json(status, each) for each in numbers]))
     else:
         table_console().print(chain_table(status))
 
 
 def chain_table(status: StatusIs) -> Table:
-    """Return a table of the chains that accept appends."""
+    """Return a table of the chains."""
     table = plain_table("chain", "head to tail", "state", "holds up to>", "behind>", "free disk>")
-    for number, ids in enumerate(status.layout.open_segment.chains):
+    for number, ids in enumerate(all_chains(status)):
         units = chain_units(status, number)
-        unhealthy = ", ".join(
-            f"{each.status.unit} {each.state}" for each in units if each.state != "up"
-        )
+        states = [f"{each.status.unit} {each.state}" for each in units if each.state != "up"]
+        if ids not in status.layout.open_segment.chains:
+            states.insert(0, "read-only" if ids in read_only_chains(status) else "lacks units")
         table.add_row(
             str(number),
             chain_text(ids),
-            unhealthy or "up",
+            ", ".join(states) or "up",
             f"{max((each.status.local_tail for each in units), default=0):,}",
             f"{max((each.behind for each in units), default=0):,}",
             gigabytes(min((each.status.free_bytes for each in units), default=0)),
@@ -101,9 +101,11 @@ def chain_table(status: StatusIs) -> Table:
     return table
 
 
-def _as_json(number: int, units: tuple[ChainUnit, ...]) -> dict[str, object]:
+def _as_json(status: StatusIs, number: int) -> dict[str, object]:
+    units = chain_units(status, number)
     return {
         "chain": number,
+        "takes_appends": number < len(status.layout.open_segment.chains),
         "units": [
             {
                 "unit": each.status.unit,
@@ -136,7 +138,7 @@ During a rebuild, this command takes a second longer to estimate the remaining t
 def show(number: int, opts: CommonOptions) -> None:
     """Show each unit of chain N: its progress, free disk space and rebuilds."""
     status, rebuilds = run_admin(opts, partial(_status_with_rebuilds, opts))
-    chains = status.layout.open_segment.chains
+    chains = all_chains(status)
     if number >= len(chains):
         raise CommandError(
             f"there is no chain {number}: the cluster has {counted(len(chains), 'chain')}",
@@ -151,7 +153,7 @@ def show(number: int, opts: CommonOptions) -> None:
             for each, left in rebuilds
             if each.unit in members
         ]
-        click.echo(json.dumps(_as_json(number, units) | {"rebuilds": rebuild_rows}))
+        click.echo(json.dumps(_as_json(status, number) | {"rebuilds": rebuild_rows}))
         return
     console = table_console()
     table = plain_table("unit", "place", "address", "state", "holds up to", "behind", "free disk")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import corfu
 from corfu.addresses import parse_addresses
+from corfu.capacity_health import with_chain_space
 from corfu.client.log_client import LogClient
 from corfu.disk_health import with_degraded_units
 from corfu.errors import CorfuError
@@ -332,6 +333,7 @@ async def _take_snapshot(
     counts = {each.address: each.counts or {} for each in found}
     health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
+    health = with_chain_space(health, counts)
     health = with_reduced_paths(health, counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = await client.with_trim_holds(health, counts)

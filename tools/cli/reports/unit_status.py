@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from corfu.departures import Departure, departures
-from corfu.health import Health, is_detached, is_up, percent, silent_state
+from corfu.health import Health, all_chains, is_detached, is_up, percent, silent_state
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.network_health import affected_units
 from corfu.tools.cli.clients.admin_client import AdminClient
@@ -22,13 +22,14 @@ class ChainUnit:
 
 
 def chain_units(status: StatusIs, number: int) -> tuple[ChainUnit, ...]:
-    """Return the units of a chain of the open segment, head first."""
-    chains = status.layout.open_segment.chains
+    """Return the units of one of `all_chains`, head first."""
+    chains = all_chains(status)
     known = {each.unit: each for each in status.units}
     units = [known[id_] for id_ in chains[number]]
+    step = max(1, len(status.layout.open_segment.chains))
     tail = max((each.local_tail for each in units), default=Offset(0))
     return tuple(
-        ChainUnit(each, state_of(status, each), -(-(tail - each.local_tail) // len(chains)))
+        ChainUnit(each, state_of(status, each), -(-(tail - each.local_tail) // step))
         for each in units
     )
 

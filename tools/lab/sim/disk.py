@@ -160,6 +160,8 @@ class SimDisk:
 
     def __init__(self, capacity_bytes: int | None = None) -> None:
         self.capacity_bytes = capacity_bytes
+        self.reports_full = False
+        """Whether `free_bytes` returns 0, although files can still be created."""
         self.before_operation: Callable[[str, str], None] | None = None
         self.counters = DiskCounters()
         self._files: dict[str, _File] = {}
@@ -193,7 +195,7 @@ class SimDisk:
         file = self._files.get(name) or self._create(name)
         self.counters.writes += 1
         growth = position + len(data) - len(file.content)
-        free = self.free_bytes()
+        free = self._unused_bytes()
         if growth > free:
             # Like pwrite, which writes what fits and fails only on the next call.
             data = data[: max(0, len(data) - (growth - free))]
@@ -210,7 +212,7 @@ class SimDisk:
         self._begin("allocate", name)
         self.counters.allocates += 1
         old = self._files.get(name)
-        if length - (len(old.content) if old else 0) > self.free_bytes():
+        if length - (len(old.content) if old else 0) > self._unused_bytes():
             raise self._no_space(name)
         file = old or self._create(name)
         self._used_bytes += length - len(file.content)
@@ -263,6 +265,9 @@ class SimDisk:
 
     def free_bytes(self) -> int:
         """Return the free space of the file system, in bytes."""
+        return 0 if self.reports_full else self._unused_bytes()
+
+    def _unused_bytes(self) -> int:
         if self.capacity_bytes is None:
             return _FREE_BYTES_UNBOUNDED
         return max(0, self.capacity_bytes - self._used_bytes)

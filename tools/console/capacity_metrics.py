@@ -1,0 +1,33 @@
+"""Metrics of the cluster's remaining space."""
+
+from __future__ import annotations
+
+from corfu.capacity_health import capacity_of
+from corfu.health import read_only_chains
+from corfu.tools.cli.reports.polling import ClusterSnapshot
+
+from .metric_types import Metric, single
+
+
+def capacity_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
+    """Return the gauges. An estimate that the leader lacks has no sample."""
+    health = snapshot.health
+    capacity = capacity_of(health, {each.address: each.counts or {} for each in snapshot.servers})
+    left_s = None if capacity is None else capacity.full_in_s
+    return [
+        single(
+            "corfu_read_only_chains",
+            "Chains that take no appends because they are full or retired.",
+            len(read_only_chains(health.best)),
+        ),
+        single(
+            "corfu_room_bytes",
+            "Bytes that the chains can still take, counting one copy.",
+            None if capacity is None else capacity.room_bytes,
+        ),
+        single(
+            "corfu_time_until_full_seconds",
+            "Time until all chains are full, at the last hour's growth. Absent without growth.",
+            left_s,
+        ),
+    ]
