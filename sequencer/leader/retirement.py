@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from msgspec.structs import replace
 
 from corfu.capacity import DiskSpace, SpaceLevel
@@ -16,8 +18,10 @@ from corfu.sequencer.units.moves import bytes_to_copy, move_obstacle, moved_stri
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, planned_chains, preview_goal
 from corfu.sequencer.units.read_only import joining_units
 from corfu.sequencer.units.retired import removed_units
+from corfu.types import UnitId
 
 from .goal_drivers import LayoutGoalDriver
+from .placement import server_counters
 
 _POLL_S = 0.05
 
@@ -32,9 +36,29 @@ class RetirementDriver(LayoutGoalDriver):
         context = self._context
         # A new leader does not know the units' space yet.
         until = context.now() + context.settings.unit_silent_s
-        while None in (survey := self._survey()).spaces.values() and context.now() < until:
+        while None in self._survey().spaces.values() and context.now() < until:
             await context.driver.sleep(_POLL_S)
-        return preview_retirement(context.state, replace(survey, is_upgraded=True), goal)
+        sizes = await self._journal_bytes() if MOVE in goal.parameters else {}
+        survey = self._survey()
+        # The monitored size of a journal is only accurate to a share of its disk.
+        exact = {
+            id_: space._replace(capacity=space.free + sizes[id_])
+            for id_, space in survey.spaces.items()
+            if space is not None and id_ in sizes
+        }
+        survey = replace(survey, spaces={**survey.spaces, **exact}, is_upgraded=True)
+        return preview_retirement(context.state, survey, goal)
+
+    async def _journal_bytes(self) -> dict[UnitId, int]:
+        context = self._context
+        units = [context.locate(unit) for unit in context.state.active.units]
+        replies = await asyncio.gather(*(server_counters(context, unit.address) for unit in units))
+        pairs = zip(units, replies, strict=True)
+        return {
+            unit.id: each["journal_bytes"]
+            for unit, each in pairs
+            if each and each.get("journal_bytes")
+        }
 
     def steps_left(self, goal: Goal, /) -> tuple[str, ...]:
         """Return the remaining steps, after the reason why a move waits."""

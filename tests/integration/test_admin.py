@@ -92,6 +92,20 @@ async def test_chain_added_takes_a_third_of_the_appends(tmp_path: Path) -> None:
         assert await contents(cluster) == appending.acknowledged
 
 
+@pytest.mark.more
+async def test_retired_chain_is_moved_and_its_unit_can_be_removed(tmp_path: Path) -> None:
+    async with local_cluster(tmp_path / "log", sequencers=1, chains=2, replicas=1) as cluster:
+        async with ContinuousAppender(cluster) as appending:
+            await appending.more(50)
+            assert "are trimmed or evicted, or run" in await _done(cluster, "chain", "retire", "1")
+            assert "can be switched off" in await _done(cluster, "chain", "retire", "1", "--move")
+            await cluster.process("storage", 1).kill()
+            await appending.more(10)
+        assert await contents(cluster) == appending.acknowledged
+        shown = json.loads((await attempt(cluster, "status", "-o", "json")).stdout)
+        assert [(c["units"], c["state"]) for c in shown["retired_chains"]] == [([1], "removable")]
+
+
 async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_continue(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=2, replicas=2) as cluster:
         async with ContinuousAppender(cluster) as appending:

@@ -12,6 +12,7 @@ from corfu.tools.cli.clients.retirement_text import retired_chains
 from corfu.tools.lab.sim.bit_rot import BitRot
 from corfu.tools.lab.sim.indexes import index_constants
 from corfu.tools.lab.sim.recovery import newest_state, wait_for_redundancy
+from corfu.types import Range
 from tests.sim.cluster import FIRST_USE
 from tests.sim.indexed_reads import Comparison, new_scenario
 from tests.sim.released_clients import FILTER_MODULES, connect, released, released_clients
@@ -139,6 +140,22 @@ async def test_undo_during_a_move_reopens_the_chains(world):
     await world.recovered()
     assert set(world.layout.open_segment.chains) == before
     assert await states(world) == {}
+
+
+@pytest.mark.rule("moved-from-own-chain")
+@scenario(chains=3, units_per_chain=1, spares=0)
+async def test_move_ignores_values_that_a_unit_has_outside_its_chain(world):
+    world.units[0].process.core.store.put_junk(Range(1, 30), 3, world.layout.epoch)
+    await retire(world, 1, move=True)
+    await world.check_records()
+
+
+@scenario(chains=3, units_per_chain=1, spares=0, sequencer=SLOW)
+async def test_unit_indexes_its_new_stripe_before_it_serves_it(world):
+    assert (await request(world, 1, move=True)).accepted
+    index = world.units[1].process.core.stream_index
+    await world.until(lambda: any(0 in file.offsets for file in index.files_of(range(0, 2, 2))))
+    assert len(segments(world)[0]) == 3
 
 
 @pytest.mark.rule("move-yields")

@@ -148,6 +148,15 @@ def test_files_of_another_incarnation_are_used_only_below_its_bound(bound, kept)
     assert (len(index.files), len(index.obsolete)) == (kept, 2 - kept)
 
 
+def test_files_of_two_stripes_with_equal_bounds_both_survive_a_restart():
+    unit = unit_with_files(1)
+    unit.index.add_final(range(0, 20, 2))
+    unit.write_index()
+    unit.restart()
+    assert {file.offsets for file in unit.index.files} == {range(20), range(0, 20, 2)}
+    assert unit.scan(1, b"7") == {7: DATA}
+
+
 def test_keyed_follower_gets_only_the_entries_of_its_key():
     unit = IndexedUnit(cache_bytes_max=1 << 20)
     follow = replace(unit.message(1, b"a", 0, OFFSET_MAX), wait_ms=1000, flags=READ_PUSH)
