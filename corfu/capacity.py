@@ -24,7 +24,8 @@ GROWTH_COUNTER = "growth_bytes_per_hour"
 SEGMENTS_MAX = 128
 """With this many segments in the layout, full chains stay in the open segment.
 
-From half as many, a chain leaves only when it is full, and returns only when all open chains are.
+From half as many, a chain leaves only when it is full, and returns only when it is half empty or
+all open chains are full.
 """
 
 _LOW_SHARE = 0.02

@@ -64,7 +64,8 @@ def space_levels(
         found = (_unit_level(spaces[id_], size, is_open=is_open) for id_ in chain if id_ in spaces)
         level = max(found, default=SpaceLevel.NORMAL)
         if 2 * segment_count >= SEGMENTS_MAX and level is not SpaceLevel.FULL:
-            level = SpaceLevel.NORMAL if is_open else SpaceLevel.LOW
+            is_half_empty = all(2 * each.room > each.capacity for each in _known(spaces, chain))
+            level = SpaceLevel.NORMAL if is_open or is_half_empty else SpaceLevel.LOW
         levels.append(level)
     return levels
 

@@ -109,6 +109,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "storage_units.storage.store.CLOSED_EVERY": (1, 16),
     "storage_units.storage.store.STREAM_KEYS_MAX": (16, 128),
     # Sequencers.
+    "capacity.SEGMENTS_MAX": (6, 16),
     "sequencer.rebuild_bytes_s": (0, 1_000_000),  # 0 is no limit.
     "messages.directory.NAMES_PER_MESSAGE_MAX": (4, 8),
     "sequencer.handlers.directory.PROPOSALS_MAX": (1, 2),

@@ -8,6 +8,7 @@ from corfu.goals import GoalStatus
 from corfu.maintenance import detached_units
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.model import ReplicaState
+from corfu.sequencer.units.read_only import newest_chains
 from corfu.storage_units.process import UnitProcess
 from corfu.types import Incarnation, UnitId
 
@@ -69,7 +70,7 @@ def missing_redundancy(world: World) -> str | None:
         return f"units {planned} are in maintenance"
     if drained := [unit.id for unit in layout.units if unit.id in state.drained]:
         return f"units {drained} are drained"
-    if len(layout.open_segment.chains) < state.wanted_chains:
+    if len(layout.open_segment.chains) + _read_only_count(world, state) < state.wanted_chains:
         return f"{len(layout.open_segment.chains)} open chains"
     if silent := _not_voting(world, state):
         return f"replicas {silent} do not vote"
@@ -86,6 +87,13 @@ def missing_redundancy(world: World) -> str | None:
             ):
                 return f"chain {chain} of the segment at {segment.start}"
     return placement_problem(state, world.locations)
+
+
+def _read_only_count(world: World, state: ReplicaState) -> int:
+    """Return the number of chains that are outside the open segment because of a full disk."""
+    full = {number for number, host in enumerate(world.units, 1) if host.disk.reports_full}
+    outside = newest_chains(state)[len(state.active.open_segment.chains) :]
+    return sum(not full.isdisjoint(chain) for chain in outside)
 
 
 def _in_maintenance(world: World, state: ReplicaState) -> list[UnitId]:
