@@ -9,6 +9,7 @@ UNSTRESSED = (
     "lasting_kinds=default",
     "partial_kinds=default",
     "partial_s=default",
+    "retirements=default",
     "first_offset=default",
     "replica_counts=default",
 )

@@ -304,6 +304,9 @@ class Options:
     """Goals that an operator sets during the run: drain, replace, add_chain, abandon."""
 
     goal_gap_s: float = 1.5
+    retirements: int = 0
+    """Number of times that an operator retires chains, or undoes that."""
+
     goal_load_s: float = 4.0
     """Time for which clients keep working while the last goals complete."""
 

@@ -54,6 +54,7 @@ from .recovery import (
     wait_for_repair,
 )
 from .replica_changes import FAULTS_S_PER_COUNT, ReplicaChanges
+from .retirement import RETIREMENT_FAULTS_S, RetirementOperator
 from .stalled_writers import StalledWriters
 from .transactions import TransactionWorkload, transaction_constants
 from .world import Host, World
@@ -199,6 +200,7 @@ async def _run(
     backups = SimulatedBackups(world)
     await backups.begin()
     nemesis.begin()
+    retirements = RetirementOperator(world) if options.retirements else None
     operator = Operator(world) if options.goals else None
     if operator is not None:
         operator.begin()
@@ -212,7 +214,7 @@ async def _run(
     try:
         async with asyncio.timeout(options.settle_s):
             stalled.stop_writing()
-            await _end_work(options, workloads, operator, replica_changes)
+            await _end_work(options, workloads, operator, replica_changes, retirements)
             await large.finish()
             await stalled.finish()
             if options.has_tables:
@@ -369,14 +371,17 @@ async def _end_work(
     workloads: list[tuple[Workload, asyncio.Task[None]]],
     operator: Operator | None,
     replica_changes: ReplicaChanges,
+    retirements: RetirementOperator | None,
 ) -> None:
     async def finish_goals() -> None:
         # In this order, because the operator stops the joining replicas that have no goal.
         await replica_changes.finish()
+        if retirements is not None:
+            await retirements.finish()
         if operator is not None:
             await operator.finish()
 
-    has_goals = operator is not None or options.replica_counts
+    has_goals = operator is not None or options.replica_counts or options.retirements
     finishing = asyncio.create_task(finish_goals()) if has_goals else None
     if finishing is not None:
         # Keep up the load during some of the remaining epoch changes. All would take too long.
@@ -459,6 +464,7 @@ async def _work(world: World, history: list[Operation]) -> None:
     """Let clients work under faults for `seconds`, or longer if the cluster started late."""
     loop = asyncio.get_running_loop()
     changes_s = FAULTS_S_PER_COUNT * len(world.options.replica_counts)
+    changes_s = max(changes_s, RETIREMENT_FAULTS_S * bool(world.options.retirements))
     ends = loop.time() + max(world.options.seconds, world.options.partial_s, changes_s)
     latest, begun = ends + FIRST_OPERATION_S_MAX, None
     while loop.time() < (ends if begun is not None else latest):

@@ -45,6 +45,7 @@ from .limits import check_limits, draw_limits
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
 from .replica_changes import with_some_replica_changes
+from .retirement import with_some_retirements
 from .seed import SeedReport
 from .seed import simulate as run_seed
 from .shrink import ShrinkResult, shrink
@@ -121,7 +122,7 @@ class SeedChoices:
     def drawn(self, seed: int) -> Options:
         """Return a seed's options before the mode and the overrides are applied."""
         options = with_some_keyed_reads(self._drawn_workloads(seed), seed)
-        options = with_cancellations_and_bursts(options, seed)
+        options = with_some_retirements(with_cancellations_and_bursts(options, seed), seed)
         options = with_some_high_offsets(with_some_partial_failures(options, seed), seed)
         options = with_some_replica_changes(options, seed)
         return replace(options, limits=draw_limits(options, seed))
