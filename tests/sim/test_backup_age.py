@@ -68,7 +68,7 @@ def test_coverage_finds_files_in_its_compressed_pages(monkeypatch):
     monkeypatch.setattr(coverage, "_PAGE_FILES", 4)
     files = [file for file in entry_files(50) if file.start != 30]
     found = coverage.Coverage(random.Random(2).sample(files, len(files)))
-    assert found.files(7, 40) == files[7:39]
+    assert found.files(7, 40) == files[7:39] == [*found.files_backwards(7, 40)][::-1]
     assert (found.first_gap(0, 50), found.reach(31)) == ((30, 31), 50)
 
 

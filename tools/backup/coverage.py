@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain
 from operator import attrgetter
@@ -88,6 +88,16 @@ class Coverage:
                 found.append(file)
                 start = file.end
         return found
+
+    def files_backwards(self, start: Offset, end: Offset) -> Iterator[EntryFile]:
+        """Like `files`, but from the end, and at a cost that follows the files that are taken."""
+        while at := bisect_left(self._ranges, end, key=_START):
+            end = min(end, self._ranges[at - 1].end)
+            if end <= start:
+                return
+            (file,) = self.files(Offset(end - 1), end)
+            yield file
+            end = file.start
 
     def parts_end(self, start: Offset, end: Offset) -> Offset:
         """Return the end of `[start, end)` and of the parts of the large appends in it."""

@@ -78,7 +78,7 @@ class TimeSearch:
 
     async def last_time_us(self, point: RestorePoint) -> int:
         """Return the time of a point's last entry; 0 if it has none."""
-        for file in reversed(self._coverage.files(point.trim_mark, point.end)):
+        for file in self._coverage.files_backwards(point.trim_mark, point.end):
             rows = rows_in(self._store, [file], file.start, point.end)
             if times := [time_us async for row in rows if (time_us := time_us_of_row(row))]:
                 return times[-1]
