@@ -9,12 +9,13 @@ from msgspec.structs import replace
 
 from corfu.cluster_features import ClusterFeature
 from corfu.goals import Goal, GoalKind, GoalStatus
-from corfu.messages import Accepted, Chosen
+from corfu.messages import Accepted, Chosen, Heartbeat
 from corfu.runtime.known_replicas import REPLICAS_NAME, read_replicas
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.paxos.storage import read_snapshot
-from corfu.sequencer.state.model import changes_membership
+from corfu.sequencer.state.model import RemoveReplica, changes_membership
 from corfu.tools.cli.clients.goal_client import set_goal, watch
+from corfu.tools.lab.sim.disasters import RecoveryOperator
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim.cluster import FIRST_USE, ClusterScenario, report_version
 from tests.sim.harness import as_test
@@ -269,3 +270,43 @@ async def test_folder_from_before_the_additions_never_votes_in_the_grown_cluster
     await asyncio.sleep(2)
     assert len(first.process.core.state.replicas) == 1
     assert any("this folder predates" in line for line in first.log)
+
+
+@scenario_test()
+async def test_recovery_from_a_survivor_that_missed_the_additions_leaves_four_vacancies(world):
+    log = await world.log()
+    position = await log.append(b"kept")
+    survivor = world.follower
+    survivor.kill()
+    await world.reach(world.addition(), world.addition())
+    for host in world.replicas:
+        host.kill()
+    recovery = RecoveryOperator(world).replica_recovery(survivor)
+    await recovery.carry_out(await recovery.plan(), survivor.disk, ())
+    survivor.start()
+    await asyncio.sleep(2)
+    assert len(survivor.process.core.state.vacancies) == 4
+    await world.reach(world.addition(), world.addition(), world.removal(4), world.removal(5))
+    assert (len(world.members), survivor.process.core.state.vacancies) == (3, ())
+    assert (await log.read(position)).data == b"kept"
+
+
+@pytest.mark.rule("replaced-is-told")
+@scenario_test(replicas=1)
+async def test_restarted_replica_that_alone_knows_of_its_removal_informs_the_other(world):
+    await world.reach(world.addition())
+    first, second = world.replicas
+    await asyncio.sleep(1.5)
+    core = first.process.core
+    second.process.core._handlers.pop(Heartbeat)
+    effects = core.propose(RemoveReplica(1, core.identity.incarnation), lambda _: None, first.clock)
+    first.group.run(first.process._driver.run, effects)
+    await asyncio.sleep(0.1)
+    assert len(second.process.core.state.replicas) == 2
+    assert len(read_snapshot(first.disk)[1].replicas) == 1
+    for host in (first, second):
+        host.kill()
+        host.start()
+    await asyncio.sleep(3)
+    assert world.members == [2]
+    assert not first.running
