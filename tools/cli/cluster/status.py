@@ -40,7 +40,7 @@ from corfu.messages import (
 from corfu.placement import UnitLocation
 from corfu.retirement import retired_units
 from corfu.tools.cli.clients.admin_client import COMMIT_US, AdminClient, leader_with, with_any_key
-from corfu.tools.cli.clients.goal_text import goal_as_json
+from corfu.tools.cli.clients.goal_text import goal_as_json, goal_progress
 from corfu.tools.cli.clients.retirement_text import retired_chains
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import Status
@@ -275,7 +275,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
         ],
         "lost": [list(lost) for lost in best.lost],
         "goals": [
-            goal_as_json(record)
+            goal_as_json(record) | {"progress": goal_progress(best, record.goal)}
             for record in best.goal_records
             if record.status is GoalStatus.ACTIVE
         ],

@@ -83,7 +83,7 @@ responds.
     type=TIME,
     default="30m",
     show_default=True,
-    help="Stop if a step makes no progress for this long.",
+    help="Stop if a server, a leader or a rebuild is awaited for this long without progress.",
 )
 @ignore_option
 @click.option("--dry-run", is_flag=True, help="Print the plan, and change nothing.")

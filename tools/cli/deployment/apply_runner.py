@@ -113,13 +113,17 @@ class Applier:
             if not is_repeated:
                 since = rolling.now()
             waited_s = rolling.now() - since
-            if waited_s >= rolling.wait_s:
+            # A goal may take hours without visible progress, such as the scrub for fewer copies.
+            awaits_goal = (
+                step.action is Action.WAIT and self.status.is_complete and self.status.goals
+            )
+            if waited_s >= rolling.wait_s and not awaits_goal:
                 text = f"stopped after {duration_text(rolling.wait_s)} without progress: {step}"
                 raise CommandError(text, Status.NO)
             if step.action is Action.WAIT:
                 if rolling.now() - reported_at >= max(_PROGRESS_S, waited_s / 2):
                     reported_at = rolling.now()
-                    rolling.report(f"  {step}{_rebuild_text(self.status)}")
+                    rolling.report(f"  {step}{_progress_text(self.status)}")
             else:
                 if not done or str(done[-1]) != str(step):
                     total = len(done) + sum(e.action is not Action.WAIT for e in self.steps())
@@ -204,7 +208,9 @@ class Applier:
         return status
 
 
-def _rebuild_text(status: ClusterStatus) -> str:
+def _progress_text(status: ClusterStatus) -> str:
+    if status.goals:
+        return f": {status.goals[0].progress}"
     total = sum(each.end - each.start for each in status.rebuilds)
     copied = sum(each.reached - each.start for each in status.rebuilds)
     return f": {percent(copied, total)} % of {total:,} offsets are copied" if total else ""

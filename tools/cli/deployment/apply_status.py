@@ -52,6 +52,7 @@ class ActiveGoal(Struct, frozen=True):
     """An operator's goal that is in progress."""
 
     kind: str
+    progress: str = ""
 
 
 class Keys(Struct, frozen=True):
