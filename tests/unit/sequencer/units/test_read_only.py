@@ -1,12 +1,19 @@
 """Plans with full chains, and the estimate of the log's growth."""
 
+import random
+
 import pytest
 from msgspec.structs import replace
 
 from corfu.capacity import DiskSpace
+from corfu.maintenance import detached_units
 from corfu.sequencer.handlers.capacity import FullChain
+from corfu.sequencer.state.model import CloseUntil, RecordRebuilt
 from corfu.sequencer.units import read_only
 from corfu.sequencer.units.growth import GrowthEstimator
+from corfu.sequencer.units.planner import changes, plan, rebuild_targets, rebuilds
+from tests.size import sized
+from tests.unit.sequencer.state.states import LEADER, good
 from tests.unit.sequencer.units.planning import begun, step, survey
 
 pytestmark = pytest.mark.rule("full-chain-leaves")
@@ -75,3 +82,66 @@ def test_growth_is_net_of_trims_and_ignores_new_units_and_old_samples():
     ):
         estimator.add_sample(free, now)
         assert estimator.bytes_per_hour == expected
+
+
+class RandomCluster:
+    """Three chains whose units fill up, fail and are drained in the middle of repairs."""
+
+    def __init__(self, seed):
+        self.rng = random.Random(seed)
+        self.copies = self.rng.randint(1, 3)
+        chains = tuple(tuple(range(first, first + self.copies)) for first in (1, 4, 7))
+        self.state = begun(chains, *range(10, 20))
+        self.full = set()
+        self.dead = set()
+
+    def survey(self):
+        state = self.state
+        joining = frozenset(unit.id for unit in detached_units(state.active))
+        dead = tuple(unit.id for unit in state.active.units if unit.id in self.dead)
+        return replace(
+            survey(dead, tuple(unit.id for unit in state.registered)),
+            spaces={id_: DiskSpace(1000, 0 if id_ in self.full else 1000, 1) for id_ in range(20)},
+            returning=joining - self.dead,
+            expired=joining & self.dead,
+        )
+
+    def disturb(self):
+        state = self.state
+        id_ = self.rng.choice(state.active.units).id
+        kind = self.rng.choice(("fill", "fill", "empty", "kill", "drain"))
+        if kind == "fill":
+            self.full.add(id_)
+        elif kind == "empty":
+            self.full.clear()
+        elif kind == "drain":
+            self.state = replace(state, drained=tuple({*state.drained, id_}))
+        elif not any(map((self.dead | {id_}).issuperset, state.active.chains_from(0))):
+            self.dead.add(id_)
+
+    def advance(self, rebuilt_share):
+        state = step(self.state, self.survey())
+        self.state = good(state, CloseUntil(state.active.epoch, state.active.first_offset))
+        for task in rebuilds(self.state, rebuild_targets(self.state, self.survey())):
+            if self.rng.random() < rebuilt_share:
+                place = task.unit.id, task.unit.incarnation, task.start, task.end
+                done = RecordRebuilt(state.active.epoch, *place, task.chains, task.chain)
+                self.state = good(self.state, done)
+
+
+@pytest.mark.sized
+@pytest.mark.parametrize("seed", range(sized(10, 60, 2000)))
+def test_random_changes_end_with_three_complete_lineages(seed):
+    cluster = RandomCluster(seed)
+    for _ in range(8):
+        cluster.disturb()
+        cluster.advance(0.5)
+    for _ in range(6):
+        cluster.advance(1)
+    state = cluster.state
+    assert not changes(state, plan(state, cluster.survey(), LEADER))
+    lineages = set(map(frozenset, state.active.chains_from(0)))
+    assert list(map(len, lineages)) == [cluster.copies] * 3, lineages
+    assert len({unit.id for unit in state.active.units} - {*state.drained}) == 3 * cluster.copies
+    with_room = set(filter(cluster.full.isdisjoint, lineages))
+    assert not with_room or set(map(frozenset, state.active.open_segment.chains)) == with_room
