@@ -11,6 +11,7 @@ UNSTRESSED = (
     "partial_s=default",
     "retirements=default",
     "first_offset=default",
+    "full_chains=default",
     "replica_counts=default",
 )
 """Overrides for a seed that was found before seeds drew these options."""

@@ -313,6 +313,9 @@ class Options:
     replica_counts: tuple[int, ...] = ()
     """Numbers of replicas to which an operator changes. An unchanged number moves a replica."""
 
+    full_chains: bool = False
+    """Whether disks are nearly full, one at a time, so that their chains become read-only."""
+
     streams: bool = False
     """Whether clients append to streams, and read with and without a filter."""
 

@@ -27,6 +27,7 @@ from .cancellation import CancellationWorkload
 from .disasters import Disasters
 from .draw import draw
 from .first_offset import start_log_at
+from .full_chains import FullChains
 from .gateway_fleet import fleet_faults
 from .group_faults import GroupFaults
 from .groups import SimulatedGroups
@@ -199,6 +200,8 @@ async def _run(
     workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
     backups = SimulatedBackups(world)
     await backups.begin()
+    full_chains = FullChains(world)
+    full_chains.begin()
     nemesis.begin()
     retirements = RetirementOperator(world) if options.retirements else None
     operator = Operator(world) if options.goals else None
@@ -223,6 +226,7 @@ async def _run(
                 await keys.finish()
             await _finish_services(gateways, archive)
             await groups.finish()
+            await full_chains.finish()
             await wait_for_redundancy(world)
             await wait_for_repair(nemesis.bit_rot)
             if keys is not None:

@@ -146,6 +146,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "lasting_kinds": ((),),
         "partial_kinds": ((),),
         "first_offset": (0,),
+        "full_chains": (False,),
         "goals": ((),),
         "keys": ("off",),
         "key_steps": ((),),

@@ -40,6 +40,7 @@ from .features import (
     with_cancellations_and_bursts,
     with_low_cost,
 )
+from .full_chains import with_some_full_chains
 from .indexes import with_some_keyed_reads
 from .limits import check_limits, draw_limits
 from .options import Options
@@ -125,6 +126,7 @@ class SeedChoices:
         options = with_some_retirements(with_cancellations_and_bursts(options, seed), seed)
         options = with_some_high_offsets(with_some_partial_failures(options, seed), seed)
         options = with_some_replica_changes(options, seed)
+        options = with_some_full_chains(options, seed)
         return replace(options, limits=draw_limits(options, seed))
 
     def _drawn_workloads(self, seed: int) -> Options:
