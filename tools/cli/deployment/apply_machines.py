@@ -277,7 +277,7 @@ class _MachineDeployment(abc.ABC):
             (path := self._folder / host / name).parent.mkdir(parents=True, exist_ok=True)
             if text:
                 path.write_text(text)
-            else:
+            elif not path.exists():
                 path.touch(0o600)
         # A new server is not in the bootstrap, so each format gives it a new incarnation. Writing
         # its marker again after an interruption is therefore safe.

@@ -27,7 +27,9 @@ sync "$0.new"; mv "$0.new" "$0"
 _DISABLE = """[ -e "/etc/systemd/system/${0%@*}@.service" ] || exit 0
 systemctl disable --now "$0"
 ! systemctl is-failed --quiet "$0" || systemctl reset-failed "$0"
-[ ! -e "$1" ] || mv "$1" "$1.removed"
+for file in "$1" "/etc/systemd/system/$0.service.d/data.conf"; do
+    [ ! -e "$file" ] || mv "$file" "$file.removed"
+done
 """
 """Stops the service `$0` with the options in `$1`. A removed replica has exited as failed."""
 
