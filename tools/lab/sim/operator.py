@@ -73,10 +73,14 @@ class Operator:
         """Start issuing commands."""
         self._task = self._group.run(self._start, self._run())
 
+    def stop_commands(self) -> None:
+        """Begin no further command. After the faults, nobody would restart a unit that it wipes."""
+        self._ending = True
+
     async def finish(self) -> None:
         """Stop issuing commands, and wait until every goal is reached or cancelled."""
         assert self._task is not None
-        self._ending = True
+        self.stop_commands()
         await self._task
         await self._group.run(self._start, self._cancel_excess_drains())
         await self._stop_unused_joiners()

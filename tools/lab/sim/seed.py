@@ -385,6 +385,8 @@ async def _end_work(
         if operator is not None:
             await operator.finish()
 
+    if operator is not None:
+        operator.stop_commands()
     has_goals = operator is not None or options.replica_counts or options.retirements
     finishing = asyncio.create_task(finish_goals()) if has_goals else None
     if finishing is not None:
