@@ -28,6 +28,7 @@ from corfu.placement import (
     improving_moves,
     location_of,
 )
+from corfu.retirement import retired_units
 from corfu.sequencer.state.machine import active_goals
 from corfu.sequencer.state.model import ProposeLayout, ReplicaState
 from corfu.sequencer.units.pins import pinned_units
@@ -139,7 +140,8 @@ class PlacementRepair:
             return None
         chains = state.active.open_segment.chains
         members = [unit.id for unit in state.active.units]
-        spares = tuple(sorted({unit.id for unit in survey.spares} - {*members, *state.drained}))
+        barred = retired_units(state.goals).union(members, state.drained)
+        spares = tuple(sorted({unit.id for unit in survey.spares} - barred))
         known = self.tracker.locations
         if any(id_ not in known for id_ in (*members, *spares)):
             return None

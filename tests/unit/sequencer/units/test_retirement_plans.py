@@ -144,6 +144,13 @@ def test_chain_stays_retired_when_all_its_units_are_replaced():
     assert settled(good(state, RaiseTrimMark(100))).wanted_chains == 1
 
 
+def test_only_unit_of_a_retired_chain_can_be_drained():
+    state = settled(retired(begun(((1,), (2,)), 3), 1))
+    state = settled(stated(state, 2, GoalKind.DRAIN_UNIT, 1))
+    assert chains_of(state.active) == [((3,), (2,)), ((2,),)]
+    assert chains_of(settled(retired(state, 3, move=True, number=3)).active) == [((2,),)]
+
+
 def with_returned_units(state, count, rng):
     known = {each.id for each in (*state.active.units, *state.registered)}
     for id_ in sorted({*range(1, count + 1)} - known):
@@ -152,7 +159,7 @@ def with_returned_units(state, count, rng):
 
 
 @pytest.mark.sized
-@pytest.mark.parametrize("seed", sized((0, 1, 2, 140), range(40), range(1000)))
+@pytest.mark.parametrize("seed", sized((0, 140, 358, 459), range(40), range(1000)))
 def test_moves_complete_after_random_failures(seed):
     rng = random.Random(seed)
     width = rng.randint(2, 3)
