@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from corfu.goals import Goal
 from corfu.layout import Leader
 from corfu.sequencer.state.model import EndGoal
+from corfu.sequencer.units.named_spares import placement_warning
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, preview_goal, steps_left
 
 from .abandonment import stored_entry_refusal, waiting_unit_refusal
@@ -41,7 +44,11 @@ class LayoutGoalDriver:
 
     async def preview_goal(self, goal: Goal) -> GoalPreview:
         """Return the outcome of running the planner ahead with the goal."""
-        return preview_goal(self._context.state, self._survey(), goal, self._leader())
+        state = self._context.state
+        survey = self._survey()
+        preview = preview_goal(state, survey, goal, self._leader())
+        warning = None if preview.refusal else placement_warning(state, survey, goal)
+        return preview if warning is None else replace(preview, steps=(*preview.steps, warning))
 
     def steps_left(self, _goal: Goal, /) -> tuple[str, ...]:
         """Return the remaining steps of all active goals."""

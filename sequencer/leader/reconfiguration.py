@@ -45,6 +45,9 @@ from .space_monitor import SpaceMonitor
 _PLAN_POLL_S = 0.02
 """How often a wait for silent units checks whether the plan still includes them."""
 
+_LOCATIONS_S = 0.2
+"""Longest delay of an epoch by units that have not reported their machine and zone."""
+
 _Attempt = Callable[[Unit], Awaitable[bool]]
 
 
@@ -109,11 +112,17 @@ class Reconfigurator:
         context = self._context
         context.log(f"a new epoch is needed: {reason}")
         backoff = RetryBackoff(context)
+        has_waited = False
         while True:
             survey, proposal = self.plan()
+            lacks_locations = not has_waited and self._lacks_locations(survey, proposal)
             units = self._units_to_seal(survey, proposal)
             # Propose nothing until all units reply; otherwise each retry would use up an epoch.
             if not await self._retry_for_all(units, self._probe, "reached"):
+                continue
+            if lacks_locations:
+                has_waited = True
+                await self._wait_for_locations()
                 continue
             if await self._has_lost_state(units):
                 await backoff.wait()
@@ -145,6 +154,21 @@ class Reconfigurator:
                 self._log_activation(intent.layout, survey)
                 return sealed
             await backoff.wait()
+
+    def _lacks_locations(self, survey: UnitSurvey, proposal: ProposeLayout) -> bool:
+        """Return True if a plan has chosen among spares without knowing where all units are."""
+        state = self._context.state
+        if len(state.registered) < 2 or all(map(state.listed, proposal.units)):
+            return False
+        units = {unit.id for unit in (*proposal.units, *survey.spares)} - survey.dead
+        return not units <= survey.locations.keys()
+
+    async def _wait_for_locations(self) -> None:
+        """Wait briefly for the locations, which a new leader must request (rule `best-spares`)."""
+        context = self._context
+        until = context.now() + _LOCATIONS_S
+        while self._lacks_locations(*self.plan()) and context.now() < until:
+            await context.driver.sleep(_PLAN_POLL_S)
 
     async def _has_lost_state(self, units: tuple[Unit, ...]) -> bool:
         """Return True, with an alarm, if units know an epoch that the replicas never assigned.

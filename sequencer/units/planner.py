@@ -52,8 +52,10 @@ from corfu.sequencer.state.model import (
     ReplicaState,
     SealedUnit,
 )
+from corfu.sequencer.state.replication_factor import next_min_replicas, open_chain_units_min
 from corfu.types import Offset, Range, UnitId
 
+from .assignment import best_assignment
 from .detached import held_chains, returning_spares, substitutes, with_returned
 from .last_copies import lost_runs, with_last_copies
 from .lineages import open_chain_indexes
@@ -61,6 +63,7 @@ from .moves import moved_stripes, restriped_chains
 from .read_only import Spaces, chains_to_open, joining_units, size_rank, space_levels
 from .retained import final_ranges
 from .retired import removed_units, retired_positions, with_retired_units
+from .surplus import may_release, without_surplus
 from .trimmed import merged_chains
 
 # The input of a plan: the health of the units, as the leader sees it.
@@ -104,6 +107,12 @@ class UnitSurvey(Struct, frozen=True):
     is_upgraded: bool = True
     down: frozenset[UnitId] = frozenset()
     spaces: Spaces = {}
+
+    @property
+    def healthy(self) -> frozenset[UnitId]:
+        """The units and spares that answer, and have reported neither doubt nor a conflict."""
+        running = self.answering.union(unit.id for unit in self.spares)
+        return running - self.dead - self.doubtful - self.frozen
 
 
 # The chains of the next open segment, from T on: the surviving units of the old chains, plus
@@ -174,9 +183,13 @@ class OpenChainPlanner:
         retired = retired_positions(state, self._opened)
         self._return_detached()
         self._return_failed()
+        self._opened = without_surplus(
+            state, self._opened, self._survey.healthy, self._survey.locations
+        )
         self._return_retired(retired)
         self._fill()
         self._open_new(state.wanted_chains - len(self._opened) - self._dead_lineages())
+        self._reassign_spares()
         self._fill_from_closed_segments()
         return self._choose_open_chains()
 
@@ -185,7 +198,7 @@ class OpenChainPlanner:
         complete: dict[Chain, SpaceLevel] = {}
         for units, level in zip(self._opened, self._levels(), strict=True):
             chain = self._without_surplus_drained(units)
-            if len(chain) >= self._state.active.min_replicas and self._retiring.isdisjoint(units):
+            if len(chain) >= open_chain_units_min(self._state) and self._retiring.isdisjoint(units):
                 complete[chain] = level
             if chain in complete or self._stays_outside(units, level):
                 newest.append(chain)
@@ -274,6 +287,8 @@ class OpenChainPlanner:
             known = replace(state, rebuilt=state.rebuilt + survey.retained)
             opened = with_returned(known, self._opened, [unit])
             displaced = {unit.id}.union(*self._opened).difference(*opened)
+            if displaced and self._overlap(opened) > self._overlap(self._opened):
+                continue
             if displaced.isdisjoint({unit.id, *named, *(survey.returning - self._joining)}):
                 self._opened = opened
                 self._unused_spares.remove(unit.id)
@@ -301,7 +316,7 @@ class OpenChainPlanner:
     def _fill(self) -> None:
         """Add spares to the chains that are too short, shortest chain first."""
         wanted = self._state.wanted_replicas
-        least = self._state.active.min_replicas
+        least = open_chain_units_min(self._state)
         while self._unused_spares and (lacking := [c for c in self._opened if self._shortfall(c)]):
             read_only = self._read_only_shortfalls()
             if not (lacking := [chain for chain in lacking if read_only.get(tuple(chain)) != 0]):
@@ -334,6 +349,29 @@ class OpenChainPlanner:
             if self._stays_outside(chain, level)
         }
 
+    def _reassign_spares(self) -> None:
+        """Revise the choice of spares for all chains together (rule `best-spares`)."""
+        wanted = self._state.wanted_replicas
+        free = self._joined - self._named - retired_units(self._state.goals)
+        if all(map(free.isdisjoint, self._opened)):
+            return
+        copies = [list(filter(self._counts_as_copy, chain)) for chain in self._opened]
+
+        def urgency(number: int, count: int) -> tuple[int, int] | None:
+            chain = self._opened[number]
+            is_open = self._outside.isdisjoint(chain) and not self._joined.issuperset(chain)
+            with_drained = count + len(chain) - len(copies[number])
+            return (min(with_drained, wanted), count) if is_open and count < wanted else None
+
+        spares = [unit.id for unit in self._survey.spares if unit.id in free]
+        best = best_assignment(copies, spares, self._locations, urgency)
+        for chain, units in zip(self._opened, best, strict=True):
+            chain[:] = [id_ for id_ in chain if id_ in units or id_ not in free]
+            chain.extend(id_ for id_ in units if id_ not in chain)
+
+    def _overlap(self, chains: Iterable[Sequence[UnitId]]) -> Overlap:
+        return overlap_of((list(filter(self._counts_as_copy, c)) for c in chains), self._locations)
+
     def _fill_from_closed_segments(self) -> None:
         """Complete the open chains with units of other lineages, if nothing else will.
 
@@ -350,7 +388,7 @@ class OpenChainPlanner:
             return
         if self._in_maintenance or self._closed_segments_will_change():
             return
-        least = state.active.min_replicas
+        least = open_chain_units_min(state)
         self._opened = [c for c in opened if len(c) >= least or not self._retiring.isdisjoint(c)]
         self._unused_spares = sorted(usable.difference(self._retiring, *self._opened))
         self._fill()
@@ -583,6 +621,8 @@ def changes(state: ReplicaState, proposal: ProposeLayout) -> bool:
     before = (tuple(segment.chains for segment in active.segments), active.open_segment.chains)
     if (proposal.chains_below, proposal.open_chains) != before or copies_of(proposal):
         return True
+    if next_min_replicas(state, proposal) != active.min_replicas:
+        return True
     keys = {(unit.id, unit.incarnation) for unit in active.units}
     return {(unit.id, unit.incarnation) for unit in proposal.units} != keys
 
@@ -620,14 +660,16 @@ def _with_rebuilt_units(
         for index, change in enumerate(changing)
     ]
     waiting: set[UnitId] = set()
+    healthy = survey.healthy
     while True:
         grown: list[Chain] = []
         for chain, ready, change in zip(chains, rebuilt, changing, strict=True):
             joining = tuple(id_ for id_ in ready if id_ not in waiting)
+            staying = tuple(id_ for id_ in chain + joining if id_ not in change.leaving)
+            releases = may_release(state, segment, staying, healthy)
+            leaving = change.leaving if releases else frozenset()
             # An abandoned chain stays empty: no unit joins it.
-            grown.append(
-                _exchange_units(state, survey, chain, joining, change.leaving) if chain else ()
-            )
+            grown.append(_exchange_units(state, survey, chain, joining, leaving) if chain else ())
         # A unit that its old chain still needs cannot join its new one yet. That may keep another
         # unit in the new chain, so repeat (rule `move-keeps-copies`).
         places = Counter(id_ for chain in grown for id_ in chain)
@@ -769,7 +811,7 @@ def preview_goal(
     refusal = _units_refusal(with_goal, survey, goal)
     if refusal is not None:
         return GoalPreview(refusal, ())
-    end, steps = _simulate(with_goal, survey, leader)
+    end, steps = run_ahead(with_goal, survey, leader)
     record = goal_record(end, goal.id)
     if record is None or record.status is not GoalStatus.DONE:
         return GoalPreview(_why_stuck(state, survey, end, goal), steps)
@@ -799,7 +841,7 @@ def _absent_copies(
 
 def steps_left(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> tuple[str, ...]:
     """Return the remaining steps of all active goals, as text."""
-    return _simulate(state, survey, leader)[1]
+    return run_ahead(state, survey, leader)[1]
 
 
 def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str | None:
@@ -856,7 +898,7 @@ def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str
     return None
 
 
-def _simulate(
+def run_ahead(
     state: ReplicaState, survey: UnitSurvey, leader: Leader
 ) -> tuple[ReplicaState, tuple[str, ...]]:
     """Simulate epochs and rebuilds until nothing changes; return the state and the steps."""
@@ -925,6 +967,8 @@ def _describe_changes(before: ReplicaState, after: ReplicaState) -> list[str]:
     if old.open_segment.chains != new.open_segment.chains:
         chains = " ".join(map(_name, new.open_segment.chains)) or "no chain"
         steps.append(f"new entries go to {chains} instead of {_open(old)}")
+    if old.min_replicas != new.min_replicas:
+        steps.append(f"min_replicas changes from {old.min_replicas} to {new.min_replicas}")
     for run in lost_runs(before, new):
         segment = old.segment_of(run.start)
         start = max(segment.start, new.segment_of(run.start).start, before.trim_mark)
