@@ -476,7 +476,8 @@ class UnitProcess:
                 self._worker.background(operations, partial(self._on_index_written, serial))
             if (self._index_writing is None or self._index_writing.done()) and index_writer.poll():
                 self._index_writing = self._spawn(index_writer.run(), "stream index")
-            is_paging = await pager.step(is_reclaiming=core.store.reclaiming)
+            has_room = core.free_bytes >= settings.journal_file_bytes
+            is_paging = await pager.step(is_reclaiming=core.store.reclaiming, has_room=has_room)
             if effects or self._indexing or is_paging:
                 await self.driver.sleep(settings.housekeeping_s)
             elif core.idle and core.free_bytes >= _HEADROOM_FILES * settings.journal_file_bytes:

@@ -102,7 +102,7 @@ class IndexPager:
         finally:
             self._pages.unpin(pinned)
 
-    async def step(self, *, is_reclaiming: bool) -> bool:
+    async def step(self, *, is_reclaiming: bool, has_room: bool) -> bool:
         """Remove trimmed page files, and page out some blocks. Return True if it wrote any."""
         try:
             for name in () if is_reclaiming else self._pages.take_trimmed_files():
@@ -110,6 +110,8 @@ class IndexPager:
                 with suppress(FileNotFoundError):
                     await execute(self._worker, Remove(name))
             if writes := self._pages.next_writes():
+                if not has_room:
+                    raise OSError(errno.ENOSPC, "the remaining disk space is kept for entries")
                 await execute(self._worker, *writes.values())
                 self._pages.written(writes)
                 self._logged_errno = None

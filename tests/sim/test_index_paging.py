@@ -85,3 +85,15 @@ async def test_stream_index_is_rebuilt_and_read_through_paged_out_blocks(world):
     stream = (await world.log()).stream("s1")
     assert [int(each.data) async for each in stream.scan()] == list(range(1, 60, 5))
     assert (await stream.last(key=b"k11")).data == b"11"
+
+
+@scenario(**PAGED, units_per_chain=1, spares=0)
+async def test_pages_stay_in_memory_while_the_disk_is_nearly_full(world, monkeypatch):
+    (host,) = world.units
+    with monkeypatch.context() as patch:
+        patch.setattr(type(host.disk), "free_bytes", lambda _: 1000)
+        host.kill()
+        host.start()
+        await world.check_records()
+        assert not names(host, PAGES_PREFIX)
+    await paged_out(world, host)
