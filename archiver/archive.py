@@ -11,11 +11,13 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
+from corfu.client.deleted_streams import REMOVAL_DELAY_S, remove_deleted_streams
 from corfu.client.log_client import LogClient
-from corfu.errors import ConflictError, UnavailableError
+from corfu.errors import ConflictError, CorfuError, UnavailableError
 from corfu.formats.archive_results import ArchiveResult, Completed, FileChunk
 from corfu.formats.compression import EntryCodec
 from corfu.messages import (
+    DELETED_STREAMS_KEPT,
     ArchiveQuery,
     CopyArchiveFiles,
     GetArchiveUsage,
@@ -293,6 +295,17 @@ class Archive:
             return max(settings.heartbeat_s / 2, size * _PLANNING_S)
 
         await self._repeat("maintenance", step)
+
+    async def remove_deleted_streams(self) -> None:
+        """Remove the names of the oldest deleted streams, until cancelled."""
+        while True:
+            await asyncio.sleep(REMOVAL_DELAY_S / 20)
+            view = self._follower.latest
+            if view is not None and view.status.stream_count > DELETED_STREAMS_KEPT:
+                try:
+                    await remove_deleted_streams(self._log)
+                except CorfuError as error:
+                    self._problems.warn(f"cannot free the names of deleted streams: {error}")
 
     async def _repeat(self, task: str, step: Callable[[], Awaitable[float]]) -> None:
         """Run a step that returns the pause before the next one, and report its failures."""

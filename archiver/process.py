@@ -243,6 +243,7 @@ class ArchiverProcess:
             if is_worker:
                 work = self.archive.cut(), self.archive.maintain(self._is_disk_full)
                 self._worker_tasks += map(self._spawn, work)
+                self._worker_tasks.append(self._spawn(self.archive.remove_deleted_streams()))
 
     async def _fetch_key_rules(self) -> None:
         """Apply the leader's key rules. Queries wait for the first (rule `rules-come-first`)."""

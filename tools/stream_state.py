@@ -92,7 +92,8 @@ POLICY = StateKind(
 )
 OWNER = StateKind(
     "owner",
-    "StreamState.owner Topic.is_removable TopicRow.is_managed StreamRow.is_managed",
+    """StreamState.owner Topic.is_removable TopicRow.is_managed StreamRow.is_managed
+    directory.GATEWAY_STREAM""",
     backup=_COPIED,
     restore=_AS_OF_POINT,
     mirror=Treatment(StateAction.COPIED, "with the policy"),
@@ -102,7 +103,8 @@ OWNER = StateKind(
 START = StateKind(
     "start",
     """StreamState.start StreamState.start_revision StreamState.is_hidden Partition.start
-    GatewayState.deleted TopicRow.start TopicRow.is_deleted StreamRow.start StreamRow.is_deleted""",
+    GatewayState.deleted TopicRow.start TopicRow.is_deleted StreamRow.start StreamRow.is_deleted
+    directory.HIDDEN_GUARDED""",
     backup=_COPIED,
     restore=_AS_OF_POINT,
     mirror=Treatment(StateAction.TRANSLATED, "with `--deletions`"),

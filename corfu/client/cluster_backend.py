@@ -35,6 +35,7 @@ from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
 from corfu.client.empty_ranges import record_empty_range
 from corfu.client.guarded_directory import GuardedDirectory
+from corfu.client.id_expiry import expire_deleted_ids
 from corfu.client.reads.archive_reader import ArchiveReader
 from corfu.client.reads.cache import ValueCache
 from corfu.client.reads.chain_reader import EvictedError
@@ -144,6 +145,8 @@ class ClusterBackend(Backend):
         self._commits = CommitWindow(cluster.endpoint.now)
         self._creations = SharedCalls(cluster.endpoint.now)
         self.archive = ArchiveClient(cluster, directory)
+        expire_ids = partial(expire_deleted_ids, cluster.endpoint, directory, self.archive)
+        directory.on_first_stream.append(lambda: cluster.run_until_closed(expire_ids()))
         self._tiers = ArchiveReader(cluster, directory, self.archive)
         self._internal = InternalEntryFilter(cluster, directory)
         self._endpoint = cluster.endpoint

@@ -19,6 +19,7 @@ from corfu.errors import (
 from corfu.layout import Replica
 from corfu.messages import (
     COMMANDS_STREAM,
+    DELETED_STREAMS_KEPT,
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
     HANDLES_REMOVAL,
@@ -53,6 +54,7 @@ from corfu.messages import (
     StreamsAre,
     is_internal,
     name_problem,
+    pulsar_state_table,
 )
 from corfu.ports import Network, UnansweredError
 from corfu.refusals import GuardedStreamError, error_of
@@ -157,8 +159,9 @@ def replica_names(replicas: Iterable[Replica]) -> tuple[str, ...]:
 class DirectoryClient:
     """Queries the leader's directory and caches stream ids.
 
-    The stream of a deleted Kafka topic may be removed, and its name may then get a new id. `known`
-    follows within `SHAPES_EVERY_S`. Appends use only the ids in `permanent`, which never change.
+    A deleted stream or Kafka topic may be removed, and its name may then get a new id. `known`
+    follows within `SHAPES_EVERY_S`. Appends use only the ids in `permanent`, which a stream leaves
+    before it can be removed: see `id_expiry.py`.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -177,6 +180,14 @@ class DirectoryClient:
         """Caches those of some names that are guarded. Without it, they cannot be read."""
         self.deleted: set[str] = set()
         """The streams that this client has deleted. Creating one again needs a request."""
+        self.stream_count = 0
+        """The leader's last count of the plain streams, including deleted ones."""
+        self.expects_removals = False
+        """Whether the cluster may have so many streams that it soon removes deleted ones."""
+        self.on_first_stream: list[Callable[[], object]] = []
+        """Called once, when the first plain stream is cached."""
+        self.on_ids_expired: list[Callable[[], None]] = []
+        """Called after ids have left `permanent`."""
         self._reshaped = 0
         """The `ShapesAre.reshaped` counter up to which `shapes` is known to be current."""
         self._watches = self._has_removal = False
@@ -222,10 +233,16 @@ class DirectoryClient:
         while not is_complete:
             message = ListStreams(self._cluster.endpoint.new_request(), listing.skip)
             reply = await self.expect(StreamsAre, message, deadline, "list the streams")
+            self._record_count(reply.total)
             is_complete = listing.add_page(reply)
         await self._learn(listing.found, deadline)
         if listing.last_id >= self._listing.last_id:
             self._listing = listing.resume()
+
+    async def count_streams(self, deadline: float) -> int:
+        """Update and return `stream_count`. Raises the errors of `ask`."""
+        await self._find((), deadline, "count the streams", create=False)
+        return self.stream_count
 
     async def retention(
         self, deadline: float, trial: Retention | None = None, *, measure: bool = False
@@ -456,6 +473,7 @@ class DirectoryClient:
             if plain:
                 await self._find(plain, deadline, doing, create=False)
             return
+        self._record_count(reply.total)
         await self._learn(reply.streams, deadline)
         if create:
             self.permanent.update((each.name, each.id) for each in reply.streams)
@@ -484,6 +502,35 @@ class DirectoryClient:
             for callback in self.on_dropped:
                 callback(table)
 
+    def expire_ids(self, names: Iterable[str]) -> None:
+        """Make the next append to each of these streams look its name up."""
+        if expired := [name for name in names if name in self.permanent and not is_internal(name)]:
+            for name in expired:
+                del self.permanent[name]
+            for callback in self.on_ids_expired:
+                callback()
+
+    def expire_all_ids(self) -> None:
+        """Assume that any stream may be removed, until the leader reports its count again."""
+        self.expects_removals = True
+        self.expire_ids(self.permanent)
+
+    def watch_shapes(self) -> None:
+        """Start following the removals and shapes of the known streams, unless that has begun."""
+        if not self._watches:
+            self._watches = True
+            self._cluster.run_until_closed(self._watch_shapes())
+
+    def _record_count(self, count: int) -> None:
+        expected_removals = self.expects_removals
+        self.stream_count = count
+        self.expects_removals = count > DELETED_STREAMS_KEPT // 4
+        if expected_removals and not self.expects_removals:
+            # A removal leaves `DELETED_STREAMS_KEPT` streams, so there has been none.
+            self._remember(
+                [NamedStream(*e) for e in self.known.items() if e[0] not in self.guarded]
+            )
+
     async def _learn(self, streams: Sequence[NamedStream], deadline: float) -> None:
         new = tuple(each.name for each in streams if each.id not in self.names)
         if new and (COMMANDS_STREAM in new or COMMANDS_STREAM in self.known):
@@ -492,6 +539,8 @@ class DirectoryClient:
             self._remember(streams)
 
     def _remember(self, streams: Iterable[NamedStream]) -> None:
+        while self.on_first_stream:
+            self.on_first_stream.pop()()
         for stream in streams:
             old = self.known.get(stream.name, stream.id)
             # Replies can arrive out of order, and a name's newer stream has the higher id.
@@ -499,7 +548,8 @@ class DirectoryClient:
                 continue
             if stream.name in self.guarded:
                 self.forget_table(self.guarded[stream.name])
-            if stream.name in self.permanent or stream.name not in self.shapes:
+            is_removable = self.expects_removals or stream.name in self.shapes
+            if stream.name in self.permanent or not is_removable:
                 self.permanent[stream.name] = stream.id
             else:
                 self.names.pop(old, None)
@@ -508,7 +558,11 @@ class DirectoryClient:
     def _forget(self, removed: Iterable[NamedStream]) -> None:
         for stream in removed:
             if self.known.get(stream.name) == stream.id and stream.name not in self.permanent:
-                del self.known[stream.name], self.names[stream.id], self.shapes[stream.name]
+                del self.known[stream.name], self.names[stream.id]
+                self.shapes.pop(stream.name, None)
+                self.deleted.discard(stream.name)
+                if (table := self.guarded.get(pulsar_state_table(stream.id))) is not None:
+                    self.forget_table(table)
 
     async def _get_shapes(self, names: tuple[str, ...], deadline: float) -> int:
         """Fetch and cache streams with their shapes. Return the lowest `ShapesAre.reshaped`."""
@@ -530,9 +584,7 @@ class DirectoryClient:
                 self.shapes[each.name] = each.shape
         self._reshaped = min(self._reshaped, reply.reshaped)
         self._remember(reply.streams)
-        if not self._watches:
-            self._watches = True
-            self._cluster.run_until_closed(self._watch_shapes())
+        self.watch_shapes()
 
     async def _watch_shapes(self) -> None:
         endpoint = self._cluster.endpoint

@@ -28,6 +28,9 @@ ARCHIVERS_MAX = 16
 ARCHIVE_TEXT_MAX = 1000
 """The maximum length of a store's URL, a file name or a problem's description."""
 
+DELETED_STREAMS_KEPT = 50_000
+"""This many of the most recently deleted streams keep their names and ids."""
+
 HIDDEN_STREAMS_MAX = 100_000
 """This many deleted streams do not count towards `STREAMS_MAX`."""
 
@@ -120,7 +123,8 @@ class StreamState(Struct, frozen=True):
         policy: What the stream keeps.
         start: The stream's records below this offset are deleted. It never decreases.
         start_revision: The `revision` at which `start` last rose.
-        topic_revision: The log offset of the gateway state that `policy` was taken from.
+        topic_revision: The log offset of the gateway state that `policy` was taken from. Without
+            the archive, the offset at which a gateway has deleted the stream.
         is_hidden: Whether the stream was deleted, and has had no record since.
     """
 
@@ -339,9 +343,30 @@ class CreateGatewayStream(SequencerMessage, frozen=True):
 
 @numbered(199, Role.WRITER)
 class SetGatewayPolicy(SequencerMessage, frozen=True):
-    """Marked key to leader: `SetStreamPolicy` for a stream that keeps `PolicyOwner.GATEWAY`."""
+    """Marked key to leader: `SetStreamPolicy` for a stream that keeps `PolicyOwner.GATEWAY`.
+
+    Without the archive, it only records the deletion of a stream from `CreateGatewayStream`.
+    """
 
     change: StreamChange
+
+
+class DeletedStream(Struct, frozen=True):
+    """A deleted stream, and the `StreamState.revision` at which it was found."""
+
+    name: str
+    id: StreamId
+    revision: int
+
+
+@numbered(117, Role.WRITER)
+class RemoveDeletedStreams(SequencerMessage, frozen=True):
+    """Archiver or marked key to leader: remove the names of those streams that are unchanged.
+
+    The reply is a `StreamStatesAre` without states.
+    """
+
+    streams: tuple[DeletedStream, ...]
 
 
 @numbered(217, Role.SERVER)

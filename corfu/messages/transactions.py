@@ -224,3 +224,8 @@ class WriteMarksAre(TailIs, frozen=True):
     """Leader to client: a `TailIs` with the marks of each requested table."""
 
     tables: tuple[TableMarks, ...]
+
+
+def pulsar_state_table(stream: StreamId) -> str:
+    """Return the name of the table with the state of a stream's Pulsar topic."""
+    return f"{PULSAR_PREFIX}state.{stream}"

@@ -2,7 +2,7 @@
 
 A key is charged for every stream that it may create or resize, whoever has created it. A stream
 costs the highest number of partitions or open shards that a protocol's clients have asked for, and
-at least one for as long as its name is in the directory, even after a deletion.
+at least one. A deleted stream is free, unless streams are deleted faster than they are removed.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 
 from corfu.client.directory import DirectoryClient
 from corfu.errors import UnavailableError, UsageError
+from corfu.messages import HIDDEN_STREAMS_MAX
 from corfu.rights import Operation, ResourceType
 
 from .access import Principal
@@ -20,8 +21,11 @@ from .catalog_entries import catalog_entry
 from .deleted_topics import DELETED_TOPICS_CELL, decode_deleted_topics
 from .stream_registry import StreamRegistry
 
-KafkaPartitions = Callable[[str], int]
-"""Returns the partitions that Kafka clients have asked for in a stream, or 0."""
+KafkaPartitions = Callable[[str], int | None]
+"""Returns the partitions that Kafka clients have asked for in a stream, or 0.
+
+The result is None for the stream of a deleted topic, if the gateways will remove it.
+"""
 
 _STREAMS_PER_TURN = 256
 
@@ -52,9 +56,9 @@ class PartitionAllowance:
         if (used := self.used + more) > limit:
             principal.record_denial(f"{more:,} more partitions for topic {name!r}")
             raise PartitionQuotaError(
-                f"the key {principal.label} would have {used:,} partitions and shards, counting "
-                f"one for each deleted topic, and its quota is {limit:,}: reuse a deleted name, "
-                "or ask an admin to raise it with `corfu key quota --partitions`"
+                f"the key {principal.label} would have {used:,} partitions and shards, and its "
+                f"quota is {limit:,}: delete a topic, or ask an admin to raise it with "
+                "`corfu key quota --partitions`"
             )
         self.used, self._costs[name] = used, old + more
 
@@ -95,11 +99,16 @@ async def _costs(
     elif deleted := [name for name in names if name in log.directory.shapes and not kafka(name)]:
         await log.directory.refresh_shapes(deadline, deleted)
     catalogs, costs = await registry.catalogs(deadline), {}
+    has_room = log.directory.stream_count < 0.8 * HIDDEN_STREAMS_MAX
+    hidden = await registry.deleted_streams.current() if names and has_room else {}
     async for name in _paced(names):
         # Reading the shapes may have shown that a stream was removed.
         if name in log.directory.known:
             entries = (catalog_entry(each, rows, name) for each, rows in catalogs.items())
-            costs[name] = max(1, kafka(name), *(each.partitions for each in entries if each))
+            live = [max(e.is_managed, e.partitions) for e in entries if e and not e.is_deleted]
+            of_kafka = kafka(name)
+            is_deleted = of_kafka is None or log.directory.known[name] in hidden
+            costs[name] = max(0 if is_deleted else 1, of_kafka or 0, *live)
     return costs
 
 
@@ -111,9 +120,10 @@ async def _kafka_partitions(
         await directory.refresh_shapes(deadline, names)
         deleted = decode_deleted_topics((await directory.cells(deadline)).get(DELETED_TOPICS_CELL))
 
-    def partitions(name: str) -> int:
-        shape = directory.shapes.get(name)
-        return 0 if shape is None or directory.known[name] in deleted else shape.partitions
+    def partitions(name: str) -> int | None:
+        if (shape := directory.shapes.get(name)) is None:
+            return 0
+        return None if directory.known[name] in deleted else shape.partitions
 
     return partitions
 

@@ -11,6 +11,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from corfu.messages import pulsar_state_table
 from corfu.messages.transactions import PULSAR_PREFIX
 from corfu.queues.rows import CURSOR_PREFIX, PARKED_PREFIX
 from corfu.tables import Table
@@ -152,7 +153,7 @@ def state_row_kind(key: bytes) -> StateRowKind | None:
 
 def state_table(stream: StreamId) -> str:
     """Return the name of a topic's state table."""
-    return f"{PULSAR_PREFIX}state.{stream}"
+    return pulsar_state_table(stream)
 
 
 def queue_name(partition: int, subscription: str) -> bytes:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
+from corfu.client.deleted_streams import DeletedStreamList, remove_deleted_streams
 from corfu.client.log_client import LogClient
 from corfu.client.stream_policies import set_gateway_policy, store_deletion
-from corfu.errors import UnavailableError
-from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamPolicy, StreamState
+from corfu.cluster_features import ClusterFeature
+from corfu.errors import NotMarkedError, UnavailableError, UsageError
+from corfu.messages import ARCHIVE_IS_OFF, KEEP_FOREVER, PolicyOwner, StreamPolicy, StreamState
 from corfu.refusals import PolicyChangedError
 from corfu.table_follower import TableFollower
 from corfu.table_reader import Rows
@@ -16,7 +18,7 @@ from corfu.types import Offset, StreamId
 
 from .catalog_entries import CATALOGS, Interface, catalog_entry
 from .ownership import Actor, Limits, RetentionRight, StreamOwnership, limits_in_force
-from .tasks import run_periodically
+from .tasks import LOG, run_periodically, run_until_first
 
 _FOLLOW_S = 10.0
 
@@ -37,6 +39,7 @@ class StreamRegistry:
         """`read_own_catalog` takes a deadline. It saves a second copy of the gateway's catalog."""
         self.log = log
         self.interface = interface
+        self.deleted_streams = DeletedStreamList(log)
         self._read_own_catalog = read_own_catalog
         # The log's own follower would make appends wait while another protocol's catalog loads.
         self._follower = TableFollower(log.internals.scanner)
@@ -46,7 +49,7 @@ class StreamRegistry:
         return Actor(self.interface, self.log.has_admin_key, is_admin)
 
     async def run(self) -> None:
-        """Keep the known catalogs near the tail, so that requests read little. Never returns."""
+        """Keep the known catalogs near the tail, and remove deleted streams. Never returns."""
         log = self.log
 
         async def follow() -> None:
@@ -54,7 +57,15 @@ class StreamRegistry:
                 if interface is not self.interface and table in log.directory.guarded:
                     await self._read_catalog(interface, log.internals.deadline(None))
 
-        await run_periodically(log, _FOLLOW_S, follow, "cannot read the other gateways' catalogs")
+        async def remove() -> None:
+            is_needed = self.interface is not Interface.KAFKA and log.directory.expects_removals
+            if is_needed and not await log.archive.is_on():
+                await remove_deleted_streams(log)
+
+        await run_until_first(
+            run_periodically(log, _FOLLOW_S, follow, "cannot read the other gateways' catalogs"),
+            run_periodically(log, _FOLLOW_S, remove, "cannot free the names of deleted topics"),
+        )
 
     async def catalogs(self, deadline: float) -> dict[Interface, Rows]:
         """Return the rows of Kinesis's and Pulsar's catalogs. This creates no table."""
@@ -95,7 +106,10 @@ class StreamRegistry:
             # A marked key may set the policy only of a stream that is created in this way.
             await log.archive.create_gateway_stream(name, deadline)
             await self._start_policy(await self.ownership(name, deadline), policy, deadline)
-            log.directory.deleted.add(name)
+        elif await self._leader_records_deletions(deadline):
+            with _if_permitted(name):
+                await log.archive.create_gateway_stream(name, deadline)
+        log.directory.deleted.add(name)
         (id_,) = await log.internals.backend.stream_ids((name,), deadline, create=True)
         return id_
 
@@ -111,7 +125,8 @@ class StreamRegistry:
     async def delete_records(self, name: str, actor: Actor, end: Offset, deadline: float) -> None:
         """Delete a stream with its records below `end`, if the actor's deletion includes them.
 
-        Raises UsageError if a native group reads the stream.
+        Without the archive, the stream keeps its records, but no longer counts towards any limit.
+        With it, this raises UsageError if a native group reads the stream.
         """
         stream = await self.ownership(name, deadline)
         if (state := stream.state) is not None and stream.deletes_records(actor):
@@ -120,6 +135,20 @@ class StreamRegistry:
                 await store_deletion(
                     self.log.archive, state.stream, end, deadline, hides=True, as_admin=as_admin
                 )
+        elif (
+            state is None
+            and stream.id is not None
+            and stream.owner is actor.interface
+            and await self._leader_records_deletions(deadline)
+        ):
+            with _if_permitted(name):
+                await store_deletion(
+                    self.log.archive, stream.id, end, deadline, hides=True, as_admin=False
+                )
+
+    async def _leader_records_deletions(self, deadline: float) -> bool:
+        version = ClusterFeature.CHAINS.version
+        return await self.log.directory.leader_supports(version, deadline, "change a stream")
 
     async def _start_policy(
         self, stream: StreamOwnership, policy: StreamPolicy, deadline: float
@@ -140,6 +169,20 @@ class StreamRegistry:
             return await self._read_own_catalog(deadline)
         # That protocol's gateways report lost rows. Here, their streams count as native ones.
         return await self._follower.read(CATALOGS[interface], "skip", deadline)
+
+
+@contextmanager
+def _if_permitted(name: str) -> Iterator[None]:
+    """Without the archive, let a request succeed even if its stream's name can never be freed.
+
+    Freeing it needs the gateway mark, and a stream that a gateway created in an upgraded cluster.
+    """
+    try:
+        yield
+    except UsageError as error:
+        if not isinstance(error, NotMarkedError) and ARCHIVE_IS_OFF not in str(error):
+            raise
+        LOG.debug("stream %s keeps its name after a deletion: %s", name, error)
 
 
 @contextmanager

@@ -85,6 +85,8 @@ class KinesisService:
 
         async def maintain() -> None:
             self.cache.evict()
+            maps = self._shard_maps.items()
+            self._shard_maps = {n: each for n, each in maps if n in log.directory.known}
             await self.catalog.catch_up(log.internals.deadline(None))
 
         await log.endpoint.sleep(_MAINTENANCE_S)

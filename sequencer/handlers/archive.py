@@ -13,6 +13,7 @@ from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
     ARCHIVERS_MAX,
+    NAMES_PER_MESSAGE_MAX,
     STATES_PER_MESSAGE_MAX,
     AbandonArchiveFile,
     AgesAre,
@@ -26,6 +27,7 @@ from corfu.messages import (
     GetArchive,
     GetStreamStates,
     Message,
+    RemoveDeletedStreams,
     RunArchive,
     SetArchive,
     SetGatewayPolicy,
@@ -46,6 +48,7 @@ from corfu.sequencer.state.archive import (
     progress_of,
 )
 from corfu.sequencer.state.credentials import revision_of
+from corfu.sequencer.state.deleted_streams import PurgeStreams
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
 from corfu.sequencer.state.groups import accepted_revision
 from corfu.sequencer.state.machine import losses_of
@@ -70,6 +73,11 @@ from .directory import DirectoryHandler
 
 ARCHIVER_DEAD_S = 5.0
 """An archiver counts as dead after this long without a heartbeat."""
+
+_NEEDS_UPGRADE = "the names of deleted streams are kept until you run `corfu sequencer upgrade`"
+
+_WITHOUT_ARCHIVE = (AddGatewayStream, ChangeGatewayStream, PurgeStreams)
+"""The commands that an upgraded cluster also accepts while the archive is off."""
 
 
 class ArchiveContext(HandlerContext, Protocol):
@@ -102,6 +110,7 @@ class ArchiveHandler:
             SetTopicPolicies: self._on_set_topic_policies,
             CreateGatewayStream: self._on_create_gateway_stream,
             SetGatewayPolicy: self._on_set_gateway_policy,
+            RemoveDeletedStreams: self._on_remove_deleted,
             CommitManifest: self._on_commit,
             UpdateStreams: self._on_update_streams,
             RunArchive: self._on_run,
@@ -255,6 +264,19 @@ class ArchiveHandler:
         if self._is_granted(message, sender, change.start):
             self._change(ChangeGatewayStream(change), message, sender, now, [change.stream])
 
+    def _on_remove_deleted(
+        self, message: RemoveDeletedStreams, sender: Address, now: float
+    ) -> None:
+        names = [each.name for each in message.streams]
+        if len(names) > NAMES_PER_MESSAGE_MAX:
+            self._directory.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
+        elif problem := next(filter(None, map(name_problem, names)), None):
+            self._directory.refuse(message, sender, problem)
+        elif self._core.leads and not self._core.directory.is_enabled(ClusterFeature.CHAINS):
+            self._directory.refuse(message, sender, _NEEDS_UPGRADE)
+        else:
+            self._change(PurgeStreams(message.streams), message, sender, now, [])
+
     def _on_set_topic_policies(
         self, message: SetTopicPolicies, sender: Address, now: float
     ) -> None:
@@ -321,7 +343,9 @@ class ArchiveHandler:
 
         if not self._directory.admits(message, sender, changes=False):
             return
-        if not self._core.directory.has_archive:
+        directory = self._core.directory
+        is_upgraded = directory.is_enabled(ClusterFeature.CHAINS)
+        if not (directory.has_archive or (is_upgraded and isinstance(command, _WITHOUT_ARCHIVE))):
             self._directory.refuse(message, sender, ARCHIVE_IS_OFF)
         elif message.request not in self._changing:
             self._changing.add(message.request)

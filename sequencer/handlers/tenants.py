@@ -15,6 +15,7 @@ from corfu.messages import (
     ListRights,
     MarkGateway,
     Message,
+    RemoveDeletedStreams,
     RemoveStreams,
     RightsAre,
     RightsStatusIs,
@@ -45,6 +46,7 @@ MARKED_REQUESTS = (
     ListRights,
     ChangeRights,
     RemoveStreams,
+    RemoveDeletedStreams,
     SetTopicPolicies,
     CreateGatewayStream,
     SetGatewayPolicy,
@@ -98,8 +100,10 @@ class TenantHandler:
         def check_and_handle(message: Message, sender: Address, now: float) -> None:
             if not self._core.leads:
                 self._core.not_leader(message.request, sender)
-            elif self._counts_as_marked(message.request) or not needs_mark(
-                self._core.directory, message
+            elif (
+                self._counts_as_marked(message.request)
+                or self._is_from_archiver(message)
+                or not needs_mark(self._core.directory, message)
             ):
                 handle(message, sender, now)
             else:
@@ -110,6 +114,11 @@ class TenantHandler:
                 self._directory.refuse(message, sender, text)
 
         return check_and_handle
+
+    def _is_from_archiver(self, message: Message) -> bool:
+        """While keys are required, only a server's request names no key (rule `own-name-only`)."""
+        is_removal = isinstance(message, RemoveDeletedStreams)
+        return is_removal and self.key_of_request(message.request) is None
 
     def _counts_as_marked(self, request: RequestId) -> bool:
         """While keys are optional, a request without one has every right, so any request does."""

@@ -33,7 +33,7 @@ from .directory import (
 from .gateways import OLD_GATEWAYS, cell_of, is_old_pointer
 from .guarded_rows import all_guarded
 from .marks import ARCHIVED, EVICT_UNTIL, LOG_START, UNCOUNTED_UNTIL, mark_of, raise_mark
-from .policies import protect_compacted, set_guarded_policies, stale_policy
+from .policies import protect_compacted, restore_gateway_streams, set_guarded_policies, stale_policy
 from .retention import OffsetAges, retention_of
 from .trim_holds import has_running_gateway
 
@@ -111,6 +111,7 @@ class ConfigureArchive(DirectoryCommand, frozen=True):
         was_on = directory.has_archive
         directory.put(Kind.ARCHIVE, ARCHIVE_CONFIG, schema.pack(self.config))
         if not was_on:
+            restore_gateway_streams(directory)
             raise_mark(directory, LOG_START, self.trim_mark)
             raise_mark(directory, ARCHIVED, self.trim_mark)
             protect_compacted(directory, list(directory.entries(Kind.COMPACTED)))

@@ -16,11 +16,12 @@ from .model import (
     ApplyResult,
     Command,
     LoseOffsets,
+    OpenChains,
     RaiseTrimMark,
     ReplicaState,
     rejected,
 )
-from .policies import reveal
+from .policies import exempt_earlier_deletions, reveal
 
 
 def apply_command(
@@ -48,4 +49,6 @@ def apply_command(
     if not isinstance(command, DirectoryCommand):
         return apply(state, command)
     refusal = directory.execute(slot, command)
+    if isinstance(command, OpenChains):
+        exempt_earlier_deletions(directory)
     return (state, ACCEPTED) if refusal is None else rejected(state, refusal)

@@ -55,6 +55,8 @@ class Kind(enum.IntEnum):
     RULE = 17
     KEY_SETTINGS = 18
     DROPPED = 19
+    GATEWAY_STREAM = 20
+    HIDDEN_GUARDED = 21
 
 
 _LIMITS = {
@@ -74,6 +76,9 @@ _OPENED_AT, _LAST_ID = b"opened", b"id"
 
 EXEMPT_STREAMS = b"exempt"
 """The row with the number of streams that do not count towards the limit; see `StartRemoval`."""
+
+RESTORED_STREAMS = b"restored"
+"""The row with the number of further such streams; see `restore_gateway_streams`."""
 
 ARCHIVE_CONFIG = b"config"
 STREAMS_REVISION, HIDDEN_STREAMS = b"revision", b"hidden"
@@ -125,10 +130,20 @@ class Directory:
         """Store a u64 as the value of a name."""
         self.put(kind, name, number.to_bytes(8, "little"))
 
+    def count(self, kind: Kind) -> int:
+        """Return how many rows count towards a kind's limit. Those of deleted streams do not."""
+        count = len(self.entries(kind))
+        if kind is Kind.STREAM:
+            count -= self.number(Kind.OWN, EXEMPT_STREAMS) + self.number(Kind.OWN, RESTORED_STREAMS)
+            count -= min(HIDDEN_STREAMS_MAX, self.number(Kind.ARCHIVE, HIDDEN_STREAMS))
+        elif kind is Kind.GUARDED:
+            count -= min(HIDDEN_STREAMS_MAX, len(self.entries(Kind.HIDDEN_GUARDED)))
+        return count
+
     def full(self, kind: Kind, more: int = 1, spare: int = 0) -> str | None:
         """Return an error text if `more` further rows would exceed the kind's limit; else None."""
         what, most = _LIMITS[kind]
-        lacks_room = more and len(self.entries(kind)) + more > most + spare
+        lacks_room = more and self.count(kind) + more > most + spare
         return str(LimitError(what, most)) if lacks_room else None
 
     def new_id(self) -> int:
@@ -205,7 +220,7 @@ class Directory:
         return self.get(Kind.OWN, EXEMPT_STREAMS) is not None
 
     def is_permanent(self, name: str) -> bool:
-        """Return True if a stream is recorded as one that must never be removed."""
+        """Return True if a stream is recorded as one that outlives its Kafka topic."""
         return name.encode() in self.entries(Kind.PERMANENT)
 
     def add_streams(self, names: Iterable[str]) -> str | None:
@@ -213,8 +228,6 @@ class Directory:
         new = [name for name in dict.fromkeys(names) if self.stream_id(name) is None]
         # The gateways' streams still fit when users have filled the directory.
         spare = _INTERNAL_STREAMS if all(map(is_internal, new)) else 0
-        spare += self.number(Kind.OWN, EXEMPT_STREAMS)
-        spare += min(HIDDEN_STREAMS_MAX, self.number(Kind.ARCHIVE, HIDDEN_STREAMS))
         refusal = self.names_problem(new) or self.full(Kind.STREAM, len(new), spare)
         if refusal is None:
             for name in new:

@@ -29,6 +29,13 @@ def find_guarded(directory: Directory, name: str) -> GuardedInfo | None:
     return None if row is None else _decode(name, row)
 
 
+def guarded_by_id(directory: Directory, stream: StreamId) -> GuardedInfo | None:
+    """Return the guarded stream with this id; None if there is none. It decodes no other row."""
+    prefix = stream.to_bytes(8, "little")
+    rows = directory.entries(Kind.GUARDED).items()
+    return next((_decode(name.decode(), row) for name, row in rows if row[:8] == prefix), None)
+
+
 def all_guarded(directory: Directory) -> Iterator[GuardedInfo]:
     """Return all guarded streams, in the order of their ids."""
     return (_decode(name.decode(), row) for name, row in directory.entries(Kind.GUARDED).items())

@@ -48,6 +48,7 @@ from .archive import (
     RequestRun,
 )
 from .credentials import ChangeKeys
+from .deleted_streams import PurgeStreams
 from .directory import (
     CreateStreams,
     Directory,
@@ -535,6 +536,7 @@ KINDS: dict[int, type[Command]] = {
     70: ProposeWithCopies,
     74: AddReplica,
     75: RemoveReplica,
+    78: PurgeStreams,
     90: LoseOffsets,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

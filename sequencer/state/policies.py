@@ -26,11 +26,13 @@ from corfu.messages import (
     StreamState,
     StreamUpdates,
     TopicPolicy,
+    pulsar_state_table,
 )
 from corfu.types import StreamId
 
 from .directory import (
     HIDDEN_STREAMS,
+    RESTORED_STREAMS,
     STREAMS_REVISION,
     CreateStreams,
     Directory,
@@ -38,7 +40,7 @@ from .directory import (
     Kind,
     OpenFeature,
 )
-from .guarded_rows import all_tables
+from .guarded_rows import find_guarded, guarded_by_id
 from .marks import ARCHIVED, EVICT_UNTIL, mark_of, raise_mark
 from .retention import retention_of
 
@@ -87,13 +89,51 @@ def store_state(directory: Directory, new: StreamState) -> None:
     directory.put_number(Kind.ARCHIVE, STREAMS_REVISION, revision)
     _forget(directory, old)
     _count_hidden(directory, new.is_hidden)
+    if new.is_hidden:
+        _exempt_guarded(directory, [new.stream])
     row = revision.to_bytes(_REVISION_BYTES, "little") + schema.pack(new)
     directory.put(Kind.POLICY, _key(new.stream), row)
 
 
 def _forget(directory: Directory, state: StreamState) -> None:
     directory.remove(Kind.POLICY, _key(state.stream))
+    directory.remove(Kind.HIDDEN_GUARDED, _key(state.stream))
     _count_hidden(directory, -state.is_hidden)
+
+
+def _exempt_guarded(directory: Directory, deleted: Iterable[StreamId]) -> None:
+    """Exempt deleted guarded streams, and the tables of deleted Pulsar topics, from their limit."""
+    if not directory.is_enabled(ClusterFeature.CHAINS):
+        return
+    guarded: set[bytes] | None = None
+    for stream in deleted:
+        if find_guarded(directory, pulsar_state_table(stream)) is None:
+            guarded = guarded or {row[:8] for row in directory.entries(Kind.GUARDED).values()}
+            if _key(stream) not in guarded:
+                continue
+        directory.put(Kind.HIDDEN_GUARDED, _key(stream), b"")
+
+
+def exempt_earlier_deletions(directory: Directory) -> None:
+    """Exempt what was deleted before `ClusterFeature.CHAINS` from the limit of guarded streams."""
+    if directory.number(Kind.ARCHIVE, HIDDEN_STREAMS):
+        states = map(_decode, directory.entries(Kind.POLICY).values())
+        _exempt_guarded(directory, (each.stream for each in states if each.is_hidden))
+
+
+def restore_gateway_streams(directory: Directory) -> None:
+    """List the streams again that gateways have deleted before the archive was turned on.
+
+    They still have their records, which only an admin may delete. They stay exempt from the limits.
+    """
+    if count := directory.number(Kind.ARCHIVE, HIDDEN_STREAMS):
+        directory.put_number(Kind.OWN, RESTORED_STREAMS, count)
+    exempt = list(directory.entries(Kind.HIDDEN_GUARDED))
+    for key in list(directory.entries(Kind.GATEWAY_STREAM)):
+        directory.remove(Kind.GATEWAY_STREAM, key)
+        store_state(directory, StreamState(StreamId(int.from_bytes(key, "little"))))
+    for key in exempt:
+        directory.put(Kind.HIDDEN_GUARDED, key, b"")
 
 
 def _count_hidden(directory: Directory, change: int) -> None:
@@ -138,10 +178,15 @@ def set_guarded_policies(directory: Directory, streams: Iterable[GuardedInfo]) -
 
 def expire_stream(directory: Directory, stream: StreamId) -> None:
     """Delete the records of a stream that has lost its name, and then forget its state."""
+    state = state_of(directory, stream)
     if directory.has_archive:
         # The worker forgets a state like that of a deleted topic.
-        state, policy = state_of(directory, stream), StreamPolicy(inherits=False, time_s=1)
-        store_state(directory, replace(state, owner=PolicyOwner.TOPIC, policy=policy))
+        policy = StreamPolicy(inherits=False, time_s=1)
+        new = replace(state, owner=PolicyOwner.TOPIC, policy=policy, is_hidden=False)
+        store_state(directory, new)
+    else:
+        directory.remove(Kind.GATEWAY_STREAM, _key(stream))
+        _forget(directory, state)
 
 
 def is_hidden(directory: Directory, name: str) -> bool:
@@ -172,7 +217,8 @@ def streams_of_groups(directory: Directory) -> dict[StreamId, str]:
 
 
 def _is_table(directory: Directory, stream: StreamId) -> bool:
-    return any(table.id == stream for table in all_tables(directory))
+    found = guarded_by_id(directory, stream)
+    return found is not None and found.kind is GuardedKind.TABLE
 
 
 def sets_table_lag(directory: Directory, change: StreamChange) -> bool:
@@ -230,12 +276,15 @@ class AddGatewayStream(DirectoryCommand, frozen=True):
 
     def apply(self, directory: Directory) -> str | None:
         """Create the stream if possible. The gateway's next lookup reports why it is missing."""
-        if not directory.has_archive:
+        if not (directory.has_archive or directory.is_enabled(ClusterFeature.CHAINS)):
             return ARCHIVE_IS_OFF
         if directory.stream_id(self.name) is None:
             CreateStreams((self.name,)).apply(directory)
-            if (stream := directory.stream_id(self.name)) is not None:
+            stream = directory.stream_id(self.name)
+            if stream is not None and directory.has_archive:
                 store_state(directory, StreamState(stream, owner=PolicyOwner.GATEWAY))
+            elif stream is not None:
+                directory.put(Kind.GATEWAY_STREAM, _key(stream), b"")
         return None
 
 
@@ -247,11 +296,24 @@ class ChangeGatewayStream(DirectoryCommand, frozen=True):
     def apply(self, directory: Directory) -> str | None:
         """Change the stream only if gateways own its policy (rule `mark-is-checked`)."""
         change = self.change
+        if not directory.has_archive and directory.is_enabled(ClusterFeature.CHAINS):
+            return self._record_deletion(directory)
         if {state_of(directory, change.stream).owner, change.owner} != {PolicyOwner.GATEWAY}:
             return "only an admin may change the stream: gateways do not set its policy"
         if change.policy != StreamPolicy(change.policy.inherits, change.policy.time_s):
             return "without an admin's key, a gateway's policy can only be a time limit"
         return ChangeStream(change).apply(directory)
+
+    def _record_deletion(self, directory: Directory) -> str | None:
+        """Exempt a gateway's stream from the limits. Without the archive, its records stay."""
+        change = self.change
+        if not change.hides or directory.get(Kind.GATEWAY_STREAM, _key(change.stream)) is None:
+            return ARCHIVE_IS_OFF
+        old = state_of(directory, change.stream)
+        if old.version == change.based_on and change.stream not in streams_of_groups(directory):
+            new = replace(old, version=old.version + 1, topic_revision=change.start, is_hidden=True)
+            store_state(directory, new)
+        return None
 
 
 class ChangeTopicPolicies(DirectoryCommand, frozen=True):

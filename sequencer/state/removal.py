@@ -10,11 +10,25 @@ whose id such a client may know is permanent too: see `StartRemoval` and `KeepSt
 
 from __future__ import annotations
 
-from corfu.messages import NamedStream
+from corfu.cluster_features import ClusterFeature
+from corfu.messages import NamedStream, pulsar_state_table
+from corfu.types import StreamId
 
 from .directory import EXEMPT_STREAMS, Directory, DirectoryCommand, Kind, OpenDirectory
 from .gateways import count_reshapes
 from .groups import find_group
+from .guarded_rows import find_guarded
+from .policies import expire_stream
+
+
+def remove_stream(directory: Directory, name: str, stream: StreamId) -> None:
+    """Remove the name and shape of a plain stream, and the table of its Pulsar topic."""
+    for kind in (Kind.STREAM, Kind.SHAPE, Kind.COMPACTED, Kind.PERMANENT):
+        directory.remove(kind, name.encode())
+    table = find_guarded(directory, pulsar_state_table(stream))
+    if table is not None and directory.is_enabled(ClusterFeature.CHAINS):
+        directory.remove(Kind.GUARDED, table.name.encode())
+        expire_stream(directory, table.id)
 
 
 class OpenRemoval(OpenDirectory, frozen=True):
@@ -75,8 +89,7 @@ class DeleteStreams(DirectoryCommand, frozen=True):
                 # The gateway may now use the stream again, so a late duplicate must not remove it.
                 directory.put(Kind.PERMANENT, name, b"")
                 continue
-            for kind in (Kind.STREAM, Kind.SHAPE, Kind.COMPACTED):
-                directory.remove(kind, name)
+            remove_stream(directory, stream.name, stream.id)
             removed += 1
         count_reshapes(directory, removed)
         return None

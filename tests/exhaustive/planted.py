@@ -26,6 +26,7 @@ from .planting import Patch
 from .queues import QUEUE_BUGS
 from .restriping import RESTRIPING_BUGS
 from .retained import RETAINED_BUGS
+from .stream_removal import REMOVAL_BUGS
 from .tables import TABLE_BUGS
 from .transactions import TRANSACTION_BUGS
 from .trimmed import TRIMMED_BUGS
@@ -82,6 +83,7 @@ PLANTED = {
         | TRANSACTION_BUGS
         | TABLE_BUGS
         | MEMBERSHIP_BUGS
+        | REMOVAL_BUGS
         | TRIMMED_BUGS
         | RESTRIPING_BUGS
         | OPEN_TOKEN_BUGS

@@ -201,7 +201,7 @@ async def test_streams_from_before_the_archive_keep_their_owners(site):
 
 
 @pytest.mark.parametrize("has_archive", [False, True])
-def test_all_protocols_count_the_same_partitions_and_deleted_names(has_archive):
+def test_all_protocols_count_the_same_partitions_and_no_deleted_topic(has_archive):
     @site_test(has_archive=has_archive)
     async def test_body(site):
         async def check_used(used):
@@ -224,7 +224,7 @@ def test_all_protocols_count_the_same_partitions_and_deleted_names(has_archive):
             assert not await client.resize(name, 20 - used + 1)
             assert await client.resize(name, 20 - used)
             assert await client.delete(name)
-            await check_used(used + 1)
+            await check_used(used)
             assert await client.create(name, 2)
             await check_used(used := used + 2)
         assert await shop["Kinesis"].resize("shop-Pulsar", 6)

@@ -221,6 +221,8 @@ def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
     for state in states_after(directory, 0, len(directory.entries(Kind.POLICY))):
         if state.start > end:
             store_state(directory, replace(state, start=end))
+        elif state.topic_revision > end and not directory.has_archive:
+            store_state(directory, replace(state, topic_revision=end))
     for mark in (EVICT_UNTIL, UNCOUNTED_UNTIL):
         if mark_of(directory, mark) > end:
             directory.put_number(Kind.ARCHIVE, mark, end)

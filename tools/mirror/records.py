@@ -170,6 +170,11 @@ class CopyTransaction(ManualTransaction):
     async def commit(self, *, large: bool) -> None:
         """See `ManualTransaction`."""
         self._allows_large = large
+        directory = self._client.directory
+        if directory.expects_removals:
+            # Rule `deleted-id-expires`.
+            names = sorted({each.stream for each in self._appends} - directory.guarded.keys())
+            await directory.stream_ids(names, self._client.internals.deadline(None), create=True)
         await super().commit(large=large)
 
     async def _append_if(

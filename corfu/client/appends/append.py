@@ -125,6 +125,7 @@ class Appender:
             encode_calls, cluster.codec, names.known, shapes=names.shapes
         )
         self._names = names
+        names.on_ids_expired.append(self._on_ids_expired)
         self._endpoint = cluster.endpoint
         self._ids = ids
         self._wall_us = wall_us
@@ -746,6 +747,18 @@ class Appender:
             self._notify_if_room()
         if self._idle is not None:
             self._notify_if_idle()
+
+    def _on_ids_expired(self) -> None:
+        """Look up the streams of queued calls again (rule `deleted-id-expires`)."""
+        for call in self._queue:
+            self._resolver.resolve(call)
+        if self._fast_path is not None:
+            self._fast_path.after_pump = self._take_over_blocked_queue
+
+    def _take_over_blocked_queue(self) -> None:
+        """Take over calls that wait for an expired id, which the fast path requests only once."""
+        if self._load.queued and self._has_room() and not self._is_ahead:
+            self._take_over_queue()
 
     def _take_over_queue(self) -> None:
         """Move the fast path's queue here, where calls can be failed."""

@@ -211,6 +211,8 @@ class FastPathAppender:
         tokens.oldest_fast_path_request = self.client.oldest
         cluster.features.on_change = self._update_naming
         self._names_streams: bool | None = None
+        self.after_pump: Callable[[], None] | None = None
+        """Called at the end of `pump`."""
 
     def defer(self, call: Call) -> None:
         """Queue a call that needs Python. It is handed over after the calls that precede it."""
@@ -283,6 +285,8 @@ class FastPathAppender:
             self._on_sent(now)
         if client.needs_attention(self._timer_at):
             self._service()
+        if self.after_pump is not None:
+            self.after_pump()
 
     def _create_future(self) -> asyncio.Future[Position]:
         assert self._loop is not None

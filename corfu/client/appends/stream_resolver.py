@@ -17,7 +17,7 @@ class StreamNames(Protocol):
     """A log's mapping from stream names to ids."""
 
     permanent: dict[str, StreamId]
-    """The ids that appends may use. They never change."""
+    """The ids that appends may use."""
 
     shapes: dict[str, Shape]
     """Shapes of the known streams to which a gateway has given one."""

@@ -84,6 +84,7 @@ from .replay import ABANDONED
 from .scheduler import SliceScheduler
 from .standby import wait_on_standby
 from .stream_removal import run_stream_removal
+from .topic_expiry import run_topic_expiry
 from .topics import discover_topics, repair_shapes, stale_shapes
 from .trim_limit import TrimLimitPublisher
 
@@ -629,6 +630,7 @@ class Broker:
             retry_until_available(self.log, self._run_maintenance),
             retry_until_available(self.log, lambda: watch_archive(self)),
             run_stream_removal(self),
+            run_topic_expiry(self, lambda: self.fence(0) is not None),
             self.registry.run(),
         )
         try:

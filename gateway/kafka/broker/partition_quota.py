@@ -39,9 +39,12 @@ def topic_allowance(
 ) -> AbstractAsyncContextManager[PartitionAllowance]:
     """Like `partition_allowance`, for a broker that has caught up."""
 
-    def partitions(name: str) -> int:
-        topic, shapes = broker.state.topic(name), broker.registry.log.directory.shapes
-        return len(topic.partitions) if topic and (name in shapes or topic.earlier) else 0
+    def partitions(name: str) -> int | None:
+        directory = broker.registry.log.directory
+        if directory.known.get(name) in broker.state.deleted.waiting:
+            return None
+        topic = broker.state.topic(name)
+        return len(topic.partitions) if topic and (name in directory.shapes or topic.earlier) else 0
 
     return partition_allowance(broker.registry, principal, partitions)
 

@@ -8,11 +8,12 @@ command is written, and repaired afterwards. Every call may raise UnavailableErr
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
 
+from corfu.client.deleted_streams import restore_name
 from corfu.errors import LimitError
 from corfu.formats.labels import SLOTS
 from corfu.gateway.core.catalog_entries import Interface
@@ -96,8 +97,10 @@ async def discover_topics(broker: StateWriter) -> None:
     names = (directory.names.get(stream, "") for stream in broker.state.unnamed)
     if shaped := [name for name in names if name in directory.shapes]:
         await directory.refresh_shapes(request_deadline(broker.log), shaped)
+    deleted = await _removable_streams(broker)
     state = broker.state
-    streams = {name: id_ for name, id_ in directory.permanent.items() if name not in state.names}
+    known = directory.known.items()
+    streams = {name: id_ for name, id_ in known if name not in state.names and id_ not in deleted}
     streams |= {directory.names[id_]: id_ for id_ in state.unnamed if id_ in directory.names}
     commands = [
         CreateTopic(name, stream, NATIVE_PARTITIONS)
@@ -107,6 +110,13 @@ async def discover_topics(broker: StateWriter) -> None:
         and not (is_internal(name) or name in RESERVED_TOPICS or name in directory.guarded)
     ]
     await asyncio.gather(*map(broker.write, commands))
+
+
+async def _removable_streams(broker: StateWriter) -> Container[StreamId | None]:
+    """Return the deleted streams if the cluster may soon remove some. See `topic_expiry.py`."""
+    if not broker.log.directory.expects_removals:
+        return ()
+    return await broker.registry.deleted_streams.current()
 
 
 async def _learn_streams(broker: StateWriter) -> None:
@@ -196,6 +206,8 @@ async def _try_create(
 ) -> Topic | None:
     """Create a topic's stream and the topic. Return None if a removal of streams interfered."""
     seen = shape.revision
+    if broker.log.directory.known.get(name) in await _removable_streams(broker):
+        await restore_name(broker.log, name)
     try:
         await _set_shape(broker, name, shape)
     except _DirectoryFullError:

@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol, TypeVar, cast
 import msgspec
 
 from corfu.client.log_client import LogClient
-from corfu.errors import ChangedError, CorfuError
+from corfu.errors import ChangedError, CorfuError, NotAppendedError
 from corfu.formats.conditions import Condition
 from corfu.gateway.core.pulsar_rows import StateRange, TopicRow, fence_key, state_key
 from corfu.gateway.core.tasks import LOG
@@ -321,6 +321,13 @@ class LoadedTopic:
 
     async def _append_fenced(self, entry: EntryBuilder, range_: StateRange | None) -> Offset:
         log, appender = self.log, self.log.internals.backend.appender
+        name = self.stream.name
+        is_expired = log.directory.permanent.get(name) != self.stream.id
+        if is_expired and any(send.batch is not None for send in entry.sends):
+            # Rule `deleted-id-expires`.
+            ids = await log.directory.stream_ids((name,), log.internals.deadline(None), create=True)
+            if ids != (self.stream.id,):
+                raise NotAppendedError(f"the stream {name} was removed")
         tables: dict[StreamId, RowChanges] = {self._table.id: entry.rows} if entry.rows else {}
         if range_ != self._state.range:
             change = {state_key(self.stream.name): msgspec.json.encode(range_)}

@@ -1,0 +1,48 @@
+"""Expiry of the cached ids of deleted streams (rule `deleted-id-expires`).
+
+The next append to such a stream looks its name up, which restores the stream or creates a new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from corfu.client.archive import ArchiveClient
+from corfu.client.cluster import Endpoint
+from corfu.client.directory import DirectoryClient
+from corfu.cluster_features import ClusterFeature
+from corfu.errors import CorfuError
+from corfu.runtime.loggers import LOG
+
+ID_VALID_S = 400.0
+"""Longest time for which a writer uses a stream's id after the stream's deletion."""
+
+
+async def expire_deleted_ids(
+    endpoint: Endpoint, directory: DirectoryClient, archive: ArchiveClient
+) -> None:
+    """Check the cached ids periodically, and expire all if that fails. Never returns."""
+    checked_at = endpoint.now()
+    while True:
+        deadline = checked_at + ID_VALID_S
+        await endpoint.sleep(max(0.0, checked_at + ID_VALID_S / 2 - endpoint.now()))
+        checked_at = endpoint.now()
+        try:
+            # A process that was suspended is already past the deadline.
+            async with asyncio.timeout(deadline - endpoint.now()):
+                await _check_ids(directory, archive, deadline)
+        except (CorfuError, TimeoutError) as error:
+            LOG.debug("cannot check for deleted streams: %r", error)
+            directory.expire_all_ids()
+            checked_at = endpoint.now()
+
+
+async def _check_ids(directory: DirectoryClient, archive: ArchiveClient, deadline: float) -> None:
+    await directory.count_streams(deadline)
+    if directory.expects_removals and await directory.leader_supports(
+        ClusterFeature.CHAINS.version, deadline, "find deleted streams"
+    ):
+        directory.watch_shapes()
+        names = {id_: name for name, id_ in directory.permanent.items()}
+        states = await archive.states_of(list(names), deadline)
+        directory.expire_ids([names[each.stream] for each in states if each.is_hidden])
