@@ -20,6 +20,7 @@ from corfu.effects import Effect
 from corfu.generations import generation_of
 from corfu.journal.planner import Journal
 from corfu.layout import Unit
+from corfu.limits import usage_counters
 from corfu.maintenance import COPIED_COUNTER
 from corfu.messages import (
     FEATURE_RELAY,
@@ -127,6 +128,7 @@ from .handlers.gateway_reports import GatewayReportHandler
 from .handlers.grants import GrantTimes, MedianWriteLatency, WriteReports
 from .handlers.groups import ConsumerGroupHandler
 from .handlers.guarded import GuardedHandler
+from .handlers.limits import limit_usage
 from .handlers.maintenance import MaintenanceHandler
 from .handlers.network import NetworkHandler
 from .handlers.open_tokens import OpenGrant
@@ -380,12 +382,19 @@ class ReplicaCore:
         )
         retention = retention_of(self.directory)
         holds = trim_holds_of(self.directory, self.state.trim_mark)
+        kinesis = len(self._gateway_reports.kinesis.live(now))
+        pulsar = len(self._gateway_reports.pulsar.live(now))
+        archivers = len(self.archive_handler.archivers(now))
+        usage = limit_usage(
+            self.state, self.directory, archivers=archivers, kinesis=kinesis, pulsar=pulsar
+        )
         return {
+            **usage_counters(usage if self.leads else {}),
             "reads_queued": self._scheduler.queued,
             "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "has_gateways": int(self.directory.has_gateways),
-            "kinesis_gateways": len(self._gateway_reports.kinesis.live(now)),
-            "pulsar_gateways": len(self._gateway_reports.pulsar.live(now)),
+            "kinesis_gateways": kinesis,
+            "pulsar_gateways": pulsar,
             **self._gateway_reports.certificates.counts(now),
             **self._gateway_reports.logins.counts(now),
             "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.CHAINS)),

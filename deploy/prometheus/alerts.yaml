@@ -21,6 +21,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No chain has a responding unit, so appends are unavailable (see corfu status)
+      - alert: CorfuNearLimit
+        expr: corfu_limit_used / corfu_limit_max >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has used 80 % of its limit of {{ $labels.limit }} (see corfu status)
       - alert: CorfuNobodyLeads
         expr: sum by (instance) (corfu_paxos_leader) < 1
         for: 30s

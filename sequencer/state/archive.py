@@ -37,7 +37,7 @@ from .policies import protect_compacted, restore_gateway_streams, set_guarded_po
 from .retention import OffsetAges, retention_of
 from .trim_holds import has_running_gateway
 
-_ABANDONED_MAX = 32
+ABANDONED_MAX = 32
 
 _PROGRESS = b"progress"
 
@@ -216,8 +216,8 @@ class AbandonFile(DirectoryCommand, frozen=True):
         if not directory.has_archive:
             return ARCHIVE_IS_OFF
         if self.name not in progress.abandoned:
-            if len(progress.abandoned) >= _ABANDONED_MAX or len(self.name) > ARCHIVE_TEXT_MAX:
-                return f"at most {_ABANDONED_MAX} files, with valid names, can wait to be abandoned"
+            if len(progress.abandoned) >= ABANDONED_MAX or len(self.name) > ARCHIVE_TEXT_MAX:
+                return f"at most {ABANDONED_MAX} files, with valid names, can wait to be abandoned"
             store_progress(directory, replace(progress, abandoned=(*progress.abandoned, self.name)))
         return None
 

@@ -146,9 +146,14 @@ class Directory:
         lacks_room = more and self.count(kind) + more > most + spare
         return str(LimitError(what, most)) if lacks_room else None
 
+    @property
+    def last_id(self) -> int:
+        """The highest id that a stream or group has ever had."""
+        return self.number(Kind.OWN, _LAST_ID)
+
     def new_id(self) -> int:
         """Allocate an id that no stream or group has ever had."""
-        id_ = self.number(Kind.OWN, _LAST_ID) + 1
+        id_ = self.last_id + 1
         self.put_number(Kind.OWN, _LAST_ID, id_)
         return id_
 

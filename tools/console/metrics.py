@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from corfu.backlog.statistics import RecordLag
 from corfu.escaping import escape_label
 from corfu.health import down_chains, is_detached, is_retired, is_up
+from corfu.limits import usage_in
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.clients.group_starts import PassedStart
@@ -104,6 +105,7 @@ def exposition(
         *slow_client_gauges(snapshot.slow_clients),
         *_group_gauges(listing, snapshot.health.best.trim_mark),
         *_key_gauges(keys),
+        *_limit_gauges(snapshot),
         *([] if kafka is None else kafka_gauges(kafka)),
         *archive_gauges(snapshot.archive, sizes, snapshot.backup),
         *mirror_gauges(list(mirrors)),
@@ -152,6 +154,16 @@ def _reachable(*, is_reachable: bool) -> list[str]:
 def _leader_counts(snapshot: ClusterSnapshot) -> Mapping[str, int]:
     leader = snapshot.health.leader_address
     return next((each.counts or {} for each in snapshot.servers if each.address == leader), {})
+
+
+def _limit_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
+    usage = usage_in(_leader_counts(snapshot)).items()
+    used: list[Sample] = [({"limit": limit.label}, each.used) for limit, each in usage]
+    maxima: list[Sample] = [({"limit": limit.label}, each.maximum) for limit, each in usage]
+    return [
+        ("corfu_limit_used", "The count that a hard limit of the cluster applies to.", used),
+        ("corfu_limit_max", "The count at which the cluster refuses more.", maxima),
+    ]
 
 
 def _certificate_expiry(snapshot: ClusterSnapshot, own_expiry_s: int | None) -> Metric:

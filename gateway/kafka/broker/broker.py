@@ -79,6 +79,7 @@ from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
 from .full_disk import TRIAL_S, FullDiskDetector
 from .loading import LoadingReplayer
 from .partition_quota import publish_deleted_topics
+from .partition_report import report_partitions
 from .recovery import BrokerSettings
 from .replay import ABANDONED
 from .scheduler import SliceScheduler
@@ -775,6 +776,7 @@ class Broker:
                 before, stale = stale, stale_shapes(self)
                 await repair_shapes(self, sorted(before & stale))
                 await publish_deleted_topics(self)
+                await report_partitions(self.log, self.state.partition_count)
                 if await replayer.checkpoint_is_due():
                     await replayer.checkpoint()
 

@@ -28,6 +28,7 @@ from corfu.health import (
     with_slow,
     with_socket_buffers,
 )
+from corfu.limits import usage_in
 from corfu.lineages import outside_chains
 from corfu.maintenance import detached_units
 from corfu.messages import (
@@ -64,6 +65,7 @@ from corfu.tools.cli.reports.gateway_status import (
     with_level,
 )
 from corfu.tools.cli.reports.key_status import key_lines, keys_json
+from corfu.tools.cli.reports.limit_status import limits_json, with_limits
 from corfu.tools.cli.reports.placement_status import with_placement, zone_lines
 from corfu.tools.cli.reports.status_archive import (
     ArchiveReport,
@@ -182,7 +184,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
     health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
-    health = with_reduced_paths(health, counts)
+    health = with_limits(with_reduced_paths(health, counts), counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
     gateways = await read_gateways(client, health, counts)
@@ -283,6 +285,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "retired_chains": [each._asdict() for each in retired_chains(best)],
         "keys": None if report.keys is None else keys_json(report.keys),
         "can_upgrade": report.leader_flag("can_upgrade"),
+        "limits": limits_json(usage_in(report.leader_counts or {})),
         "gateway_level": report.gateway_level,
         "gateways": gateways_json(report.gateways, report.versions.gateways),
         "kinesis_gateways": list(map(report_json, report.kinesis)),

@@ -63,6 +63,7 @@ from corfu.tools.cli.reports.unit_status import DepartedUnit, missing_units
 from corfu.types import Address, ClusterId, Offset, Range
 
 from .certificate_status import with_certificates
+from .limit_status import with_limits
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewayMonitor, GatewaySnapshot
@@ -334,7 +335,7 @@ async def _take_snapshot(
     health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
     health = with_chain_space(health, counts)
-    health = with_reduced_paths(health, counts)
+    health = with_limits(with_reduced_paths(health, counts), counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = await client.with_trim_holds(health, counts)
     archive = await read_archive(client, health, counts)

@@ -1,0 +1,59 @@
+"""The leader's usage of each `ClusterLimit`. No I/O."""
+
+from __future__ import annotations
+
+from corfu.goals import GoalStatus
+from corfu.limits import PARTITIONS_CELL, ClusterLimit, Usage
+from corfu.messages import (
+    ARCHIVERS_MAX,
+    CELLS_MAX,
+    GROUPS_MAX,
+    GUARDED_MAX,
+    HIDDEN_STREAMS_MAX,
+    KEYS_MAX,
+    REPORTS_MAX,
+    SLOT_RANGES_MAX,
+    STREAMS_MAX,
+)
+from corfu.rights import RULES_MAX
+from corfu.sequencer.state.archive import ABANDONED_MAX, progress_of
+from corfu.sequencer.state.directory import HIDDEN_STREAMS, Directory, Kind
+from corfu.sequencer.state.gateways import cell_of
+from corfu.sequencer.state.groups import room_for_ranges
+from corfu.sequencer.state.machine import GOALS_MAX, LOST_RANGES_MAX, REGISTERED_MAX
+from corfu.sequencer.state.model import ReplicaState
+
+_IDS_MAX = 999_999_999
+"""The highest id that fits in the name of a group's done table."""
+
+
+def limit_usage(
+    state: ReplicaState, directory: Directory, *, archivers: int, kinesis: int, pulsar: int
+) -> dict[ClusterLimit, Usage]:
+    """Return the usage of all limits, given the numbers of live archivers and gateways."""
+    cell = cell_of(directory, PARTITIONS_CELL)
+    kafka = b"" if cell is None else cell.value
+    deleted = directory.number(Kind.ARCHIVE, HIDDEN_STREAMS)
+    ranges = SLOT_RANGES_MAX - room_for_ranges(directory)
+    goals = sum(each.status is GoalStatus.ACTIVE for each in state.goals)
+    usage = {
+        ClusterLimit.STREAMS: Usage(directory.count(Kind.STREAM), STREAMS_MAX),
+        ClusterLimit.DELETED_STREAMS: Usage(deleted, HIDDEN_STREAMS_MAX),
+        ClusterLimit.TABLES: Usage(directory.count(Kind.GUARDED), GUARDED_MAX),
+        ClusterLimit.GROUPS: Usage(directory.count(Kind.GROUP), GROUPS_MAX),
+        ClusterLimit.SLOT_RANGES: Usage(ranges, SLOT_RANGES_MAX),
+        ClusterLimit.IDS: Usage(directory.last_id, _IDS_MAX),
+        ClusterLimit.KAFKA_PARTITIONS: Usage(int.from_bytes(kafka[:4]), int.from_bytes(kafka[4:8])),
+        ClusterLimit.KEYS: Usage(directory.count(Kind.KEY), KEYS_MAX),
+        ClusterLimit.RULES: Usage(directory.count(Kind.RULE), RULES_MAX),
+        ClusterLimit.CELLS: Usage(directory.count(Kind.CELL), CELLS_MAX),
+        ClusterLimit.SPARES: Usage(len(state.registered), REGISTERED_MAX),
+        ClusterLimit.GOALS: Usage(goals, GOALS_MAX),
+        ClusterLimit.LOST_RANGES: Usage(len(state.lost), LOST_RANGES_MAX),
+        ClusterLimit.ARCHIVERS: Usage(archivers, ARCHIVERS_MAX),
+        ClusterLimit.ABANDONED_FILES: Usage(len(progress_of(directory).abandoned), ABANDONED_MAX),
+        ClusterLimit.KINESIS_GATEWAYS: Usage(kinesis, REPORTS_MAX),
+        ClusterLimit.PULSAR_GATEWAYS: Usage(pulsar, REPORTS_MAX),
+    }
+    assert len(usage) == len(ClusterLimit)
+    return usage
