@@ -185,6 +185,17 @@ async def test_trim_drops_parked_jobs_and_repeats_no_other(scenario):
         assert await ack_all(queue) == [5]
 
 
+@cluster_test
+async def test_removed_queue_leaves_no_table_if_tables_are_scarce(scenario, monkeypatch):
+    monkeypatch.setattr("corfu.sequencer.handlers.limits.GUARDED_MAX", 2)
+    log = await with_jobs(scenario, 1)
+    groups = GroupClient(log)
+    async with worker(log) as queue:
+        assert await ack_all(queue) == [0]
+    await remove_queue(groups, "q", (await find_queue(groups, "q")).summary, lambda *_: None)
+    assert await log.guarded.list_all(log.internals.deadline(None)) == []
+
+
 @pytest.mark.more
 @archive_test()
 async def test_parked_jobs_are_read_from_the_archive_unless_their_stream_has_deleted_them(scenario):

@@ -11,7 +11,15 @@ from corfu.backlog.queue_lookup import queue_info
 from corfu.backlog.statistics import QueueStats, queue_stats
 from corfu.client.directory import nearest
 from corfu.client.log_client import LogClient
-from corfu.messages import QUEUE_GROUP_SUFFIX, QUEUE_PREFIX, GroupIs, GroupSummary
+from corfu.limits import ClusterLimit, usage_in
+from corfu.messages import (
+    QUEUE_GROUP_SUFFIX,
+    QUEUE_PREFIX,
+    CountsAre,
+    GetCounts,
+    GroupIs,
+    GroupSummary,
+)
 from corfu.queues.context import queue_group
 from corfu.queues.ranges import UNSET, parked_records, stored_ranges
 from corfu.queues.table import QueueTable
@@ -171,9 +179,15 @@ async def reset_queue(groups: GroupClient, info: GroupIs, to: Position, progress
 async def remove_queue(
     groups: GroupClient, name: str, group: GroupSummary | None, progress: Progress
 ) -> None:
-    """Remove a queue that has no workers. Its table remains, with one row."""
+    """Remove a queue that has no workers. Its table remains, unless tables are scarce."""
+    reply = await groups.ask(GetCounts(groups.log.endpoint.new_request()), "count the tables")
+    counts = reply.counts if isinstance(reply, CountsAre) else ()
+    tables = usage_in({each.name: each.value for each in counts}).get(ClusterLimit.TABLES)
     if group is not None:
         await groups.remove(group)
+    if tables is not None and 2 * tables.used >= tables.maximum:
+        await groups.log.drop_queue(name)
+        return
     table = QueueTable(groups.log.internals, name, "skip")
     await table.reset(UNSET)
     await table.delete_obsolete_rows(progress)

@@ -241,7 +241,7 @@ def reset(name: str, to: ResetTarget, opts: CommonOptions) -> None:
 def rm(name: str, opts: CommonOptions) -> None:
     """Remove a queue that has no workers, and its parked jobs. No records are deleted.
 
-    Its empty table remains, and counts towards the limit of tables: see corfu queue drop.
+    Its empty table remains, unless half of the limit of tables is used: see corfu queue drop.
     """
 
     async def plan(groups: GroupClient) -> QueueStatus | None:
