@@ -227,6 +227,7 @@ class GatewayMonitor:
         self._replayer = StateReplayer(log)
         self._replay_task: asyncio.Task[None] | None = None
         self._polled_at = 0.0
+        self._members: Container[int] = ()
         self._last = GatewaySnapshot()
 
     async def poll(self, timeout_s: float) -> GatewaySnapshot:
@@ -244,6 +245,9 @@ class GatewayMonitor:
             return GatewaySnapshot(problem=self._timeout_reason())
         except CorfuError as error:
             return GatewaySnapshot(problem=str(error))
+        # With many groups this takes long, which must not count towards the timeout.
+        now = self._log.endpoint.now()
+        self._last = take_snapshot(self._replayer.state, self._members, now, self._last)
         return self._last
 
     async def close(self) -> None:
@@ -260,11 +264,10 @@ class GatewayMonitor:
 
     async def _refresh(self) -> None:
         now = self._log.endpoint.now
-        members = {
+        self._members = {
             each.member for each in await live_gateways(self._log, now() + _REQUEST_TIMEOUT_S)
         }
         await self._replayer.catch_up()
-        self._last = take_snapshot(self._replayer.state, members, now(), self._last)
 
     def _timeout_reason(self) -> str:
         if self._replayer.is_replaying:

@@ -5,15 +5,43 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType
-from rich.segment import Segment
+from rich.segment import Segment, Segments
+from rich.table import Table
 from rich.text import Text
 
 from corfu.escaping import escape_text
 
+_WRAPPED_ROWS_MAX = 500
+"""Rich needs about a millisecond to lay out a row, so longer tables are printed as plain lines."""
+
 
 class EscapingConsole(Console):
     """A console that escapes the control characters in its text, but not its own control codes."""
+
+    def print(self, *objects: Any, **options: Any) -> None:
+        """Print objects. A long table has no colors, and its cells are not wrapped."""
+        match objects:
+            case (Table() as table,) if table.row_count > _WRAPPED_ROWS_MAX:
+                lines = (Segment(f"{line}\n") for line in self._plain_lines(table))
+                super().print(Segments(lines), crop=False)
+            case _:
+                super().print(*objects, **options)
+
+    def _plain_lines(self, table: Table) -> Iterable[str]:
+        columns = []
+        for column in table.columns:
+            cells = [self._plain_text(cell) for cell in (column.header, *column.cells)]
+            # One very long name must not widen all other rows.
+            width = min(max(map(cell_len, cells)), self.width // 2)
+            pad = str.rjust if column.justify == "right" else str.ljust
+            columns.append([pad(cell, width + len(cell) - cell_len(cell)) for cell in cells])
+        return ("  ".join(row).rstrip() for row in zip(*columns, strict=True))
+
+    def _plain_text(self, cell: RenderableType) -> str:
+        has_markup = isinstance(cell, str) and "[" in cell
+        return self.render_str(str(cell)).plain if has_markup else escape_text(str(cell))
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Escape a string before it is measured, so that the columns of a table stay aligned."""

@@ -39,6 +39,7 @@ from corfu.tools.cli.common.position_json import position_fields
 from corfu.tools.cli.common.progress import spinner
 from corfu.tools.cli.common.tables import (
     counted,
+    first_names,
     name_cell,
     plain_table,
     print_sections,
@@ -60,6 +61,9 @@ from .group_options import (
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import KafkaGroupStatus
+
+_WARNINGS_MAX = 10
+"""More groups with the same problem share one warning."""
 
 
 @click.group(
@@ -139,8 +143,12 @@ async def _count(
 ) -> dict[str, RecordLag]:
     with spinner("counting records"):
         lags = await record_lags(log, groups, seconds)
+    by_problem: dict[str, list[str]] = {}
     for name, lag in lags.items():
-        warn_if_incomplete(f"group {name}", lag.problem)
+        by_problem.setdefault(lag.problem, []).append(name)
+    for problem, names in by_problem.items():
+        for subject in names if len(names) <= _WARNINGS_MAX else [first_names(names)]:
+            warn_if_incomplete(f"group {subject}", problem)
     return lags
 
 

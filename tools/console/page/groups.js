@@ -138,7 +138,10 @@ async function loadGroups() {
     groups = answer.groups;
     byStream = new Map();
     for (const group of groups) {
-      group.streams.forEach((stream) => byStream.set(stream, [...groupsOf(stream), group]));
+      for (const stream of group.streams) {
+        byStream.set(stream, groupsOf(stream));
+        groupsOf(stream).push(group);
+      }
     }
   }
   draw();

@@ -1,0 +1,19 @@
+"""Long tables are printed without rich's slow layout."""
+
+from rich.table import Table
+
+from corfu.tools.cli.common.tables import name_cell, plain_table, table_console
+
+
+def test_long_table_has_the_lines_of_a_short_one_without_its_layout(capsys, monkeypatch):
+    def lines(count):
+        table = plain_table("name", "lag>", "state")
+        for _ in range(count):
+            table.add_row(name_cell("[b]組\x1b"), "12,345", "[red]down[/red]")
+            table.add_row("a\x1b", "1", "")
+        table_console().print(table)
+        return [line.rstrip() for line in capsys.readouterr().out.splitlines()]
+
+    heading, *rows = lines(1)
+    monkeypatch.delattr(Table, "__rich_console__")
+    assert lines(300) == [heading, *rows * 300]
