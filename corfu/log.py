@@ -837,6 +837,7 @@ class Log(abc.ABC):
                 seconds = until - internals.now()
         finally:
             await internals.backend.close(seconds)
+            internals.free_caches()
 
     async def __aenter__(self) -> Self:
         return self

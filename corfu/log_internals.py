@@ -91,6 +91,14 @@ class LogInternals(LogContext):
         self.members: list[JoinedMember] = []
         self.workers: list[JoinedWorker] = []
 
+    def free_caches(self) -> None:
+        """Free the caches of a closed log, which reference cycles would keep."""
+        assert self.is_closed
+        self.backend.cache.clear()
+        self.table_cache.clear()
+        self.counter = RecordCounter(self.scanner)
+        self.queue_views = ViewCache()
+
     async def append_all(self, records: tuple[AnyRecord, ...], deadline: float) -> list[Position]:
         """Append validated records, entry by entry. See `Log.append_many`."""
         parts, large = chunks(records, ENTRY_BYTES_MAX), self.backend.allows_large

@@ -119,6 +119,13 @@ class RowCache:
         """Return a table of which rows were read."""
         return self._tables[name].get(on_lost) if name in self._tables else None
 
+    def clear(self) -> None:
+        """Forget all rows."""
+        self._tables.clear()
+        self._counted.clear()
+        self._size_bytes = 0
+        self._evicted = EvictedKeys(self._bytes_max // 16)
+
     def on_dropped(self, stream: GuardedInfo) -> None:
         """Forget a table that was dropped."""
         self._written_until.pop(stream.name, None)

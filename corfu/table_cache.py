@@ -185,6 +185,13 @@ class TableCache:
                 own[key] = offset, value
                 own.move_to_end(key)
 
+    def clear(self) -> None:
+        """Forget the rows of all tables, because the log has closed."""
+        for follower in (self._internal, *self._followers.values()):
+            follower.unload()
+        self._tables.clear()
+        self.row_cache.clear()
+
     def on_dropped(self, table: GuardedInfo) -> None:
         """Forget a table that was dropped."""
         self._tables.pop(table.name, None)

@@ -304,7 +304,7 @@ class TableFollower:
                         self.offset = reader.offset
             except (*GAP_ERRORS, ArchiveFileError):
                 # Tables are loaded one at a time, so only those that are affected fail again.
-                self._unload()
+                self.unload()
             finally:
                 for each in () if reader.is_snapshot else tables:
                     self._suspect_drop(each, until)
@@ -329,7 +329,8 @@ class TableFollower:
                 # Thousands of such transactions may be waiting for one row's lock.
                 self.read_sets.pop(reads, None)
 
-    def _unload(self) -> None:
+    def unload(self) -> None:
+        """Forget all rows, and fail the transactions that have read any."""
         self.rows, self.losses = {}, {}
         for reads in list(self.read_sets):
             reads.has_changed |= bool(reads.keys)

@@ -223,6 +223,11 @@ class Link:
         """Stop retransmitting a request. Does nothing if the request is not pending."""
         self._sender.cancel(request, now)
 
+    def free_buffers(self) -> None:
+        """Drop the partly received messages, and the sent ones that are kept for resending."""
+        self._reassembly.clear()
+        self._outbox.clear()
+
     def keep_alive(self, addresses: Iterable[Address], now: float) -> None:
         """Send periodic keepalives to these addresses, replacing the previous set.
 

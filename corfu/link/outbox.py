@@ -183,6 +183,12 @@ class FrameOutbox:
         """True if no frame is queued."""
         return not (self._frames or self._path_probes)
 
+    def clear(self) -> None:
+        """Drop the queued frames, and the bursts that are kept for resending."""
+        self._frames.clear()
+        self._sent_bursts.clear()
+        self._sent_burst_bytes = 0
+
     def take(self) -> list[tuple[bytes, Address]]:
         """Empty the outbox, and return its frames packed into datagrams, in order for each peer."""
         if not (self._frames or self._path_probes):

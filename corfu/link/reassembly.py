@@ -139,6 +139,12 @@ class Reassembly:
         """The time at which the oldest incomplete body expires. At least one must exist."""
         return next(iter(self._partials.values())).updated_at + self._s_max
 
+    def clear(self) -> None:
+        """Drop all partly received messages."""
+        self._partials.clear()
+        self._unreported_burst.clear()
+        self.bytes_held = 0
+
     def expire(self, now: float) -> None:
         """Evict the bodies that have received no new fragment for `s_max` seconds."""
         while self._partials and self.deadline <= now:

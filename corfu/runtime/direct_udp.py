@@ -42,9 +42,7 @@ class DirectDatagrams:
         self._address = address
         self._loop = loop
         self._socket = native.Socket(sock.fileno(), supports_gso(sock), ":" in address.host)
-        self._endpoint: Endpoint = native.Endpoint(
-            None, datagram_bytes_max=1200, reassembly_bytes_max=0, reassembly_s_max=0.0
-        )
+        self._endpoint = _empty_endpoint(native)
         self._native = native
         self._disk_thread: DiskThread | None = None
 
@@ -110,6 +108,11 @@ class DirectDatagrams:
         )
         self._loop.add_reader(self.sock, readable)
 
+    def detach_endpoint(self) -> Endpoint:
+        """Replace the endpoint of a closed socket with one that has no buffers, and return that."""
+        self._endpoint = _empty_endpoint(self._native)
+        return self._endpoint
+
     def watch_commits(
         self,
         handler: FastPathHandler,
@@ -157,6 +160,13 @@ class DirectDatagrams:
     def _failed(self, error: Exception) -> None:
         self.close()
         raise error
+
+
+def _empty_endpoint(native: ModuleType) -> Endpoint:
+    endpoint: Endpoint = native.Endpoint(
+        None, datagram_bytes_max=1200, reassembly_bytes_max=0, reassembly_s_max=0.0
+    )
+    return endpoint
 
 
 def _no_op() -> None:

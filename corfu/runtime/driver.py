@@ -183,6 +183,7 @@ class Driver:
         self.new_request = link.new_request
         """Returns a request id never used before, by this process or any other."""
         self._fast_path = fast_path
+        self._final_counters: LinkCounters | None = None
         if fast_path is not None and isinstance(core, FastPathCore):
             fast_path.handler = core.active_handler
             link.watch_validations(fast_path.proven)
@@ -255,8 +256,8 @@ class Driver:
                 f"seal_{reason}": count for reason, count in self.handshaker.cipher.drops().items()
             }
             totals = structs.replace(totals, drops=totals.drops + Counter(drops))
-        if self._fast_path is None:
-            return totals
+        if self._fast_path is None or self._final_counters is not None:
+            return self._final_counters or totals
         datagrams_in, bytes_in, frames_in, messages_in, lost, *sent = self._fast_path.counts()
         return structs.replace(
             totals,
@@ -313,6 +314,16 @@ class Driver:
         if self._committer is not None:
             self._committer.stop()
         self._datagrams.close()
+
+    def free_buffers(self) -> None:
+        """Free the buffers of a stopped driver, which reference cycles would keep."""
+        assert self._stopped
+        self.link.free_buffers()
+        if self._fast_path is not None and isinstance(self._datagrams, DirectDatagrams):
+            self._final_counters = self.counters()
+            self._fast_path = self._datagrams.detach_endpoint()
+            self._flush_fast_path = _no_op
+            self.link.paths.take_large_sent = self._fast_path.take_large_sent
 
     async def drain(self) -> None:
         """Shut down cleanly: stop receiving, commit, send deferred messages, write a clean mark."""

@@ -181,8 +181,9 @@ class ClientEndpoint(NamedTuple):
     datagrams: BoundDatagrams
 
     async def close(self) -> None:
-        """Stop the driver, and wait until the socket is closed."""
+        """Stop the driver, and wait until the socket is closed. This frees the buffers."""
         self.driver.stop()
+        self.driver.free_buffers()
         await self.datagrams.wait_closed()
 
 

@@ -81,6 +81,11 @@ class ValueCache:
                 return
             self._insert(value)
 
+    def clear(self) -> None:
+        """Evict all values."""
+        self._values.clear()
+        self.bytes = 0
+
     def _insert(self, value: Value) -> bool:
         final = value.state is State.DATA or value.state is State.JUNK
         if not final or value.offset < self._trim_mark or value.offset in self._values:
