@@ -31,6 +31,7 @@ from corfu.ports import Datagrams, Disk, DiskWorker
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import KeyManager
+from corfu.runtime.known_replicas import KnownReplicas
 from corfu.types import Address
 from corfu.version import installed_version
 
@@ -124,11 +125,14 @@ class ArchiverProcess:
         self._key_manager = KeyManager(
             self._keys, cluster, id_, disk=self._disk, worker=self._worker, log=self._log_line
         )
+        self._replicas = KnownReplicas(
+            settings.sequencers, self._disk, self._worker, self._log_line
+        )
         driver = self._driver = open_endpoint(
             self._datagrams, cluster=cluster, settings=settings.link, rng=self._rng,
             entropy=self._entropy, loop=self._loop, core=lambda _: _Core(self._counts),
             on_fatal=self._fail, native=self._native, log=self._log_line, on_event=self._on_message,
-            key=self._key_manager.policy, servers=lambda: settings.sequencers,
+            key=self._key_manager.policy, servers=lambda: self._replicas.addresses,
         )  # fmt: skip
         self._key_manager.attach(driver)
         if driver.handshaker is not None:
@@ -138,7 +142,7 @@ class ArchiverProcess:
             settings.client,
             rng=self._rng,
             entropy=self._entropy,
-            sequencers=settings.sequencers,
+            sequencers=self._replicas.addresses,
         )
         self._follower = StateFollower(self.log, self._describe)
         self._queries = QueryServer(driver, self._answer, self._spawn, settings.cache_bytes)
@@ -219,6 +223,8 @@ class ArchiverProcess:
             else:
                 self._problems.succeeded("heartbeat")
                 self.ready.set()
+                members = self.log.internals.backend.cluster.layout.replicas
+                await self._replicas.save(tuple(each.address for each in members))
             await asyncio.sleep(self._settings.heartbeat_s)
 
     async def _on_reply(self, reply: ArchiveIs) -> None:

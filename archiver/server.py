@@ -22,6 +22,7 @@ from corfu.runtime.binding import ServerAddresses, choose_server_addresses, host
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.endpoint import client_driver
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
+from corfu.runtime.known_replicas import read_replicas
 from corfu.runtime.server_log import ServerLog
 from corfu.runtime.serving import (
     announce_ready,
@@ -98,8 +99,9 @@ async def _serve_until_signal(options: ServerOptions, disk: FileDisk, log: Serve
 
 
 async def _serve(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None:
-    identity = await _identify(options, disk, log)
-    datagrams, advertise = await _bind(options, log)
+    replicas = tuple(dict.fromkeys((*read_replicas(disk), *options.settings.sequencers)))
+    identity = await _identify(options, replicas, disk, log)
+    datagrams, advertise = await _bind(options, replicas, log)
     failures: asyncio.Queue[BaseException] = asyncio.Queue()
     ports = real_ports(disk, datagrams, log, failures.put_nowait)
     link = link_settings(datagrams.address, None)
@@ -137,9 +139,11 @@ def _open_store(url: str) -> ArchiveStore:
     return open_s3(url)
 
 
-async def _identify(options: ServerOptions, disk: FileDisk, log: ServerLog) -> ArchiverIdentity:
+async def _identify(
+    options: ServerOptions, replicas: tuple[Address, ...], disk: FileDisk, log: ServerLog
+) -> ArchiverIdentity:
     """Return the folder's identity, after creating it or checking that it is of this cluster."""
-    folder, replicas = options.folder, options.settings.sequencers
+    folder = options.folder
     try:
         identity = read_identity(disk)
     except (UsageError, CorruptionError) as error:
@@ -179,9 +183,11 @@ async def _ask_cluster_id(replicas: tuple[Address, ...], log: ServerLog) -> Clus
             await asyncio.sleep(_STATUS_TIMEOUT_S)
 
 
-async def _bind(options: ServerOptions, log: ServerLog) -> tuple[BoundDatagrams, Address | None]:
+async def _bind(
+    options: ServerOptions, replicas: tuple[Address, ...], log: ServerLog
+) -> tuple[BoundDatagrams, Address | None]:
     """Open the socket. Return it, and the address to advertise if that is not the socket's."""
-    replicas, advertise = options.settings.sequencers, options.settings.advertise
+    advertise = options.settings.advertise
     listen = options.listen or Address(await _local_host(replicas, log), DEFAULT_PORT)
     listen, advertise = await choose_server_addresses(
         ServerAddresses(listen, advertise), lambda: replicas, log.write_line

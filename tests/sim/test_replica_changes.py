@@ -7,6 +7,7 @@ import copy
 import pytest
 from msgspec.structs import replace
 
+from corfu.archiver.settings import ArchiverSettings
 from corfu.cluster_features import ClusterFeature
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.messages import Accepted, Chosen, Heartbeat
@@ -15,6 +16,7 @@ from corfu.sequencer.paxos import storage
 from corfu.sequencer.paxos.storage import read_snapshot
 from corfu.sequencer.state.model import RemoveReplica, changes_membership
 from corfu.tools.cli.clients.goal_client import set_goal, watch
+from corfu.tools.lab.sim.archivers import archiver_host
 from corfu.tools.lab.sim.disasters import RecoveryOperator
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim.cluster import FIRST_USE, ClusterScenario, report_version
@@ -227,8 +229,10 @@ def restart_torn(host, monkeypatch):
 @scenario_test(replicas=1)
 async def test_joining_replica_with_a_torn_journal_still_catches_up(world, monkeypatch):
     goal = world.addition()
-    restart_torn(world.replica(2), monkeypatch)
-    await asyncio.sleep(1)
+    # In doubt, the second restart would raise its promise above the leader's ballot.
+    for _ in range(2):
+        restart_torn(world.replica(2), monkeypatch)
+        await asyncio.sleep(1)
     await world.reach(goal)
 
 
@@ -310,3 +314,17 @@ async def test_restarted_replica_that_alone_knows_of_its_removal_informs_the_oth
     await asyncio.sleep(3)
     assert world.members == [2]
     assert not first.running
+
+
+@scenario_test(replicas=1, keys="on")
+async def test_archiver_that_restarts_after_a_move_finds_the_cluster(world):
+    archiver = archiver_host(world, 1, ArchiverSettings(), {})
+    archiver.start()
+    await world.reach(world.addition(replaced=1))
+    world.replica(1).kill()
+    archiver.cut_power()
+    archiver.start()
+    await asyncio.sleep(3)
+    assert archiver.process.ready.is_set()
+    archiver.disk.write(REPLICAS_NAME, 12, b"9")
+    assert read_replicas(archiver.disk) == ()
