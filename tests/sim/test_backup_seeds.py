@@ -39,15 +39,15 @@ async def previous_point(self, number, end, target):
     return await self.to_offset(self._points[max(0, number - 1)].end)
 
 
-def ages_by_wall_clock(points):
-    return [points[-1].time_ms - point.time_ms for point in points]
+def elapsed_by_wall_clock(earlier, later):
+    return later.time_ms - earlier.time_ms
 
 
 BUGS = {
     "restore-prefix": (ArchiveBuilder, "_add_entries", add_nothing),
     "restore-time": (selection.Selector, "_before_point", previous_point),
     "backup-gap": (writer, "stream_gaps", lambda *_: []),
-    "backup-point": (cleanup, "ages_ms", ages_by_wall_clock),
+    "backup-point": (cleanup, "elapsed_ms", elapsed_by_wall_clock),
 }
 
 
