@@ -31,6 +31,7 @@ from .context import TermContext
 from .credentials import KeyDistributor
 from .goal_drivers import AbandonmentDriver, GoalDriver, LayoutGoalDriver
 from .membership import MembershipDriver
+from .replication_factor import CopiesDriver
 from .retirement import RetirementDriver, known_retirement
 
 _POLL_S = 0.05
@@ -47,6 +48,7 @@ class GoalHandler:
         self._begun_at = context.now()
         self._drivers: dict[GoalKind, GoalDriver] = {
             **dict.fromkeys(GoalKind, LayoutGoalDriver(context, survey)),
+            GoalKind.SET_COPIES: CopiesDriver(context, survey),
             GoalKind.ABANDON_CHAIN: AbandonmentDriver(context, survey),
             GoalKind.RETIRE_CHAIN: RetirementDriver(context, survey),
             **dict.fromkeys(REPLICA_GOAL_KINDS, MembershipDriver(context, keys)),

@@ -36,6 +36,7 @@ from .model import (
     EndGoal,
     Intent,
     LeftUnit,
+    LowerCopies,
     MoveReplica,
     Noop,
     ProposeLayout,
@@ -52,6 +53,7 @@ from .model import (
     past_layouts,
     rejected,
 )
+from .replication_factor import CopiesRules, lower_copies, next_min_replicas
 from .restriping import may_restripe
 from .retirement import RetirementRules, with_updated_retirements, writable_chain_count
 from .unsealed import units_to_seal
@@ -115,7 +117,7 @@ def successor(state: ReplicaState, command: ProposeLayout) -> Layout:
         replicas=state.replicas,
         units=command.units,
         sync=state.active.sync,
-        min_replicas=state.active.min_replicas,
+        min_replicas=next_min_replicas(state, command),
         segments=merged(tuple(segments)),
     )
 
@@ -235,7 +237,7 @@ def _open_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
     """Return the problems with the chains from T on."""
     if not all(map(retired_units(state.goals).isdisjoint, command.open_chains)):
         return ["an open chain has a retired unit"]
-    shortest = state.active.min_replicas
+    shortest = next_min_replicas(state, command)
     # No entry may be acknowledged with fewer copies than configured.
     return [
         f"the open chain {chain} has fewer than {shortest} units"
@@ -352,6 +354,7 @@ _COUNTS: dict[GoalKind, tuple[int, int]] = {
 
 _RULES: dict[GoalKind, GoalRules] = {
     **dict.fromkeys(REPLICA_GOAL_KINDS, MembershipRules()),
+    GoalKind.SET_COPIES: CopiesRules(),
     GoalKind.RETIRE_CHAIN: RetirementRules(),
 }
 """The rules of the goal kinds that have their own modules."""
@@ -388,7 +391,8 @@ def _conflict(state: ReplicaState, goal: Goal) -> str | None:
         if shared:
             return f"unit {shared[0]} is part of an active goal: {other}"
         single = goal.kind not in (*_DRAINS, GoalKind.ADD_REPLICA, GoalKind.REMOVE_REPLICA)
-        if single and other.kind is goal.kind:
+        # A change of the copies replaces the active one.
+        if single and other.kind is goal.kind and goal.kind is not GoalKind.SET_COPIES:
             return f"only one such goal can be active: wait for the {other}"
     return None
 
@@ -626,6 +630,8 @@ def apply(state: ReplicaState, command: StateCommand) -> tuple[ReplicaState, App
             return end_goal(state, command)
         case AddReplica() | RemoveReplica() | ReplaceReplica():
             return change_membership(state, command)
+        case LowerCopies():
+            return lower_copies(state, command)
         case MoveReplica():
             return move_replica(state, command)
         case _:

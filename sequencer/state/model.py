@@ -419,6 +419,12 @@ class EndGoal(Struct, frozen=True):
     detail: str
 
 
+class LowerCopies(Struct, frozen=True):
+    """Command that lets the SET_COPIES goal `id` release units, since their chains are intact."""
+
+    id: GoalId
+
+
 class ReplaceReplica(Struct, frozen=True):
     """Command that replaces the replica (`old`, `incarnation`) with `new`, from the next slot."""
 
@@ -472,6 +478,7 @@ StateCommand = (
     | RecordRebuilt
     | AddGoal
     | EndGoal
+    | LowerCopies
     | ReplaceReplica
     | AddReplica
     | RemoveReplica
@@ -536,6 +543,7 @@ KINDS: dict[int, type[Command]] = {
     70: ProposeWithCopies,
     74: AddReplica,
     75: RemoveReplica,
+    76: LowerCopies,
     78: PurgeStreams,
     90: LoseOffsets,
 }

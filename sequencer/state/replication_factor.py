@@ -14,7 +14,7 @@ from corfu.layout import Layout
 from corfu.types import Offset, UnitId
 
 from .goal_rules import GoalRules, active_goals
-from .model import ProposeLayout, ReplicaState
+from .model import ACCEPTED, ApplyResult, LowerCopies, ProposeLayout, ReplicaState, rejected
 
 
 def copies_change(state: ReplicaState) -> CopiesChange | None:
@@ -51,6 +51,14 @@ def next_min_replicas(state: ReplicaState, proposal: ProposeLayout) -> int:
     ):
         return change.min_replicas
     return open_chain_units_min(state)
+
+
+def lower_copies(state: ReplicaState, command: LowerCopies) -> tuple[ReplicaState, ApplyResult]:
+    """Apply LowerCopies."""
+    for goal in active_goals(state, GoalKind.SET_COPIES):
+        if goal.id == command.id:
+            return replace(state, wanted_replicas=CopiesChange(*goal.parameters).copies), ACCEPTED
+    return rejected(state, "the goal is not active")
 
 
 class CopiesRules(GoalRules):

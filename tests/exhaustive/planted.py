@@ -24,6 +24,7 @@ from .planted_chain import CHAIN_BUGS
 from .planted_paxos import PAXOS_BUGS
 from .planting import Patch
 from .queues import QUEUE_BUGS
+from .replication_factor import COPIES_BUGS
 from .restriping import RESTRIPING_BUGS
 from .retained import RETAINED_BUGS
 from .stream_removal import REMOVAL_BUGS
@@ -85,6 +86,7 @@ PLANTED = {
         | MEMBERSHIP_BUGS
         | REMOVAL_BUGS
         | TRIMMED_BUGS
+        | COPIES_BUGS
         | RESTRIPING_BUGS
         | OPEN_TOKEN_BUGS
         | CLOSED_READ_BUGS

@@ -45,6 +45,21 @@ async def _spares(cluster: LocalCluster, count: int) -> None:
     await status_of(cluster, has_enough)
 
 
+async def test_copies_are_raised_under_appends_and_the_change_is_undone(tmp_path: Path) -> None:
+    shape = {"sequencers": 1, "chains": 1, "replicas": 1, "spares": 1}
+    async with local_cluster(tmp_path / "log", **shape) as cluster:
+        await _spares(cluster, 1)
+        async with ContinuousAppender(cluster) as appending:
+            await appending.more(50)
+            said = await _done(cluster, "chain", "copies", "2")
+            assert "done: the change to 2 copies with min_replicas 2" in said
+            shown = json.loads(await _done(cluster, "chain", "copies", "-o", "json"))
+            assert shown == {"copies": 2, "min_replicas": 2, "goal": None}
+            said = await _done(cluster, "chain", "copies", "2", "--undo")
+            assert "done: the change to 1 copy with min_replicas 1" in said
+        assert await contents(cluster) == appending.acknowledged
+
+
 async def test_unit_drained_and_one_replaced_under_appends_lose_nothing(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", chains=1, replicas=2, spares=2) as cluster:
         await _spares(cluster, 2)

@@ -11,6 +11,7 @@ UNSTRESSED = (
     "partial_s=default",
     "retirements=default",
     "first_offset=default",
+    "copies_changes=default",
     "full_chains=default",
     "replica_counts=default",
 )

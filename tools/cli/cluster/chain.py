@@ -37,6 +37,7 @@ from corfu.tools.cli.reports.status_archive import find_archive
 from corfu.tools.cli.reports.unit_status import Rebuilds, chain_units, rebuilds_of
 from corfu.types import Offset, Range, UnitId
 
+from .copies import copies
 from .goals import GOAL_HELP, goal_options, run_goal, wanted_replicas
 
 _ID = click.IntRange(0)
@@ -51,11 +52,15 @@ Examples:
   corfu chain check                compare the units of each chain
   corfu chain add 7 8 9            add a chain of these spares
   corfu chain retire 1 --move      move the entries of unit 1's chain to the others
+  corfu chain copies 3             keep every entry on three units
   corfu chain abandon 4 5 6        declare the data of these units lost
 """
 )
 def chain() -> None:
     """Inspect chains, add or retire a chain, or abandon one whose disks are lost."""
+
+
+chain.add_command(copies)
 
 
 @chain.command(

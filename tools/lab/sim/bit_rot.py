@@ -15,6 +15,7 @@ from corfu.storage_units.storage.index_pager import BlockingIndex
 from corfu.storage_units.storage.store import Store
 from corfu.types import Offset, State
 
+from .faults import may_release_copies
 from .world import Host, World
 
 _RECORDS_MAX = 5
@@ -47,6 +48,8 @@ class BitRot:
         store = _store(host)
         first = self._world.options.first_offset
         if store is None or not store.unit_state.serving or store.index.end <= first:
+            return False
+        if may_release_copies(self._world.states()):
             return False
         chosen: dict[Offset, int] = {}
         for _ in range(_TRIES):

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import inspect
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
+
+from corfu.sequencer.state.model import ReplicaState
+from corfu.sequencer.state.replication_factor import copies_change, units_of_longer_chains
 
 from .world import Host, World
 
@@ -23,6 +26,15 @@ class Faults:
         """Return the fault functions by name."""
         methods = inspect.getmembers(type(self), inspect.iscoroutinefunction)
         return {name: getattr(self, name) for name, _ in methods if not name.startswith("_")}
+
+
+def may_release_copies(states: Iterable[ReplicaState]) -> bool:
+    """Return True if chains are about to lose units, so that their copies cannot be counted on."""
+    return any(
+        units_of_longer_chains(state.active, change.copies)
+        for state in states
+        if (change := copies_change(state)) is not None
+    )
 
 
 def any_host(world: World, rng: random.Random) -> Host:

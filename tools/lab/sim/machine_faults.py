@@ -11,7 +11,7 @@ from corfu.storage_units.process import UnitProcess
 from corfu.types import SyncMode, UnitId
 
 from .disk import Crashed
-from .faults import Faults, any_host
+from .faults import Faults, any_host, may_release_copies
 from .world import Host, World
 
 
@@ -244,6 +244,8 @@ def is_redundant(world: World, host: Host) -> bool:
     if len(states) < len(world.replicas) or any(state.intent for state in states):
         return False
     if len({state.active.epoch for state in states}) > 1:
+        return False
+    if may_release_copies(states):
         return False
     layout = states[0].active
     number = world.units.index(host) + 1

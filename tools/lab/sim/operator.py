@@ -167,7 +167,8 @@ class Operator:
                 await self._submit(self._goal(GoalKind.REPLACE_UNIT, old, new))
 
     async def _add_chain(self) -> None:
-        state, width = self._state(), self._world.options.units_per_chain
+        state = self._state()
+        width = state.wanted_replicas
         spares = [unit.id for unit in state.registered if unit.id not in state.drained]
         # Like a careful operator, require enough units for all chains once all drains finish.
         units = len(self._world.units) - len(state.drained)

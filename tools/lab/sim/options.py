@@ -300,6 +300,8 @@ class Options:
     With bit rot, or when a chain can shrink to one unit, nothing proves that the offset was empty.
     """
 
+    copies_changes: int = 0
+    """Most changes of the number of copies and of `min_replicas` during the run."""
     goals: tuple[str, ...] = ()
     """Goals that an operator sets during the run: drain, replace, add_chain, abandon."""
 

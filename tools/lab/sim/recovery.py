@@ -61,7 +61,7 @@ async def wait_for_repair(bit_rot: BitRot) -> None:
 def missing_redundancy(world: World) -> str | None:
     """Describe why the cluster has not yet recovered, or return None."""
     state = newest_state(world)
-    width, layout = world.options.units_per_chain, state.active
+    width, layout = state.wanted_replicas, state.active
     if state.intent is not None:
         return "an intent is pending"
     if any(record.status is GoalStatus.ACTIVE for record in state.goals):

@@ -24,6 +24,7 @@ from .availability import check_availability
 from .backup_checks import BackupChecker
 from .backups import SimulatedBackups
 from .cancellation import CancellationWorkload
+from .copies import CopiesOperator
 from .disasters import Disasters
 from .draw import draw
 from .first_offset import start_log_at
@@ -209,6 +210,7 @@ async def _run(
         operator.begin()
     replica_changes = ReplicaChanges(world)
     replica_changes.begin()
+    copies = CopiesOperator(world) if options.copies_changes else None
     if keys is not None:
         keys.begin()
     lost = await _work_under_faults(world, nemesis, archive, history)
@@ -217,7 +219,7 @@ async def _run(
     try:
         async with asyncio.timeout(options.settle_s):
             stalled.stop_writing()
-            await _end_work(options, workloads, operator, replica_changes, retirements)
+            await _end_work(options, workloads, operator, replica_changes, retirements, copies)
             await large.finish()
             await stalled.finish()
             if options.has_tables:
@@ -376,8 +378,11 @@ async def _end_work(
     operator: Operator | None,
     replica_changes: ReplicaChanges,
     retirements: RetirementOperator | None,
+    copies: CopiesOperator | None,
 ) -> None:
     async def finish_goals() -> None:
+        if copies is not None:
+            await copies.finish()
         # In this order, because the operator stops the joining replicas that have no goal.
         await replica_changes.finish()
         if retirements is not None:
@@ -387,7 +392,7 @@ async def _end_work(
 
     if operator is not None:
         operator.stop_commands()
-    has_goals = operator is not None or options.replica_counts or options.retirements
+    has_goals = operator or copies or options.replica_counts or options.retirements
     finishing = asyncio.create_task(finish_goals()) if has_goals else None
     if finishing is not None:
         # Keep up the load during some of the remaining epoch changes. All would take too long.
@@ -541,7 +546,7 @@ def _minority(world: World) -> list[Host]:
     """Draw a set of servers whose failure the cluster must tolerate."""
     replicas = list(world.replicas)
     stopped = world.rng.sample(replicas, (len(replicas) - 1) // 2)
-    if world.options.units_per_chain > 1:
+    if newest_state(world).wanted_replicas > 1:
         layout = newest_state(world).active
         chain = world.rng.choice(layout.open_segment.chains)
         # The chain must keep at least `min_replicas` units.

@@ -148,6 +148,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "first_offset": (0,),
         "full_chains": (False,),
         "goals": ((),),
+        "copies_changes": (0, 1),
         "keys": ("off",),
         "key_steps": ((),),
         "members": (0, 1, 2),

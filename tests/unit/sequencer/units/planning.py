@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corfu.goals import GoalKind
 from corfu.layout import Layout, Unit
-from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
+from corfu.sequencer.state.model import (
+    AddGoal,
+    CloseUntil,
+    LowerCopies,
+    RecordRebuilt,
+    RegisterUnit,
+    ReplicaState,
+)
 from corfu.sequencer.units.planner import UnitSurvey, plan, rebuilds
 from corfu.types import UnitId
 from tests.unit.sequencer.replica_bench import incarnation
-from tests.unit.sequencer.state.states import LEADER, activated, fresh, good, unit
+from tests.unit.sequencer.state.states import LEADER, activated, fresh, goal, good, unit
 
 
 def survey(
@@ -36,10 +44,10 @@ def chains_of(layout: Layout) -> list[tuple[tuple[UnitId, ...], ...]]:
 
 def rebuild_all(state: ReplicaState) -> ReplicaState:
     state = good(state, CloseUntil(state.active.epoch, state.active.first_offset))
-    for goal in rebuilds(state):
-        place = (goal.unit.id, goal.unit.incarnation, goal.reached, goal.end)
-        done = RecordRebuilt(state.active.epoch, *place, goal.chains, goal.chain)
-        if goal.reached < goal.end:
+    for task in rebuilds(state):
+        place = (task.unit.id, task.unit.incarnation, task.reached, task.end)
+        done = RecordRebuilt(state.active.epoch, *place, task.chains, task.chain)
+        if task.reached < task.end:
             state = good(state, done)
     return state
 
@@ -49,6 +57,12 @@ def begun(members: tuple[tuple[int, ...], ...], *spares: int) -> ReplicaState:
     shortest = min(2, *(len(chain) for chain in members))
     state = replace(state, active=replace(state.active, min_replicas=shortest))
     return registered(activated(state), *spares)
+
+
+def with_copies_goal(state: ReplicaState, *values: int) -> ReplicaState:
+    """Return the state with a change of the copies whose scrub, if any, has ended."""
+    change = replace(goal(1000 + state.last_epoch, GoalKind.SET_COPIES), parameters=values)
+    return good(good(state, AddGoal(change)), LowerCopies(change.id))
 
 
 def reborn(number: int) -> Unit:

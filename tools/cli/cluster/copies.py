@@ -1,0 +1,94 @@
+"""`corfu chain copies`: show or change the number of copies and `min_replicas`."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+from corfu.config import CHAIN_UNITS_MAX, MIN_REPLICAS_DEFAULT
+from corfu.goals import CopiesChange, GoalKind, GoalRecord, GoalStatus
+from corfu.messages import StatusIs
+from corfu.tools.cli.clients.goal_client import new_goal
+from corfu.tools.cli.clients.goal_text import goal_as_json, goal_progress
+from corfu.tools.cli.common.common_options import CommonOptions
+from corfu.tools.cli.common.failure import CommandError, Status
+
+from .goals import GOAL_HELP, current_status, goal_options, run_goal
+
+_COUNT = click.IntRange(1, CHAIN_UNITS_MAX)
+
+
+@click.command(
+    short_help="Show or change the number of copies.",
+    epilog=f"""\
+\b
+Examples:
+  corfu chain copies                       show the current values
+  corfu chain copies 3 --dry-run
+  corfu chain copies 3                     keep every entry on three units
+  corfu chain copies 3 --min-replicas 3    never append to fewer units
+
+{GOAL_HELP}
+""",
+)
+@click.argument("count", type=_COUNT, required=False, metavar="[N]")
+@click.option(
+    "--min-replicas",
+    type=_COUNT,
+    metavar="M",
+    help="Require M units in a chain that takes appends. The default is 2, or 1 with one copy.",
+)
+@click.option("--undo", is_flag=True, help="Return to the values before the change to N copies.")
+@goal_options
+def copies(
+    count: int | None, min_replicas: int | None, undo: bool, no_wait: bool, opts: CommonOptions
+) -> None:
+    """Set the number of units in every chain to N, for new and stored entries.
+
+    More copies need spares. For fewer copies, the units first scrub their entries. Each chain then
+    keeps its best-placed units, and the others become spares. A new change replaces one that is in
+    progress. Without N, show the current values.
+    """
+    if count is None:
+        if undo or min_replicas is not None:
+            raise click.UsageError("--min-replicas and --undo need the number of copies, N")
+        _show(current_status(opts), opts)
+        return
+    values = (count, min_replicas or min(count, MIN_REPLICAS_DEFAULT))
+    if values[1] > count:
+        raise click.UsageError(f"--min-replicas is {min_replicas}, but must not exceed N ({count})")
+    if undo:
+        values = previous_values(current_status(opts), values)
+    run_goal(new_goal(GoalKind.SET_COPIES, parameters=values), opts, no_wait=no_wait)
+
+
+def _records(status: StatusIs) -> list[GoalRecord]:
+    return [each for each in status.goal_records if each.goal.kind is GoalKind.SET_COPIES]
+
+
+def previous_values(status: StatusIs, values: tuple[int, int]) -> tuple[int, int]:
+    """Return the values before the change to `values`, which must be the last one or be undone."""
+    changes = [CopiesChange(*each.goal.parameters) for each in _records(status)]
+    for change in reversed(changes):
+        previous = (change.previous_copies, change.previous_min_replicas)
+        if change[:2] == values and changes[-1][:2] in (values, previous):
+            return previous
+    raise CommandError(
+        f"refused: the last change did not set copies {values[0]} and min_replicas {values[1]}: "
+        "give the values that you want, without --undo",
+        Status.NO,
+    )
+
+
+def _show(status: StatusIs, opts: CommonOptions) -> None:
+    active = next((each for each in _records(status) if each.status is GoalStatus.ACTIVE), None)
+    values = {"copies": status.wanted_replicas, "min_replicas": status.layout.min_replicas}
+    if opts.as_json:
+        goal = None if active is None else goal_as_json(active)
+        click.echo(json.dumps({**values, "goal": goal}, indent=2))
+        return
+    for name, value in values.items():
+        click.echo(f"{name}: {value}")
+    if active is not None:
+        click.echo(f"in progress: {active.goal}: {goal_progress(status, active.goal)}")
