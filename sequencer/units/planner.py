@@ -714,6 +714,9 @@ def _chain_changes(
 ) -> list[_ChainChange]:
     """Return, for each old chain, the changes that make it equal to its newest chain."""
     drained = frozenset(state.drained)
+    if all(chain in opened for chain in chains):
+        # Full chains leave many such segments, and token requests wait while the leader plans.
+        return [_ChainChange((), drained)] * len(chains)
     lineages = [
         () if at is None else opened[at] for at in open_chain_indexes(state, chains, opened)
     ]

@@ -13,13 +13,16 @@ from typing import TYPE_CHECKING
 import click
 
 from corfu.addresses import parse_addresses
+from corfu.capacity_health import Capacity, capacity_of, with_chain_space
 from corfu.client.gateway_level import gateway_level
 from corfu.departures import Departure, departure_text
 from corfu.disk_health import with_degraded_units
 from corfu.goals import GoalStatus
 from corfu.health import (
     Health,
+    all_chains,
     is_up,
+    read_only_chains,
     silent_state,
     with_disk_usage,
     with_overload,
@@ -131,6 +134,7 @@ class StatusReport:
     mirrors: tuple[MirrorStatus, ...] = ()
     kinesis: tuple[KinesisGatewayStatus, ...] = ()
     pulsar: tuple[PulsarGatewayStatus, ...] = ()
+    capacity: Capacity | None = None
     leader_counts: Mapping[str, int] | None = None
 
     def leader_flag(self, counter: str) -> bool | None:
@@ -184,6 +188,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
     health = with_degraded_units(health, counts)
     health = with_overload(with_disk_usage(health, counts), counts)
+    health = with_chain_space(health, counts)
     health = with_limits(with_reduced_paths(health, counts), counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
@@ -204,7 +209,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
         health, compiled, answer_s, commit_s, left, keys, versions, level, gateways,
         archive, sizes, last_backup(counts), mirrors,
         await read_kinesis_gateways(client, health, counts),
-        await read_pulsar_gateways(client, health, counts),
+        await read_pulsar_gateways(client, health, counts), capacity_of(health, counts),
         None if health.leader_address is None else counts.get(health.leader_address),
     )  # fmt: skip
 
@@ -265,6 +270,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
             for segment in best.layout.segments
         ],
         "chains": _current_chains(best),
+        **_space_json(report),
         "misplaced": list(health.misplaced),
         "wanted": {
             "chains": best.wanted_chains,
@@ -305,6 +311,16 @@ def _current_chains(status: StatusIs) -> list[list[UnitId]]:
     return [list(chain) for chain in chains if chain and retired.isdisjoint(chain)]
 
 
+def _space_json(report: StatusReport) -> dict[str, object]:
+    best, capacity = report.health.best, report.capacity
+    outside = all_chains(best)[len(best.layout.open_segment.chains) :]
+    return {
+        "outside_chains": list(map(list, outside)),
+        "read_only_chains": list(map(list, read_only_chains(best))),
+        "capacity": capacity and asdict(capacity) | {"full_in_s": capacity.full_in_s},
+    }
+
+
 def _departure_json(departure: Departure, at: float | None) -> dict[str, object]:
     return {
         "id": departure.unit.id,
@@ -340,6 +356,7 @@ def _print(report: StatusReport) -> None:
     if archive is not None and archivers:
         console.print(_archiver_table(archive))
     for line in (
+        *(() if report.capacity is None else [f"space: {report.capacity}"]),
         *zone_lines(health),
         *(() if archive is None else archive_lines(archive, report.archive_sizes)),
         *(() if report.backup is None else [backup_text(report.backup)]),
@@ -435,7 +452,11 @@ def _yes_no(known: bool | None) -> str:
 def _role_outside_chains(id_: UnitId, listed: set[UnitId], health: Health) -> str:
     """Return the role of a unit that is in no chain of the open segment."""
     if any(unit.id == id_ for unit in detached_units(health.best.layout)):
-        return "maintenance"
+        return (
+            "joining" if any(each.unit == id_ for each in health.best.rebuilds) else "maintenance"
+        )
+    if any(id_ in chain for chain in read_only_chains(health.best)):
+        return "read-only"
     if id_ in listed:
         return "old entries"
     return "drained" if id_ in health.best.drained else "spare"
