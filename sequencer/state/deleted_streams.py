@@ -23,7 +23,9 @@ class PurgeStreams(DirectoryCommand, frozen=True):
         """Remove each stream that is still deleted at its revision (rule `removal-waits`)."""
         read_by_groups = streams_of_groups(directory)
         for name, id_, revision in ((e.name, e.id, e.revision) for e in self.streams):
-            if directory.number(Kind.ARCHIVE, HIDDEN_STREAMS) <= DELETED_STREAMS_KEPT:
+            # Clients expect removals only while there are many plain streams.
+            plain = len(directory.entries(Kind.STREAM))
+            if min(plain, directory.number(Kind.ARCHIVE, HIDDEN_STREAMS)) <= DELETED_STREAMS_KEPT:
                 break
             state = state_of(directory, id_)
             is_unchanged = state.is_hidden and state.revision == revision

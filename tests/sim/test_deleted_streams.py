@@ -210,3 +210,17 @@ async def test_removal_needs_the_mark_the_revision_and_a_surplus(site):
     writer = await site.scenario.gateway_log(await site._new_key("w", Role.WRITER)).open()
     with pytest.raises(NotMarkedError):
         await remove(writer)
+
+
+@site_test(has_archive=False)
+async def test_writer_that_cannot_check_its_ids_looks_them_up_again(site, monkeypatch):
+    kinesis, writer = site.admin["Kinesis"], await new_log(site)
+    assert await kinesis.create("a")
+    await writer.stream("a").append(b"deleted")
+    monkeypatch.setattr(writer.directory, "count_streams", lambda _: asyncio.sleep(100))
+    for name in "abc":
+        await kinesis.create(name)
+        assert await kinesis.delete(name)
+    await asyncio.sleep(REMOVED_S)
+    await writer.stream("a").append(b"new")
+    assert await read(await new_log(site), "a") == [b"new"]
