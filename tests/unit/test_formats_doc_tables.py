@@ -36,6 +36,7 @@ import corfu.types
 from corfu import codec, config, schema
 from corfu.messages import KINDS
 from corfu.runtime import key_manager
+from corfu.runtime.known_replicas import REPLICAS_NAME
 from corfu.schema import field_names, is_struct
 from corfu.sequencer.handlers.maintenance import WINDOWS_NAME
 from corfu.sequencer.paxos import storage
@@ -267,6 +268,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{key_manager.RULES_NAME}`",
         f"`{POSTINGS_PREFIX}START-END`",
         f"`{INCARNATIONS_NAME}`",
+        f"`{REPLICAS_NAME}`",
         "`lock`",
         "`NAME.tmp`",
     } == listed
