@@ -67,6 +67,8 @@ class Operator:
         self._ending = False
         self._abandons = 0
         self._abandoned: list[tuple[float, frozenset[UnitId], Layout]] = []
+        self._past_layouts: list[Layout] = []
+        """The layouts up to each abandonment. Later ones omit its chain once that is trimmed."""
         self._seen: ReplicaState | None = None
 
     def begin(self) -> None:
@@ -102,10 +104,11 @@ class Operator:
                 self._world.joining.remove(host)
 
     def lost_chains(self) -> tuple[LostChain, ...]:
-        """Return the ranges that the layout marks as lost, checking that each was abandoned."""
+        """Return the ranges that layouts mark as lost, checking that each was abandoned."""
+        layouts = (*self._past_layouts, self._state().active)
         return tuple(
             lost
-            for segment in self._state().active.segments
+            for segment in dict.fromkeys(each for layout in layouts for each in layout.segments)
             for index, chain in enumerate(segment.chains)
             if not chain and segment.end is not None
             for lost in self._abandoned_ranges(
@@ -195,6 +198,11 @@ class Operator:
             world.wipe(host)
             if self._rng.random() < 0.5:
                 host.start()
+        await self._complete_abandonment(units)
+        state = self._state()
+        self._past_layouts += (*state.history, state.active)
+
+    async def _complete_abandonment(self, units: tuple[UnitId, ...]) -> None:
         goal = self._goal(GoalKind.ABANDON_CHAIN, *units)
         while True:
             await self._cancel_goals_of(frozenset(units))
