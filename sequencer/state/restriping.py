@@ -25,10 +25,10 @@ def copied_until(
     if chains == len(segment.chains) and unit.id in segment.chains[chain]:
         return segment.end
     reached = max(segment.start, state.trim_mark)
-    place = (unit.id, unit.incarnation, chains, chain)
+    place = (unit.incarnation, chains, chain)
     for done in state.rebuilt:
-        is_stripe = (done.unit, done.incarnation, done.chains, done.chain) == place
-        if is_stripe and done.start <= reached < done.end:
+        is_next = done.unit == unit.id and done.start <= reached < done.end
+        if is_next and (done.incarnation, done.chains, done.chain) == place:
             reached = done.end
     return min(reached, segment.end)
 

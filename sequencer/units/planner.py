@@ -62,6 +62,7 @@ from .lineages import open_chain_indexes
 from .moves import moved_stripes, restriped_chains
 from .read_only import Spaces, chains_to_open, joining_units, size_rank, space_levels
 from .retained import final_ranges
+from .retained import joined as joined_ranges
 from .retired import removed_units, retired_positions, with_retired_units
 from .surplus import may_release, without_surplus
 from .trimmed import merged_chains
@@ -948,18 +949,28 @@ def _rebuild_all(state: ReplicaState, survey: UnitSurvey) -> tuple[ReplicaState,
     """Simulate closing the old offsets and running every rebuild that is possible."""
     steps: list[str] = []
     state, _ = apply(state, CloseUntil(state.active.epoch, state.active.first_offset))
+    moved: list[Rebuilt] = []
     for each in rebuilds(state, rebuild_targets(state, survey)):
         # Every source is dead, or the target is.
         if survey.dead.issuperset(each.sources) or each.unit.id in survey.dead:
             continue
         place = (each.unit.id, each.unit.incarnation, each.reached, each.end)
         done = RecordRebuilt(state.active.epoch, *place, each.chains, each.chain)
-        if each.reached < each.end:
+        if each.reached < each.end and each.moved_from:
+            # A move has a task for each unit and segment, too many to apply one by one.
+            moved.append(Rebuilt(*place, each.chains, each.chain))
+        elif each.reached < each.end:
             state, outcome = apply(state, done)
             if outcome.accepted:
-                own = f"the entries of chain {_name(each.sources)}"
-                what = "its share of the entries" if each.moved_from else own
-                steps.append(f"unit {each.unit.id} copies {what} at {_range(each.start, each.end)}")
+                steps.append(
+                    f"unit {each.unit.id} copies the entries of chain {_name(each.sources)} at "
+                    f"{_range(each.start, each.end)}"
+                )
+    if moved:
+        state = replace(state, rebuilt=tuple(joined_ranges((*state.rebuilt, *moved))))
+        units = " ".join(map(str, sorted({copy.unit for copy in moved})))
+        offsets = _range(min(copy.start for copy in moved), max(copy.end for copy in moved))
+        steps.append(f"the units {units} copy their shares of the entries at {offsets}")
     return state, steps
 
 

@@ -16,7 +16,7 @@ from corfu.types import Range
 from tests.sim.cluster import FIRST_USE
 from tests.sim.indexed_reads import Comparison, new_scenario
 from tests.sim.released_clients import FILTER_MODULES, connect, released, released_clients
-from tests.sim.unit_outages import OLD_BYTES, OLD_RECORD, Scenario, scenario
+from tests.sim.unit_outages import OLD_BYTES, OLD_RECORD, scenario
 
 pytestmark = pytest.mark.more
 
@@ -210,7 +210,9 @@ def test_indexed_reads_equal_a_full_scan_during_and_after_a_move(chains, native_
         world.operator, _ = world.admin()
         await world.operator.open(5)
         reply = await request(world, 1, move=True)
-        await Scenario.until(world, lambda: newest_state(world).rebuilt)
+        while not newest_state(world).rebuilt:
+            assert len(newest_state(world).active.segments[0].chains) == chains
+            await asyncio.sleep(0.001)
         await comparison.compare(await world.log(), "during the move")
         await complete(world, reply)
 

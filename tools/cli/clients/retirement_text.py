@@ -7,7 +7,7 @@ from typing import NamedTuple
 from corfu.goals import Goal
 from corfu.health import percent
 from corfu.messages import StatusIs
-from corfu.retirement import MOVE, REMOVED, is_retirement, segments_with
+from corfu.retirement import MOVE, REMOVED, is_retirement, moving_units, segments_with
 from corfu.types import Offset, UnitId
 
 
@@ -53,7 +53,9 @@ def retired_chains(status: StatusIs) -> list[RetiredChain]:
 
 
 def move_progress(status: StatusIs, _goal: Goal) -> str | None:
-    """Describe the progress of all copying; None if none is in progress."""
+    """Describe the progress of all copying; None if only a layout change is left."""
+    if not status.rebuilds and moving_units(status.goal_records):
+        return "the move waits; the same command with --dry-run shows why"
     done = sum(each.reached - each.start for each in status.rebuilds)
     total = sum(each.end - each.start for each in status.rebuilds)
     return f"entries are being copied: {percent(done, total)} %" if done < total else None
