@@ -153,7 +153,8 @@ def minimum_raised_at_once():
     def requested(state):
         return (replication_factor.copies_change(state) or state.active).min_replicas
 
-    return (Patch(replication_factor, "open_chain_units_min", requested),)
+    modules = (replication_factor, planner)
+    return tuple(Patch(each, "open_chain_units_min", requested) for each in modules)
 
 
 def done_with_pending_layout():
