@@ -67,7 +67,7 @@ def with_chain_space(health: Health, counts: Counts) -> Health:
         low = [id_ for id_ in known if known[id_].level(is_open=False) is not SpaceLevel.NORMAL]
         if low and chain in read_only_chains(best):
             remarks.append(
-                f"chain {_name(chain)} is read-only, because unit {low[0]} has only "
+                f"{_name(chain)} is read-only, because unit {low[0]} has only "
                 f"{size_text(known[low[0]].free)} free: it takes appends again when it has room"
             )
         remarks += _unequal_disks(chain, {id_: each.capacity for id_, each in known.items()})
@@ -86,11 +86,11 @@ def _unequal_disks(chain: Chain, sizes: Mapping[UnitId, int]) -> list[str]:
         return []
     smallest = min(sizes, key=sizes.__getitem__)
     return [
-        f"chain {_name(chain)} cannot use {size_text(unusable)} of its disks, because unit "
+        f"{_name(chain)} cannot use {size_text(unusable)} of its disks, because unit "
         f"{smallest} has only {size_text(sizes[smallest])} for the log: enlarge that disk, or run "
         f"corfu unit replace {smallest} NEW"
     ]
 
 
 def _name(chain: Chain) -> str:
-    return "-".join(map(str, chain))
+    return f"the chain of unit{'s' if len(chain) > 1 else ''} {', '.join(map(str, chain))}"

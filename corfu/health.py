@@ -284,7 +284,7 @@ def with_refused(health: Health, refused: Mapping[Address, str]) -> Health:
     units = [
         (f"storage unit {each.unit}", each.address, "takes no entries")
         for each in health.best.units
-        if not is_retired(health.best, each)
+        if not is_retired(health.best, each) and not _is_full_and_read_only(health.best, each)
     ]
     found = [
         f"{name} at {address} cannot make a new journal file ({refused[address]}), and {stops} "
@@ -516,6 +516,11 @@ def read_only_chains(best: StatusIs) -> tuple[Chain, ...]:
     return tuple(each for each in outside if len(up.intersection(each)) >= best.layout.min_replicas)
 
 
+def _is_full_and_read_only(best: StatusIs, unit: UnitStatus) -> bool:
+    is_full = unit.free_bytes < FREE_BYTES_MIN
+    return is_full and any(unit.unit in chain for chain in read_only_chains(best))
+
+
 def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId]) -> list[str]:
     if is_retired(best, unit):
         return []
@@ -546,8 +551,7 @@ def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId])
         f"is still in epoch {unit.epoch}": unit.epoch < best.layout.epoch and listed,
         f"has only {unit.free_bytes >> 20} MiB of free disk: make space there, or delete "
         "old entries (corfu trim OFFSET)": (
-            unit.free_bytes < FREE_BYTES_MIN
-            and all(unit.unit not in chain for chain in read_only_chains(best))
+            unit.free_bytes < FREE_BYTES_MIN and not _is_full_and_read_only(best, unit)
         ),
     }
     return [f"{name} {what}" for what, holds in conditions.items() if holds]

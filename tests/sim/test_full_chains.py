@@ -8,9 +8,10 @@ import pytest
 from corfu.capacity_health import capacity_of, with_chain_space
 from corfu.errors import AppendError, NotAppendedError
 from corfu.goals import Goal, GoalKind, GoalStatus
-from corfu.health import assess
+from corfu.health import assess, with_refused
 from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
 from corfu.tools.cli.clients.maintenance_client import end_maintenance, start_maintenance
+from corfu.tools.cli.cluster.chain import chain_table
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.cluster import FIRST_USE
 from tests.sim.harness import as_test
@@ -97,7 +98,7 @@ def disks(*sizes_mib, chains=2, copies=2, file_kib=128, **options):
     return as_test(run)
 
 
-@disks(8, 16, 40, chains=3, copies=1, file_kib=256, native_share=1.0)
+@disks(8, 16, 40, chains=3, copies=1, replicas=1, file_kib=256, native_share=1.0)
 async def test_records_fill_90_percent_of_unequal_disks_without_slow_appends(world):
     times = await world.fill_all(bytes(125_000))
     share = sum(map(len, world.records.values())) / (64 * MIB)
@@ -211,9 +212,10 @@ async def test_status_is_healthy_and_names_the_read_only_chain_and_its_unusable_
     await world.fill_first_chain()
     health, _ = await world.report()
     read_only, unequal = health.remarks
-    assert health.problems == ()
-    assert read_only.startswith("chain 1-2 is read-only, because unit 1 has only")
-    assert unequal.startswith("chain 1-2 cannot use 8.")
+    assert with_refused(health, {world.units[0].address: "no space"}).problems == ()
+    assert list(chain_table(health.best).columns[2].cells) == ["up", "read-only"]
+    assert read_only.startswith("the chain of units 1, 2 is read-only, because unit 1 has only")
+    assert unequal.startswith("the chain of units 1, 2 cannot use 8.")
 
 
 @disks(2, 5, copies=1, replicas=1)

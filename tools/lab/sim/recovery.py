@@ -86,9 +86,8 @@ def missing_redundancy(world: World) -> str | None:
                 chain or not (world.options.goals or world.options.disasters)
             ):
                 return f"chain {chain} of the segment at {segment.start}"
-    if any(host.disk.reports_full for host in world.units):
-        return None  # placement repair waits for room
-    return placement_problem(state, world.locations)
+    waits_for_room = any(host.disk.reports_full for host in world.units)
+    return None if waits_for_room else placement_problem(state, world.locations)
 
 
 def _read_only_count(world: World, state: ReplicaState) -> int:
