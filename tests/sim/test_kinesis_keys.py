@@ -106,8 +106,8 @@ async def test_every_operation_checks_the_role_and_a_tenants_rules(scenario):
             assert error == (success if role >= needed else DENIED), (name, operation)
     assert await shop.error("ListShards", StreamName="missing") == DENIED
     assert (await shop("ListStreams"))["StreamNames"] == ["shop.orders.new"]
-    # The quota counts one for the deleted stream.
-    assert (await shop("DescribeLimits"))["OpenShardCount"] == 5
+    # The quota does not count the deleted stream.
+    assert (await shop("DescribeLimits"))["OpenShardCount"] == 4
 
 
 @kinesis_test(keys="on")
