@@ -41,7 +41,7 @@ def with_some_replica_changes(options: Options, seed: int) -> Options:
     # The operator identifies a replica by its address.
     moves_addresses = not {*ADDRESS_KINDS}.isdisjoint(options.kinds)
     is_special = options.has_features or options.kinds in (RESTORE_KINDS, STORM_KINDS)
-    if is_special or moves_addresses or rng.random() >= CHANGE_SHARE:
+    if is_special or options.disasters or moves_addresses or rng.random() >= CHANGE_SHARE:
         return options
     first = rng.choice(_NEXT_COUNTS[options.replicas])
     counts = (first, options.replicas) if rng.random() < _RETURN_SHARE else (first,)

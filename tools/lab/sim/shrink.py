@@ -148,6 +148,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "first_offset": (0,),
         "full_chains": (False,),
         "goals": ((),),
+        "replica_counts": ((),),
         "copies_changes": (0, 1),
         "keys": ("off",),
         "key_steps": ((),),
