@@ -68,7 +68,7 @@ def test_closed_client_frees_its_buffers_without_a_collection(shared_cluster):
 async def test_embedded_log_drops_ten_times_its_limit_of_tables_and_queues(tmp_path, monkeypatch):
     monkeypatch.setattr("corfu.embedded.names.STREAMS_MAX", 2)
     for _ in range(2):
-        async with corfu.(tmp_path) as log:
+        async with corfu.local(tmp_path) as log:
             await log.stream("jobs").append(b"x")
             for number in range(10):
                 table = log.table(f"t{number}")
