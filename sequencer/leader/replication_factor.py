@@ -93,7 +93,8 @@ class CopiesDriver(LayoutGoalDriver):
 
     def is_complete(self, _goal: Goal, /) -> bool:
         """Return True if no unit is still copying, which one may be for a replaced goal."""
-        return not rebuilds(self._context.state)
+        # The move of a retired chain may wait for a long time.
+        return all(task.moved_from for task in rebuilds(self._context.state))
 
     async def _lower_after_scrub(self, goal: Goal, copies: int) -> None:
         """Rule `scrubbed-before-fewer`: a surplus unit may have an entry's only intact copy."""

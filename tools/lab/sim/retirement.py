@@ -77,9 +77,12 @@ class RetirementOperator:
     async def _complete(self) -> None:
         world = self._world
         while (state := newest_state(world)) is None or retirements(state.goals):
-            for goal in retirements(state.goals) if state is not None else ():
-                assert state is not None
-                await self._request(goal.units[:1], move=True, undo=not self._can_move(state))
+            # A move waits for space.
+            for host in world.units:
+                host.disk.reports_full = False
+            if state is not None:
+                units = sorted(retired_units(state.goals))
+                await self._request(units, move=True, undo=not self._can_move(state))
             await asyncio.sleep(0.5)
             world.check()
         for record in filter(is_retirement, state.goals):
