@@ -10,13 +10,13 @@ import pytest
 
 from tests.integration.deployments import NETWORK, ROLLOUT_CLIENT, appending, needs_unshare
 from tests.integration.loopback_machines import loopback_machines, running_servers
+from tests.integration.releases import old_environment
 from tests.integration.running import (
     background,
     command,
     environment,
     healthy_status,
     json_of,
-    output_of,
     remove_journals,
 )
 
@@ -41,10 +41,20 @@ def interrupt_at(text, *arguments):
         assert "the same command continues" in process.stderr.read()
 
 
+def check_added_replica_cannot_return_with_an_empty_folder(ssh, host, name):
+    script = (
+        f". corfu/install.env; $CORFU/bin/corfu deploy format corfu/bootstrap.json {name} empty"
+    )
+    script += " --replace --cluster $CLUSTER --key /etc/corfu/cluster.key"
+    done = subprocess.run([ssh, host, script], capture_output=True, text=True)
+    assert (done.returncode, "needs a new id" in done.stderr) == (1, True), done.stderr
+
+
 def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, monkeypatch):
     file, folder, machines = (tmp_path / each for each in ("shop.toml", "shop", "machines"))
     describe(file, "copies = 1", HOSTS[:1], HOSTS)
-    output_of(None, "deploy", "init", file)
+    old = old_environment("8c6af613", tmp_path / "old")
+    subprocess.run(command("deploy", "init", file), env=old, check=True)
     monkeypatch.setenv("CORFU_KEY", str(folder / "admin.key"))
     first = f"{HOSTS[0]}:9700"
     with loopback_machines(machines, HOSTS) as ssh:
@@ -68,6 +78,7 @@ def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, mon
         assert {host for host, _ in servers} == {*HOSTS[1:4]}
         listed = json_of(None, "deploy", "restart", file, "--ssh", ssh, "--dry-run")["services"]
         assert {(each["location"], each["name"]) for each in listed} == servers
+        check_added_replica_cannot_return_with_an_empty_folder(ssh, *min(servers))
     options = [each.read_text() for each in machines.glob("*/upper/corfu/storage-*.env")]
     assert [f"--sequencers {result['cluster']} " in each for each in options] == [True] * 3
     assert len(list(machines.glob("*/lib/corfu/*/identity"))) == 11

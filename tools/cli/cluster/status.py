@@ -33,7 +33,7 @@ from corfu.health import (
 )
 from corfu.limits import usage_in
 from corfu.lineages import outside_chains
-from corfu.maintenance import detached_units
+from corfu.maintenance import RELEASED_COUNTER, detached_units
 from corfu.messages import (
     KeysAre,
     KinesisGatewayStatus,
@@ -286,6 +286,11 @@ def as_json(report: StatusReport) -> dict[str, object]:
             goal_as_json(record) | {"progress": goal_progress(best, record.goal)}
             for record in best.goal_records
             if record.status is GoalStatus.ACTIVE
+        ],
+        "released": [
+            int(name.removeprefix(RELEASED_COUNTER))
+            for name in report.leader_counts or ()
+            if name.startswith(RELEASED_COUNTER)
         ],
         "drained": list(best.drained),
         "retired_chains": [each._asdict() for each in retired_chains(best)],

@@ -186,7 +186,7 @@ def _notes(plan: ClusterPlan, applier: Applier) -> Iterator[str]:
     for each in servers:
         if each.is_leaving and each.folder:
             yield f"{each.host} keeps the folder {each.folder}"
-        elif each.name in drained and not (each.is_leaving or each.is_released):
+        elif each.name in drained and not (each.is_leaving or each.is_drained_by_step):
             yield f"{each} stays drained: to use it, run corfu unit drain {each.id} --undo"
     if plan.hosts_with("archiver") and applier.status.archive is None:
         store = f" --store {plan.archive_store}" if plan.archive_store else ""

@@ -56,7 +56,7 @@ class MachineAssigner:
             if server.role != "storage":
                 return ROLES.index(server.role), server.is_leaving, server.id
             is_down = server.name not in members or not members[server.name].up
-            is_drained = server.id in status.drained and not server.is_released
+            is_drained = server.id in status.drained and not server.is_drained_by_step
             reasons = server.is_leaving, is_drained, is_down, server.options is None
             return ROLES.index("storage"), *reasons, server.id not in used, server.id
 

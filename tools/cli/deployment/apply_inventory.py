@@ -42,7 +42,7 @@ class Server(Struct, frozen=True, omit_defaults=True):
         new_options: Changed options that are not yet in its files.
         cluster: The cluster string in its files.
         is_leaving: Whether the cluster file no longer has it.
-        is_released: Whether a step has drained it. Such a drain is undone if the unit stays.
+        is_drained_by_step: Whether a step has drained it, which is undone if the unit stays.
         needs_restart: Whether it runs with an outdated command.
     """
 
@@ -56,7 +56,7 @@ class Server(Struct, frozen=True, omit_defaults=True):
     cluster: str = ""
     phase: Phase = Phase.JOINED
     is_leaving: bool = False
-    is_released: bool = False
+    is_drained_by_step: bool = False
     needs_restart: bool = False
 
     @property

@@ -205,7 +205,7 @@ class KubernetesDeployment:
                 continue
             if key in current:
                 _check_unchanged(server, current[key], text)
-            elif server.phase is not Phase.NEW and not server.is_released:
+            elif server.phase is not Phase.NEW and not server.is_drained_by_step:
                 raise UsageError(f"{self._file} lacks the workload {server.host}: add it there")
             else:
                 pattern = r"(?:secretName:|secretRef: \{name:) ([\w-]+)(?:\}|, (?!optional: true))"

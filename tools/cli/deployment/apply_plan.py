@@ -124,7 +124,7 @@ def servers_after(
         if step.action is Action.RESTART:
             return replace(server, needs_restart=False)
         if step.action is Action.COMMAND:
-            return replace(server, is_released=step.drains)
+            return replace(server, is_drained_by_step=step.drains)
         is_new = server.phase is Phase.NEW
         is_outdated = server.new_options is not None or server.role in restarted
         return replace(
@@ -229,13 +229,19 @@ def _with_responding(status: ClusterStatus, servers: Sequence[Server]) -> Cluste
 def _wait_until_stable(staying: Sequence[Server], status: ClusterStatus) -> Step | None:
     """Wait until no other change is in progress, and all servers that stay respond."""
     if status.goals or status.rebuilds:
-        kinds = _listed(dict.fromkeys(each.kind for each in status.goals)) or "a rebuild"
+        kinds = (
+            _listed(dict.fromkeys(f"the goal {each.kind}" for each in status.goals)) or "a rebuild"
+        )
         predicted = replace(status, goals=(), rebuilds=(), segments=(Segment(status.chains),))
-        return Step(Action.WAIT, f"wait until the cluster completes {kinds}", predicted)
+        return Step(Action.WAIT, f"wait for {kinds}", predicted)
     members = status.members
 
     def is_silent(server: Server) -> bool:
-        if server.role == "storage" and server.id in status.drained and not server.is_released:
+        if (
+            server.role == "storage"
+            and server.id in status.drained
+            and not server.is_drained_by_step
+        ):
             return False
         member = members.get(server.name)
         return server.role == "storage" if member is None else not member.up
@@ -307,7 +313,8 @@ class _ChainPlanner:
         """Return the next step. Those that free units come before those that need spares."""
         self._check_usable()
         return (
-            self._reuse_unit()
+            self._wait_for_spares()
+            or self._reuse_unit()
             or self._drain_spare()
             or self._retire_chains()
             or self._lower_copies()
@@ -321,10 +328,10 @@ class _ChainPlanner:
         unusable = {
             id_: f"drained: add a unit, or run corfu unit drain {id_} --undo"
             for id_ in staying & status.drained
-            if not self._units[id_].is_released
+            if not self._units[id_].is_drained_by_step
         }
         for chain in filter(self._leaving.isdisjoint, status.retired):
-            if not any(self._units[id_].is_released for id_ in chain):
+            if not any(self._units[id_].is_drained_by_step for id_ in chain):
                 unusable |= dict.fromkeys(chain, "in a retired chain: add units, or lower chains")
         if len(staying) - len(unusable) < self._plan.chains * self._plan.copies:
             id_, reason = min(unusable.items())
@@ -341,10 +348,19 @@ class _ChainPlanner:
             wanted=replace(self._status.wanted, **wanted),
         )
 
+    def _wait_for_spares(self) -> Step | None:
+        """Wait for released units, because a leaving one can be drained only once it registers."""
+        status = self._status
+        ids = sorted((status.released & self._units.keys()) - status.drained)
+        if not (units := [self._units[id_] for id_ in ids]):
+            return None
+        predicted = replace(_with_responding(status, units), released=frozenset())
+        return Step(Action.WAIT, f"wait for the registration of {_listed(units)}", predicted)
+
     def _reuse_unit(self) -> Step | None:
         status = self._status
         for id_ in sorted((status.drained & self._units.keys()) - self._leaving - status.used):
-            if (unit := self._units[id_]).is_released:
+            if (unit := self._units[id_]).is_drained_by_step:
                 predicted = replace(status, drained=status.drained - {id_})
                 text = f"use unit {id_} as a spare"
                 return _command(text, f"unit drain {id_} --undo", predicted, unit)
@@ -371,7 +387,7 @@ class _ChainPlanner:
         chains += [
             chain
             for chain in status.retired
-            if any(id_ in self._leaving or self._units[id_].is_released for id_ in chain)
+            if any(id_ in self._leaving or self._units[id_].is_drained_by_step for id_ in chain)
         ]
         if not chains:
             return None

@@ -83,6 +83,7 @@ class ClusterStatus(Struct, frozen=True):
     Attributes:
         chains: The chains that are not retired, including those that are full.
         can_upgrade: None if the leader is too old to change the size of a cluster.
+        released: The units that have just left a chain, and are about to register as spares.
         left: The units that have failed, and are no longer in the layout.
     """
 
@@ -96,6 +97,7 @@ class ClusterStatus(Struct, frozen=True):
     chains: tuple[Chain, ...] = ()
     retired_chains: tuple[RetiredChain, ...] = ()
     drained: frozenset[UnitId] = frozenset()
+    released: frozenset[UnitId] = frozenset()
     left: tuple[Member, ...] = ()
     rebuilds: tuple[Rebuild, ...] = ()
     goals: tuple[ActiveGoal, ...] = ()

@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from corfu.tools.cli.common.options import warn
 from tests.unit.tools.cli.deployment.fake_site import Site
 
 pytestmark = pytest.mark.more
@@ -27,7 +28,8 @@ def three(top="", **more):
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    return lambda text, how="compose": Site(tmp_path, monkeypatch, text, how)
+    yield lambda text, how="compose": Site(tmp_path, monkeypatch, text, how)
+    warn.cache_clear()
 
 
 def refusal(site, text):
@@ -235,3 +237,21 @@ def test_silent_unit_stops_the_plan_before_any_goal(start):
     error = str(site.attempt(three()).exception)
     assert "without progress: wait for a response from storage-1" in error
     assert site.cluster.commands == []
+
+
+def test_inventory_of_version_1_is_read_and_a_newer_one_is_refused(start):
+    site = start(described("copies = 1", a=SERVER))
+    site.cluster.start("storage-7", ["--listen", "a:9711"])
+    site.cluster.drained.add(7)
+    unit = {"name": "storage-7", "host": "a", "address": "a:9711", "is_drained_by_step": True}
+    stored = {
+        "bootstrap": (site.folder / "a" / "bootstrap.json").read_text(),
+        "servers": [{"name": "sequencer-1", "host": "a", "address": "a:9700"}, unit],
+        "last_ids": {"sequencer": 1, "storage": 20},
+    }
+    text = described("copies = 1", a="replica = true, units = 3")
+    (site.folder / "servers.json").write_text(json.dumps(stored | {"version": 1}))
+    steps = site.apply(text, "--dry-run")["steps"]
+    assert [each["servers"][0] for each in steps[:2]] == ["storage-21", "storage-7"]
+    (site.folder / "servers.json").write_text(json.dumps(stored | {"version": 2}))
+    assert "a newer release" in str(site.attempt(text).exception)

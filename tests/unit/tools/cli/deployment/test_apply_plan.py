@@ -91,6 +91,14 @@ def test_copies_are_lowered_if_no_spare_can_replace_a_failed_unit():
     assert commands(status, described([1, 1], 1, 2)) == ["chain copies 2 --min-replicas 2"]
 
 
+def test_unit_that_has_just_left_its_chain_is_drained_before_it_stops():
+    status, plan = running(described([1, 1], 1, 1)), described([1], 1, 1)
+    servers = MachineAssigner(plan, "/data", "/etc").assign(Inventory("", ()), status).servers
+    status = replace(status, units=status.units[:1], released=frozenset({2}))
+    actions = [each.action for each in plan_steps(plan, servers, status, ())]
+    assert actions[1:] == ["wait", "command", "stop"]
+
+
 def drawn(rng, zones):
     """Return a cluster for which `corfu deploy init` finds a placement without overlap."""
     while True:
