@@ -111,13 +111,19 @@ class IndexPager:
                     await execute(self._worker, Remove(name))
             if writes := self._pages.next_writes():
                 if not has_room:
-                    raise OSError(errno.ENOSPC, "the remaining disk space is kept for entries")
+                    self._report(
+                        OSError(errno.ENOSPC, "the remaining disk space is kept for entries")
+                    )
+                    return False
                 await execute(self._worker, *writes.values())
                 self._pages.written(writes)
                 self._logged_errno = None
         except OSError as error:
-            if error.errno != self._logged_errno:
-                self._log(f"the offset index is not paged out, so it takes more memory: {error}")
-            self._logged_errno = error.errno
+            self._report(error)
             return False
         return bool(writes)
+
+    def _report(self, error: OSError) -> None:
+        if error.errno != self._logged_errno:
+            self._log(f"the offset index is not paged out, so it takes more memory: {error}")
+        self._logged_errno = error.errno
