@@ -15,6 +15,9 @@ _OLDER_FILE_BYTES = 32 << 20
 JOURNAL_ROOM_COUNTER = "journal_room_bytes"
 """Counter of a unit: the unused space in its allocated journal files, including the reserve."""
 
+JOURNAL_USED_COUNTER = "journal_used_bytes"
+"""Counter of a unit: its finished journal files, and the written part of the current one."""
+
 ROOM_COUNTER = "room_bytes"
 """Counter of the leader: the bytes that the chains can still take, counting one copy."""
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from corfu.capacity import FILE_BYTES_COUNTER, JOURNAL_ROOM_COUNTER
+from corfu.capacity import FILE_BYTES_COUNTER, JOURNAL_ROOM_COUNTER, JOURNAL_USED_COUNTER
 from corfu.effects import Effect, Notify, Persist, Send
 from corfu.journal.planner import Journal
 from corfu.link_meter import LinkMeter
@@ -266,12 +266,14 @@ class StorageUnit:
     def counts(self, now: float) -> dict[str, int]:
         """Return the unit's part of the reply to `GetCounts`: location, disk usage, read queues."""
         files = self.journal.file_count
+        file_bytes = self._context.settings.journal_file_bytes
         return {
             **location_counters(self._context.settings.zone, self._context.settings.machine),
             "disk_bytes": self.disk_bytes,
             "disk_free_bytes": self.free_bytes,
-            "journal_bytes": files * self._context.settings.journal_file_bytes,
-            FILE_BYTES_COUNTER: self._context.settings.journal_file_bytes,
+            "journal_bytes": files * file_bytes,
+            FILE_BYTES_COUNTER: file_bytes,
+            JOURNAL_USED_COUNTER: (files - 1) * file_bytes + self.journal.tail.end,
             JOURNAL_ROOM_COUNTER: self.journal.room(reserve=True),
             **self.stream_index.counts(),
             "offset_index_memory_bytes": self._store.index.resident_bytes(),

@@ -9,6 +9,7 @@ from corfu.capacity import (
     FILE_BYTES_COUNTER,
     GROWTH_COUNTER,
     JOURNAL_ROOM_COUNTER,
+    JOURNAL_USED_COUNTER,
     ROOM_COUNTER,
     DiskSpace,
     SpaceLevel,
@@ -49,6 +50,7 @@ class SpaceMonitor:
         self._free_at_refresh: dict[UnitId, int] = {}
         self._levels: dict[UnitId, SpaceLevel] = {}
         """The units that are low on space or full."""
+        self._free_at_sample: dict[UnitId, int] = {}
         self._growth = GrowthEstimator()
 
     def spaces(self, dead: frozenset[UnitId] = frozenset()) -> dict[UnitId, DiskSpace | None]:
@@ -70,7 +72,7 @@ class SpaceMonitor:
             while True:
                 known = {id_: space for id_, space in self.spaces().items() if space is not None}
                 self._check_levels(known)
-                self._estimate(known)
+                await self._estimate(known)
                 outdated = filter(self._is_outdated, known_units(context.state))
                 await asyncio.gather(*map(self._refresh, outdated))
                 context.core.set_full_chain(self._chain_without_reserve())
@@ -87,7 +89,7 @@ class SpaceMonitor:
             self._levels = levels
             self._wake()
 
-    def _estimate(self, spaces: dict[UnitId, DiskSpace]) -> None:
+    async def _estimate(self, spaces: dict[UnitId, DiskSpace]) -> None:
         context = self._context
         retired = retired_units(context.state.goals)
         chains = [
@@ -97,14 +99,27 @@ class SpaceMonitor:
         ]
         if not chains:
             return
-        # A head is its chain's oldest unit, so rebuilds do not count as growth.
-        self._growth.add_sample(
-            {chain[0]: spaces[chain[0]].free for chain in chains}, context.now()
-        )
+        if self._growth.is_due(context.now()):
+            # A head is its chain's oldest unit, so rebuilds do not count as growth.
+            await self._sample_growth({chain[0]: spaces[chain[0]].free for chain in chains})
         counts = {ROOM_COUNTER: sum(min(spaces[id_].room for id_ in chain) for chain in chains)}
         if (growth := self._growth.bytes_per_hour) is not None:
             counts[GROWTH_COUNTER] = growth
         context.core.capacity.counts = counts
+
+    async def _sample_growth(self, free_bytes: dict[UnitId, int]) -> None:
+        """Sample the journals of these units. Those whose free space is unchanged are not asked."""
+        context = self._context
+        before = self._free_at_sample
+        self._free_at_sample = free_bytes
+        changed = [id_ for id_, free in free_bytes.items() if before and before.get(id_) != free]
+        await asyncio.gather(*map(self._refresh, map(context.state.active.unit, changed)))
+        used = {
+            id_: counters.get(JOURNAL_USED_COUNTER, counters.get("journal_bytes", 0))
+            for id_, counters in self._counters.items()
+            if id_ in free_bytes
+        }
+        self._growth.add_sample(used, context.now())
 
     def _chain_without_reserve(self) -> FullChain | None:
         """Return an open chain in which junk has used its share of a unit's reserve, if any."""

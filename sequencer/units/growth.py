@@ -13,20 +13,22 @@ _SAMPLE_S = 10.0
 
 
 class GrowthEstimator:
-    """Averages the decrease of free space over the last hour."""
+    """Averages the growth of the journals over the last hour. Other files do not count."""
 
     def __init__(self) -> None:
-        self._free: Mapping[UnitId, int] = {}
+        self._used: Mapping[UnitId, int] = {}
         self._grown = 0
         self._samples: deque[tuple[float, int]] = deque()
 
-    def add_sample(self, free_bytes: Mapping[UnitId, int], now: float) -> None:
-        """Record the free space of one unit of each chain. A change of units is no growth."""
+    def is_due(self, now: float) -> bool:
+        """Return True if it is time for the next sample."""
+        return not self._samples or now - self._samples[-1][0] >= _SAMPLE_S
+
+    def add_sample(self, used_bytes: Mapping[UnitId, int], now: float) -> None:
+        """Record the journal size of one unit of each chain. A change of units is no growth."""
         samples = self._samples
-        if samples and now - samples[-1][0] < _SAMPLE_S:
-            return
-        self._grown += sum(self._free.get(id_, free) - free for id_, free in free_bytes.items())
-        self._free = free_bytes
+        self._grown += sum(used - self._used.get(id_, used) for id_, used in used_bytes.items())
+        self._used = used_bytes
         samples.append((now, self._grown))
         while now - samples[0][0] > _WINDOW_S:
             samples.popleft()

@@ -142,7 +142,7 @@ async def test_read_only_chain_is_repaired_with_the_spare_of_its_size(world, fau
     world.units[1].kill()
 
 
-@disks(1, 1, 9, 9)
+@disks(9, 1, 9, 9)
 async def test_failed_unit_returns_to_its_read_only_chain_without_copying(world):
     await world.fill_first_chain()
     world.units[0].kill()
@@ -216,6 +216,16 @@ async def test_status_is_healthy_and_names_the_read_only_chain_and_its_unusable_
     assert list(chain_table(health.best).columns[2].cells) == ["up", "read-only"]
     assert read_only.startswith("the chain of units 1, 2 is read-only, because unit 1 has only")
     assert unequal.startswith("the chain of units 1, 2 cannot use 8.")
+
+
+@disks(99, chains=1, copies=1, replicas=1)
+async def test_other_files_on_a_disk_reduce_the_room_but_are_no_growth(world):
+    await asyncio.sleep(5)
+    world.units[0].disk.capacity_bytes -= 50 * MIB
+    await asyncio.sleep(35)
+    _, capacity = await world.report()
+    assert capacity.room_bytes < 49 * MIB
+    assert capacity.growth_bytes_per_hour < 30 * MIB
 
 
 @disks(2, 5, copies=1, replicas=1)

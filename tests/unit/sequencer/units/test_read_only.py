@@ -73,14 +73,14 @@ def test_full_chain_admits_only_tokens_that_may_be_for_the_gateway_state():
 
 def test_growth_is_net_of_trims_and_ignores_new_units_and_old_samples():
     estimator = GrowthEstimator()
-    for now, free, expected in (
+    for now, used, expected in (
         (0, {1: 1000}, None),
-        (900, {1: 900, 2: 5000}, 400),
-        (1800, {1: 1000, 2: 4950}, 100),
-        (3600, {1: 2000, 2: 4950}, 0),
-        (7200, {1: 1990, 3: 7}, 10),
+        (900, {1: 1100, 2: 5000}, 400),
+        (1800, {1: 1000, 2: 5050}, 100),
+        (3600, {1: 0, 2: 5050}, 0),
+        (7200, {1: 10, 3: 7}, 10),
     ):
-        estimator.add_sample(free, now)
+        estimator.add_sample(used, now)
         assert estimator.bytes_per_hour == expected
 
 
