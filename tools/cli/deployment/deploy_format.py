@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from corfu.messages import StatusIs
+from corfu.ports import DeniedError
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.portability import sync_file, sync_folder
@@ -127,7 +128,6 @@ def format_server(
     required = required or bootstrap.keys
     if is_joining:
         return _format_joining(bootstrap, ReplicaId(id_), folder, replicas, required=required)
-    replicas = tuple(dict.fromkeys((*(each.address for each in bootstrap.replicas), *replicas)))
     if is_replica:
         return _format_replica(
             bootstrap, ReplicaId(id_), folder, empty, source, replicas, required=required
@@ -179,7 +179,7 @@ def _format_replica(
     *,
     required: bool,
 ) -> FormatResult:
-    statuses = _ask_replicas(bootstrap, replicas)
+    statuses = _ask_all_replicas(bootstrap, replicas)
     role = "a founding member"
     if empty is EmptyFolder.LOST_DISK or _has_started(statuses):
         _require_majority(bootstrap, id_, statuses)
@@ -255,7 +255,7 @@ def _format_unit(
     first = next((unit.incarnation for unit in bootstrap.units if unit.id == id_), None)
     if first is None:
         role = "a spare"
-    elif empty is EmptyFolder.LOST_DISK or _has_started(_ask_replicas(bootstrap, replicas)):
+    elif empty is EmptyFolder.LOST_DISK or _has_started(_ask_all_replicas(bootstrap, replicas)):
         first, role = None, "a spare with a new incarnation, because the cluster has started before"
     else:
         role = "of the first chains"
@@ -355,6 +355,21 @@ def _empty_disk(folder: Path) -> Iterator[FileDisk]:
 
 def _has_started(statuses: Sequence[StatusIs]) -> bool:
     return any(each.layout.epoch > 0 for each in statuses)
+
+
+def _ask_all_replicas(bootstrap: Bootstrap, current: tuple[Address, ...]) -> list[StatusIs]:
+    """Ask the bootstrap's replicas, and then the other current ones.
+
+    Those come from CORFU_CLUSTER, which may name another cluster, so they are asked separately.
+    """
+    founding = tuple(each.address for each in bootstrap.replicas)
+    statuses = _ask_replicas(bootstrap, founding)
+    if added := tuple(each for each in current if each not in founding):
+        try:
+            statuses += _ask_replicas(bootstrap, added)
+        except DeniedError as error:
+            warn(f"the replicas of --cluster are ignored: {error}")
+    return statuses
 
 
 def _ask_replicas(bootstrap: Bootstrap, replicas: tuple[Address, ...]) -> list[StatusIs]:

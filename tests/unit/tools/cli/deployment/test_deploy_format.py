@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec import structs
 
+from corfu.ports import DeniedError
 from corfu.sequencer.state.model import encode_bootstrap
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.deployment import deploy_format
@@ -141,3 +142,17 @@ def test_folder_or_key_of_another_server_or_cluster_is_refused(cluster, tmp_path
 def test_unknown_server_is_refused(cluster, server, text):
     with pytest.raises(CommandError, match=text):
         cluster.format(server)
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_current_replicas_are_asked_unless_they_are_another_clusters(cluster, monkeypatch, is_own):
+    def ask(_bootstrap, replicas):
+        if Address("127.0.0.1", 4) not in replicas:
+            return []
+        if not is_own:
+            raise DeniedError("a key is required", certain=True)
+        return cluster.statuses
+
+    cluster.run_replicas(4)
+    monkeypatch.setattr(deploy_format, "_ask_replicas", ask)
+    assert cluster.format("storage-1", "--cluster", "127.0.0.1:4")["spare"] == is_own
