@@ -301,7 +301,8 @@ async def test_commands_refuse_to_lose_entries_that_are_left_after_a_power_cut(w
     world.units[2].start()
     await world.recovered()
     await drop(world, 3)
-    for host in world.units:
+    for host, kept_share in zip(world.units, (0.0, 0.0, 1.0), strict=True):
+        host.disk.unsynced_kept_share = kept_share
         host.cut_power()
         host.start()
     await asyncio.sleep(8)

@@ -97,10 +97,11 @@ class _File:
         self.dirty.clear()
         self.durable_length = len(self.content)
 
-    def lose_power(self, rng: random.Random) -> int:
+    def lose_power(self, rng: random.Random, kept_share: float | None) -> int:
         """Revert a random subset of the unsynced sectors, and return how many were lost."""
         # A share of 0 or 1 loses or keeps everything. Otherwise sectors survive independently.
-        kept_share = rng.choice((0.0, 1.0, 0.5, rng.random()))
+        if kept_share is None:
+            kept_share = rng.choice((0.0, 1.0, 0.5, rng.random()))
         lost = 0
         for sector, before in sorted((self.dirty | self.stuck).items()):
             if rng.random() >= kept_share:
@@ -160,6 +161,8 @@ class SimDisk:
 
     def __init__(self, capacity_bytes: int | None = None) -> None:
         self.capacity_bytes = capacity_bytes
+        self.unsynced_kept_share: float | None = None
+        """The share of unsynced sectors that survive a power cut; None draws it for each file."""
         self.reports_full = False
         """Whether `free_bytes` returns 0, although files can still be created."""
         self.before_operation: Callable[[str, str], None] | None = None
@@ -283,7 +286,7 @@ class SimDisk:
         self.counters.power_cuts += 1
         names = self._surviving_names(rng)
         for name in sorted(names):
-            self.counters.sectors_lost += names[name].lose_power(rng)
+            self.counters.sectors_lost += names[name].lose_power(rng, self.unsynced_kept_share)
         self._replace_folder(names)
 
     def fail_next_sync(self, error: int = errno.EIO, times: int = 1) -> None:
