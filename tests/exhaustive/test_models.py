@@ -18,6 +18,7 @@ from . import (
     replication_factor,
     restriping,
     retained,
+    stream_removal,
     tables,
     transactions,
     trimmed,
@@ -112,7 +113,7 @@ def test_models_are_all_explored_by_more_than_a_million_states() -> None:
     # These have tests of their own.
     apart = fan_out.models() | consumers.models() | transactions.models() | disasters.models()
     apart |= tables.models() | mirrors.models() | queues.models() | key_shared.models()
-    apart |= membership.models() | replication_factor.models()
+    apart |= membership.models() | replication_factor.models() | stream_removal.models()
     apart |= closed_reads.models() | trimmed.models() | restriping.models()
     apart |= open_tokens.models() | retained.models() | unsealed_chains.models()
     assert EXHAUSTED.keys() | BOUNDED.keys() == models().keys() - apart.keys()

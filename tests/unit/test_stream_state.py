@@ -25,7 +25,7 @@ def internal_names():
     """Return the names, or the prefixes of the names, of internal streams, tables and groups."""
     constants = [each for each in vars(messages).values() if isinstance(each, str)]
     names = {each for each in constants if re.fullmatch(r"[a-z]+:[a-z.]*", each)}
-    for file in (ROOT / "gateway").rglob("*.py"):
+    for file in (*ROOT.glob("gateway/**/*.py"), *ROOT.glob("corfu/messages/*.py")):
         for protocol, rest in re.findall(r"\{(KINESIS|PULSAR)_PREFIX\}([a-z.]+)", file.read_text()):
             names.add(f"{protocol.lower()}:{rest}")
     # Each table of a gateway is declared by its own name.

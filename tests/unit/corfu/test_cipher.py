@@ -108,8 +108,8 @@ def documented_roles():
     for role, cell in re.findall(r"\| (reader|writer|admin|server) \| (\d[^|]*)", text):
         for number in map(int, re.findall(r"\b(\d+) [A-Z]", cell)):
             if KINDS[number] not in REPLIES:
-                assert number not in found
-                found[number] = Role[role.upper()]
+                # Several kinds of server may handle a message, but for the same role.
+                assert found.setdefault(number, Role[role.upper()]) is Role[role.upper()]
     return found
 
 
