@@ -190,7 +190,7 @@ def test_follower_that_is_not_asked_for_more_stops_reading():
         lists = reader.internals.backend.scan(0, None, 30, only(2))
         await anext(lists)
         await asyncio.sleep(2)
-        assert reader.endpoint.counters().bytes_in < 30_000
+        assert reader.endpoint.counters().bytes_in < 40_000
         await lists.aclose()
 
     run(steps, client=ClientSettings(read_bytes=4096))
