@@ -163,6 +163,8 @@ class Backend(abc.ABC):
     """The guarded streams that are known so far."""
     on_dropped: list[Callable[[GuardedInfo], None]]
     """Callbacks for each table that has been removed from `guarded`."""
+    on_removed: list[Callable[[StreamId], None]]
+    """Callbacks for each known stream that has lost its name (rule `removal-waits`)."""
     allows_large = False
     """Whether `append` accepts records that need a large append (`corfu.formats.large`)."""
     has_write_marks = False
@@ -205,6 +207,10 @@ class Backend(abc.ABC):
     @abc.abstractmethod
     async def remove_group(self, name: str, deadline: float) -> None:
         """Remove a consumer group, if it exists. Raises UsageError if it has members."""
+
+    def is_expired(self, _name: str, /) -> bool:
+        """Return True if a stream in `guarded` must be looked up again before it is used."""
+        return False
 
     @abc.abstractmethod
     def is_appendable(self, name: str) -> bool:

@@ -189,7 +189,9 @@ async def open_guarded(
     """Return a guarded stream, which is created if necessary. It must be of this kind."""
     if name in backend.guarded and backend.guarded[name].kind is not kind:
         await backend.refresh_guarded((name,), deadline)
-    found = backend.guarded.get(name) or await backend.create_guarded(name, kind, deadline)
+    found = backend.guarded.get(name)
+    if found is None or backend.is_expired(name):
+        found = await backend.create_guarded(name, kind, deadline)
     return checked_kind(found, kind)
 
 

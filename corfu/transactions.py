@@ -22,12 +22,11 @@ from corfu.errors import (
 )
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord
-from corfu.guarded import GuardedStream, check_one_append
+from corfu.guarded import GuardedStream, check_one_append, open_guarded
 from corfu.log_internals import LogInternals
 from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream
-from corfu.table_reader import checked_kind
 from corfu.tables import Table, checked_key, checked_prefix, checked_value, sorted_rows
 from corfu.transaction_reads import CHANGED, TRANSACTION_SCANS, ScanPolicy, TransactionReads
 from corfu.types import Offset, Position
@@ -349,7 +348,7 @@ class Transaction:
             except UnknownStreamError:
                 await backend.stream_ids((name,), deadline, create=True)
             if name in backend.guarded:
-                checked_kind(backend.guarded[name], GuardedKind.STREAM)
+                await open_guarded(backend, name, GuardedKind.STREAM, deadline)
             else:
                 await backend.stream_ids((name,), deadline, create=True)
 

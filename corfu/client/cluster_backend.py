@@ -126,6 +126,7 @@ class ClusterBackend(Backend):
         self.directory = directory
         self.guarded = directory.guarded
         self.guarded_directory = GuardedDirectory(cluster, directory)
+        self.on_removed = directory.on_removed
         self.on_dropped = directory.on_dropped
         self._row_locks = RowLockClient(cluster, self._spawn)
         self._marks = WriteMarkClient(cluster, self.guarded_directory, self._spawn)
@@ -145,7 +146,9 @@ class ClusterBackend(Backend):
         self._commits = CommitWindow(cluster.endpoint.now)
         self._creations = SharedCalls(cluster.endpoint.now)
         self.archive = ArchiveClient(cluster, directory)
-        expire_ids = partial(expire_deleted_ids, cluster.endpoint, directory, self.archive)
+        expire_ids = partial(
+            expire_deleted_ids, cluster.endpoint, directory, self.guarded_directory, self.archive
+        )
         directory.on_first_stream.append(lambda: cluster.run_until_closed(expire_ids()))
         self._tiers = ArchiveReader(cluster, directory, self.archive)
         self._internal = InternalEntryFilter(cluster, directory)
@@ -209,8 +212,8 @@ class ClusterBackend(Backend):
         self, names: Sequence[str], deadline: float, *, create: bool
     ) -> tuple[StreamId, ...]:
         """See `Backend`."""
-        if tables := [name for name in names if is_droppable(self.guarded.get(name))]:
-            await self.refresh_guarded(tables, deadline)
+        if stale := [n for n in names if is_droppable(self.guarded.get(n)) or self.is_expired(n)]:
+            await self.refresh_guarded(stale, deadline)
         return await self._run(self.directory.stream_ids(names, deadline, create=create))
 
     async def list_streams(self, deadline: float) -> dict[StreamId, str]:
@@ -286,6 +289,10 @@ class ClusterBackend(Backend):
         if self.is_read_only or self._end_error is not None:
             return None
         return self._row_locks.lock(rows, lease_s, released)
+
+    def is_expired(self, name: str) -> bool:
+        """See `Backend`."""
+        return self.guarded_directory.is_expired(name)
 
     def is_appendable(self, name: str) -> bool:
         """See `Backend`."""
@@ -454,6 +461,8 @@ class ClusterBackend(Backend):
         await self._run(record_empty_range(self, self.directory, state, start, deadline))
         delete = stream_policies.delete_below(self.archive, id_, start, deadline, hides=hides)
         new_start = await self._run(delete)
+        if hides:
+            self.guarded_directory.expire_id(id_)
         # Units learn of an eviction by probes. An empty trim returns once they all have it.
         await self.trim(Offset(0), deadline)
         return new_start

@@ -10,12 +10,13 @@ import asyncio
 import math
 from collections.abc import Mapping, Sequence
 
-from corfu.client.id_expiry import ID_VALID_S
+from corfu.client.directory import ID_VALID_S
 from corfu.client.log_client import LogClient
 from corfu.cluster_features import ClusterFeature
 from corfu.errors import LogStateError
 from corfu.messages import (
     DELETED_STREAMS_KEPT,
+    MIRROR_REGISTRY,
     NAMES_PER_MESSAGE_MAX,
     DeletedStream,
     RemoveDeletedStreams,
@@ -23,10 +24,15 @@ from corfu.messages import (
     StreamStatesAre,
 )
 from corfu.runtime.loggers import LOG
+from corfu.shared_calls import SharedCalls
+from corfu.table_follower import TableFollower
 from corfu.types import Offset, StreamId
 
 REMOVAL_DELAY_S = 3 * ID_VALID_S
 """Least time from finding a deleted stream to removing it. It includes appends in flight."""
+
+_LIST_VALID_S = 1.0
+"""Time for which `DeletedStreamList.may_include` may miss a deletion."""
 
 
 class DeletedStreamList:
@@ -38,6 +44,24 @@ class DeletedStreamList:
         self._revision = 0
         self._loaded_at = -math.inf
         self._lock = asyncio.Lock()
+        self._valid_until = -math.inf
+        self._calls = SharedCalls(log.endpoint.now)
+
+    def may_include(self, name: str) -> bool:
+        """Return False if a known stream was not deleted a moment ago. It sends no request."""
+        log = self._log
+        return (
+            log.endpoint.now() >= self._valid_until or log.directory.known.get(name) in self._states
+        )
+
+    async def includes(self, name: str) -> bool:
+        """Return True if a known stream is deleted. Concurrent calls share one update."""
+        log = self._log
+        states = await self._calls.call(
+            None, lambda _: self.current(), log.internals.deadline(None)
+        )
+        self._valid_until = log.endpoint.now() + _LIST_VALID_S
+        return log.directory.known.get(name) in states
 
     async def current(self) -> Mapping[StreamId, StreamState]:
         """Return the deleted streams, oldest first. Recently removed ones may be among them."""
@@ -50,6 +74,7 @@ class DeletedStreamList:
             # The changes do not include removals, so the copy is replaced from time to time.
             if log.endpoint.now() >= self._loaded_at + REMOVAL_DELAY_S:
                 self._states = {}
+                self._valid_until = -math.inf
                 self._revision = 0
                 self._loaded_at = log.endpoint.now()
             changed, self._revision = await log.archive.states(deadline, self._revision)
@@ -72,7 +97,7 @@ async def restore_name(log: LogClient, name: str) -> None:
 
 
 async def check_unused(log: LogClient, name: str, state: StreamState) -> bool:
-    """Return True if a plain stream certainly has no record since its deletion."""
+    """Return True if a stream certainly has no record since its deletion."""
     internals = log.internals
     deadline = internals.deadline(None)
     has_archive = await log.archive.is_on(fresh=False)
@@ -105,20 +130,28 @@ async def remove_deleted_streams(log: LogClient) -> None:
 async def _find_surplus(log: LogClient) -> list[StreamState]:
     directory = log.directory
     deadline = log.internals.deadline(None)
-    if await directory.count_streams(deadline) <= DELETED_STREAMS_KEPT:
+    has_many_plain = await directory.count_streams(deadline) > DELETED_STREAMS_KEPT
+    if not (has_many_plain or await log.archive.is_on(fresh=False)):
         return []
     await directory.require_support(ClusterFeature.CHAINS)
     surplus = await DeletedStreamList(log).oldest(DELETED_STREAMS_KEPT)
     await directory.learn_new_streams(log.internals.deadline(None))
-    return surplus
+    await log.guarded.learn_new(log.internals.deadline(None))
+    guarded = {each.id for each in directory.guarded.values()}
+    return [each for each in surplus if has_many_plain or each.stream in guarded]
 
 
 async def _remove_unused(log: LogClient, states: Sequence[StreamState]) -> None:
     directory = log.directory
+    # A mirror needs its target streams, even after it has copied their deletion.
+    follower = TableFollower(log.internals.scanner)
+    mirrored = await follower.read(MIRROR_REGISTRY, "skip", log.internals.deadline(None))
     unused = []
     for state in states:
         name = directory.names.get(state.stream)
-        if name and name not in directory.guarded and await check_unused(log, name, state):
+        if name is None or ":" in name or name.encode() in mirrored:
+            continue
+        if await check_unused(log, name, state):
             unused.append(DeletedStream(name, state.stream, state.revision))
     if unused:
         message = RemoveDeletedStreams(log.endpoint.new_request(), tuple(unused))

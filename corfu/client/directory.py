@@ -53,6 +53,7 @@ from corfu.messages import (
     ShapeStreams,
     StreamsAre,
     is_internal,
+    is_removable,
     name_problem,
     pulsar_state_table,
 )
@@ -77,6 +78,9 @@ _MEASURE_S = 5.0
 """Time allowed for the leader to collect sizes from the units."""
 
 _SURVEY_S, _SURVEY_TRIES = 0.3, 3
+
+ID_VALID_S = 400.0
+"""Longest time for which a writer uses a stream's id after the stream's deletion."""
 
 SHAPES_EVERY_S = 10.0
 """Interval of the check for topics that were removed, or recreated with different partitions."""
@@ -176,6 +180,8 @@ class DirectoryClient:
         """The known streams that are guarded. `GuardedDirectory` adds them."""
         self.on_dropped: list[Callable[[GuardedInfo], None]] = []
         """See `Backend`."""
+        self.on_removed: list[Callable[[StreamId], None]] = []
+        """See `Backend`."""
         self.find_guarded: Callable[[Sequence[str], float], Awaitable[None]] | None = None
         """Caches those of some names that are guarded. Without it, they cannot be read."""
         self.deleted: set[str] = set()
@@ -185,7 +191,7 @@ class DirectoryClient:
         self.expects_removals = False
         """Whether the cluster may have so many streams that it soon removes deleted ones."""
         self.on_first_stream: list[Callable[[], object]] = []
-        """Called once, when the first plain stream is cached."""
+        """Called once, when the first stream is cached that is not a table."""
         self.on_ids_expired: list[Callable[[], None]] = []
         """Called after ids have left `permanent`."""
         self._reshaped = 0
@@ -496,11 +502,27 @@ class DirectoryClient:
     # Updating the cache.
 
     def forget_table(self, table: GuardedInfo) -> None:
-        """Forget a dropped table. Its id keeps its name, for the records that scans still find."""
+        """Forget a dropped table or removed guarded stream. Its id keeps its name, for scans."""
         if self.guarded.get(table.name) == table:
             del self.guarded[table.name], self.known[table.name]
             for callback in self.on_dropped:
                 callback(table)
+            if is_removable(table):
+                self._report_removal(table.id)
+
+    def forget_replaced(self, name: str, id_: StreamId) -> None:
+        """Forget the removed plain stream whose name a guarded stream with this id now has."""
+        if self.expects_removals and (old := self.known.get(name, id_)) < id_:
+            self._forget([NamedStream(name, old)])
+
+    def _report_removal(self, stream: StreamId) -> None:
+        for callback in tuple(self.on_removed):
+            callback(stream)
+
+    def start_id_expiry(self) -> None:
+        """Start checking the cached ids periodically, unless that has begun."""
+        while self.on_first_stream:
+            self.on_first_stream.pop()()
 
     def expire_ids(self, names: Iterable[str]) -> None:
         """Make the next append to each of these streams look its name up."""
@@ -539,8 +561,7 @@ class DirectoryClient:
             self._remember(streams)
 
     def _remember(self, streams: Iterable[NamedStream]) -> None:
-        while self.on_first_stream:
-            self.on_first_stream.pop()()
+        self.start_id_expiry()
         for stream in streams:
             old = self.known.get(stream.name, stream.id)
             # Replies can arrive out of order, and a name's newer stream has the higher id.
@@ -548,8 +569,10 @@ class DirectoryClient:
                 continue
             if stream.name in self.guarded:
                 self.forget_table(self.guarded[stream.name])
-            is_removable = self.expects_removals or stream.name in self.shapes
-            if stream.name in self.permanent or not is_removable:
+            elif self.expects_removals and old < stream.id:
+                self._report_removal(old)
+            may_be_removed = self.expects_removals or stream.name in self.shapes
+            if stream.name in self.permanent or not may_be_removed:
                 self.permanent[stream.name] = stream.id
             else:
                 self.names.pop(old, None)
@@ -561,6 +584,8 @@ class DirectoryClient:
                 del self.known[stream.name], self.names[stream.id]
                 self.shapes.pop(stream.name, None)
                 self.deleted.discard(stream.name)
+                if self.expects_removals:
+                    self._report_removal(stream.id)
                 if (table := self.guarded.get(pulsar_state_table(stream.id))) is not None:
                     self.forget_table(table)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from corfu.cluster_features import ClusterFeature
@@ -19,12 +19,13 @@ from corfu.messages import (
     GuardedKind,
     Message,
     is_droppable,
+    is_removable,
     not_guarded_refusal,
 )
 from corfu.runtime.event_loop import retrieve_error, wait_until_done
 from corfu.types import Offset, StreamId
 
-from .directory import DirectoryClient
+from .directory import ID_VALID_S, DirectoryClient
 
 if TYPE_CHECKING:
     from .cluster import Cluster
@@ -45,15 +46,35 @@ class GuardedDirectory:
         self._directory = directory
         self._listed_until = StreamId(0)
         """All guarded streams up to this id are cached."""
+        self._valid_until: dict[StreamId, float] = {}
         directory.find_guarded = self.find
+        directory.on_dropped.append(lambda stream: self.expire_id(stream.id))
+
+    def is_expired(self, name: str) -> bool:
+        """Return True if a cached stream may have been removed (rule `guarded-id-expires`)."""
+        stream = self._directory.guarded.get(name)
+        if stream is None or not is_removable(stream):
+            return False
+        until = self._valid_until.get(stream.id)
+        return until is None or until <= self._cluster.endpoint.now()
+
+    def expire_id(self, stream: StreamId) -> None:
+        """Make the next use of a stream look its name up."""
+        self._valid_until.pop(stream, None)
+
+    async def refresh_expired(self, names: Iterable[str], deadline: float) -> None:
+        """Look up those of the names whose cached ids have expired."""
+        await self.refresh(list(filter(self.is_expired, names)), deadline)
 
     async def create(self, name: str, kind: GuardedKind, deadline: float) -> GuardedInfo:
-        """Return a guarded stream, which is created with this kind if it does not exist."""
-        while (found := self._directory.guarded.get(name)) is None:
+        """Return a guarded stream, which is created with this kind or restored if necessary."""
+        while (found := self._directory.guarded.get(name)) is None or (
+            found.kind is kind and self.is_expired(name)
+        ):
             if not self._directory.guarded:
                 await self._directory.require_support(ClusterFeature.GUARDED)
             message = CreateGuarded(self._cluster.endpoint.new_request(), name, kind)
-            await self._ask(message, deadline, f"create {name!r}")
+            await self._look_up(message, (name,), deadline, f"create {name!r}")
             if name in self._directory.permanent:
                 raise UsageError(not_guarded_refusal(name))
         return found
@@ -82,10 +103,19 @@ class GuardedDirectory:
     async def _refresh(self, names: Sequence[str], deadline: float) -> None:
         for at in range(0, len(names), NAMES_PER_MESSAGE_MAX):
             part = tuple(names[at : at + NAMES_PER_MESSAGE_MAX])
-            cached = self.cached(part)
             message = FindGuarded(self._cluster.endpoint.new_request(), part)
-            reply = await self._directory.expect(GuardedAre, message, deadline, f"find {part[0]!r}")
-            self.update(cached, reply.streams)
+            await self._look_up(message, part, deadline, f"find {part[0]!r}")
+
+    async def _look_up(
+        self, message: Message, names: Sequence[str], deadline: float, doing: str
+    ) -> None:
+        cached = self.cached(names)
+        valid_until = self._cluster.endpoint.now() + ID_VALID_S
+        reply = await self._directory.expect(GuardedAre, message, deadline, doing)
+        self.update(cached, reply.streams)
+        has_deleted = reply.more
+        if not has_deleted:
+            self._valid_until.update((e.id, valid_until) for e in reply.streams if is_removable(e))
 
     def cached(self, names: Sequence[str]) -> list[GuardedInfo]:
         """Return the cached streams of these names."""
@@ -100,11 +130,14 @@ class GuardedDirectory:
                 continue
             if (old := directory.guarded.get(each.name, each)) != each:
                 directory.forget_table(old)
+            directory.forget_replaced(each.name, each.id)
+            if is_removable(each):
+                directory.start_id_expiry()
             directory.guarded[each.name] = each
             directory.known[each.name], directory.names[each.id] = each.id, each.name
         ids = {each.id for each in found}
         for each in cached:
-            if each.id not in ids and is_droppable(each):
+            if each.id not in ids and (is_droppable(each) or is_removable(each)):
                 directory.forget_table(each)
 
     async def drop(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:

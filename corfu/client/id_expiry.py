@@ -9,17 +9,18 @@ import asyncio
 
 from corfu.client.archive import ArchiveClient
 from corfu.client.cluster import Endpoint
-from corfu.client.directory import DirectoryClient
+from corfu.client.directory import ID_VALID_S, DirectoryClient
+from corfu.client.guarded_directory import GuardedDirectory
 from corfu.cluster_features import ClusterFeature
 from corfu.errors import CorfuError
 from corfu.runtime.loggers import LOG
 
-ID_VALID_S = 400.0
-"""Longest time for which a writer uses a stream's id after the stream's deletion."""
-
 
 async def expire_deleted_ids(
-    endpoint: Endpoint, directory: DirectoryClient, archive: ArchiveClient
+    endpoint: Endpoint,
+    directory: DirectoryClient,
+    guarded: GuardedDirectory,
+    archive: ArchiveClient,
 ) -> None:
     """Check the cached ids periodically, and expire all if that fails. Never returns."""
     checked_at = endpoint.now()
@@ -31,6 +32,8 @@ async def expire_deleted_ids(
             # A process that was suspended is already past the deadline.
             async with asyncio.timeout(deadline - endpoint.now()):
                 await _check_ids(directory, archive, deadline)
+                # Follows and listings learn of removals in this way.
+                await guarded.refresh_expired(directory.guarded, deadline)
         except (CorfuError, TimeoutError) as error:
             LOG.debug("cannot check for deleted streams: %r", error)
             directory.expire_all_ids()

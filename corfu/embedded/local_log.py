@@ -80,6 +80,7 @@ class LocalBackend(Backend):
         self._on_close = on_close
         self._names = LocalNames(store.streams, worker)
         self.guarded = self._names.guarded
+        self.on_removed = []
         self.on_dropped = self._names.on_dropped
         self._condition_lock = asyncio.Lock()
         self.coordinator = LocalCoordinator(store.groups, worker)

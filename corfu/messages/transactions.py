@@ -82,6 +82,11 @@ def is_droppable(stream: GuardedInfo | None) -> bool:
     return ":" not in stream.name.removeprefix(QUEUE_PREFIX)
 
 
+def is_removable(stream: GuardedInfo | None) -> bool:
+    """Return True for a program's guarded stream, which may lose its name after a deletion."""
+    return stream is not None and stream.kind is GuardedKind.STREAM and ":" not in stream.name
+
+
 def guarded_name_problem(name: str) -> str | None:
     """Return why `name` is not valid for a guarded stream, which may be internal; else None."""
     return name_problem(name.replace(":", ".", 1) if name.startswith(_INTERNAL_PREFIXES) else name)
@@ -143,7 +148,11 @@ class FindGuarded(SequencerMessage, frozen=True):
 
 @numbered(175, reply=True)
 class GuardedAre(SequencerMessage, frozen=True):
-    """Leader to client: guarded streams. `more` says that another page follows."""
+    """Leader to client: guarded streams.
+
+    In a listing, `more` says that another page follows. In a reply about names, it says that one
+    of the streams is deleted (rule `guarded-id-expires`). Older clients ignore it there.
+    """
 
     streams: tuple[GuardedInfo, ...]
     more: bool = False

@@ -49,6 +49,7 @@ from corfu.scans.direct import DirectDelivery
 from corfu.scans.iterators import ResumableIterator, resumable
 from corfu.scans.large_reader import join, join_keys, with_joined
 from corfu.scans.last_record import LastRecordQuery, LastRecordSearch
+from corfu.scans.removal import until_removed
 from corfu.scans.seek import ReadRange, seek_time
 from corfu.scans.whole_log import BatchBuilder, check_not_raw
 from corfu.shared_calls import SharedCalls
@@ -198,6 +199,8 @@ class Scanner:
             wanted, begin, stop, start, end, slots=slots, mapping=mapping, on_lost=on_lost,
             timeout_s=timeout_s, rules=rules, deliver=deliver, keys=keys,
         )  # fmt: skip
+        if follow:
+            batches = until_removed(self._backend, wanted, batches)
         async with aclosing(batches):
             async for batch in batches:
                 yield batch
@@ -642,6 +645,8 @@ class Scanner:
             return
         only = None if names is None else key_filter(wanted, options.keys)
         values = self.joined_scan(begin, stop, timeout_s, only, options.rules)
+        if follow:
+            values = until_removed(self._backend, wanted, values)
         batches = arrow.record_batches(
             self._data_values(values, start, options.on_lost),
             ColumnSelector(wanted or None, start, end, self._backend.codec, options.keys),

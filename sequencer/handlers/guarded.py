@@ -15,12 +15,15 @@ from corfu.messages import (
     GuardedAre,
     Message,
     Rejection,
+    StreamUpdates,
     guarded_name_problem,
+    is_removable,
 )
 from corfu.sequencer.state.dropped_tables import RemoveTable
 from corfu.sequencer.state.guarded import AddGuarded, group_of_done_table
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded
 from corfu.sequencer.state.model import ApplyResult
+from corfu.sequencer.state.policies import ChangeStarts, state_of
 from corfu.types import Address, Offset, RequestId
 
 from .context import Handler, HandlerContext
@@ -57,8 +60,14 @@ class GuardedHandler:
             self._directory.refuse(message, sender, problem)
         elif not self._directory.admits(message, sender):
             return
-        elif find_guarded(self._core.directory, message.name) is not None:
-            self._directory.send(sender, self._named(message, (message.name,)))
+        elif (found := find_guarded(self._core.directory, message.name)) is not None:
+            state = state_of(self._core.directory, found.id)
+            if state.is_hidden and found.kind is message.kind:
+                # The new revision prevents a pending removal (rule `guarded-id-expires`).
+                restore = ChangeStarts(StreamUpdates(written=((found.id, state.start),)))
+                self._propose(restore, message, sender, now)
+            else:
+                self._directory.send(sender, self._named(message, (message.name,)))
         elif not self._directory.require(ClusterFeature.GUARDED, message, sender, now):
             return
         elif (group := group_of_done_table(message.name)) and self._is_remapping(group, now):
@@ -85,14 +94,18 @@ class GuardedHandler:
             self._propose(command, message, sender, now)
 
     def _propose(
-        self, command: AddGuarded | RemoveTable, message: Message, sender: Address, now: float
+        self,
+        command: AddGuarded | RemoveTable | ChangeStarts,
+        message: CreateGuarded | DropTable,
+        sender: Address,
+        now: float,
     ) -> None:
         def done(outcome: ApplyResult | None) -> None:
             self._proposed.discard(message.request)
             if outcome is None:
                 self._directory.ask_to_retry(message, sender)
             elif outcome.accepted:
-                self._directory.send(sender, self._named(message, (command.name,)))
+                self._directory.send(sender, self._named(message, (message.name,)))
             else:
                 self._directory.refuse(message, sender, outcome.reason)
 
@@ -118,5 +131,7 @@ class GuardedHandler:
             self._directory.confirm(answer, now)
 
     def _named(self, message: Message, names: tuple[str, ...]) -> GuardedAre:
-        found = (find_guarded(self._core.directory, name) for name in names)
-        return GuardedAre(message.request, tuple(filter(None, found)))
+        directory = self._core.directory
+        found = tuple(filter(None, (find_guarded(directory, name) for name in names)))
+        has_deleted = any(state_of(directory, e.id).is_hidden for e in found if is_removable(e))
+        return GuardedAre(message.request, found, has_deleted)

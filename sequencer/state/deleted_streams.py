@@ -6,10 +6,12 @@ A deleted stream keeps its name and id at first, because writers cache ids (rule
 
 from __future__ import annotations
 
-from corfu.messages import DELETED_STREAMS_KEPT, DeletedStream
+from corfu.messages import DELETED_STREAMS_KEPT, DeletedStream, is_removable
+from corfu.types import StreamId
 
 from .directory import HIDDEN_STREAMS, Directory, DirectoryCommand, Kind
 from .gateways import count_reshapes
+from .guarded_rows import find_guarded, readable_id
 from .policies import expire_stream, state_of, streams_of_groups
 from .removal import remove_stream
 
@@ -23,14 +25,23 @@ class PurgeStreams(DirectoryCommand, frozen=True):
         """Remove each stream that is still deleted at its revision (rule `removal-waits`)."""
         read_by_groups = streams_of_groups(directory)
         for name, id_, revision in ((e.name, e.id, e.revision) for e in self.streams):
-            # Clients expect removals only while there are many plain streams.
-            plain = len(directory.entries(Kind.STREAM))
-            if min(plain, directory.number(Kind.ARCHIVE, HIDDEN_STREAMS)) <= DELETED_STREAMS_KEPT:
+            if directory.number(Kind.ARCHIVE, HIDDEN_STREAMS) <= DELETED_STREAMS_KEPT:
                 break
             state = state_of(directory, id_)
-            is_unchanged = state.is_hidden and state.revision == revision
-            if is_unchanged and directory.stream_id(name) == id_ and id_ not in read_by_groups:
-                remove_stream(directory, name, id_)
-                expire_stream(directory, id_)
-                count_reshapes(directory, 1)
+            if not state.is_hidden or state.revision != revision or id_ in read_by_groups:
+                continue
+            # Clients expect removals of plain streams only while there are many of them.
+            has_many_plain = len(directory.entries(Kind.STREAM)) > DELETED_STREAMS_KEPT
+            guarded = find_guarded(directory, name)
+            is_allowed = has_many_plain if guarded is None else is_removable(guarded)
+            if is_allowed and readable_id(directory, name) == id_:
+                purge_stream(directory, name, id_)
         return None
+
+
+def purge_stream(directory: Directory, name: str, stream: StreamId) -> None:
+    """Free the name of a plain or guarded stream, and delete its records."""
+    directory.remove(Kind.GUARDED, name.encode())
+    remove_stream(directory, name, stream)
+    expire_stream(directory, stream)
+    count_reshapes(directory, 1)

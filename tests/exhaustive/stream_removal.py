@@ -1,7 +1,8 @@
 """Model of the removal of a deleted stream, beside a writer that caches the stream's id.
 
 One tick is the time for which an id stays valid. Appends are atomic, because the real delay has a
-margin for those in flight.
+margin for those in flight. For a guarded stream, the check is FindGuarded, and the lookup is
+CreateGuarded.
 """
 
 from __future__ import annotations

@@ -16,8 +16,10 @@ from corfu.messages import (
     QUEUE_PREFIX,
     ArchiveRun,
     GuardedInfo,
+    NamedStream,
     StoredFile,
     StreamState,
+    is_removable,
 )
 from corfu.sequencer.state.archive import (
     ArchiveProgress,
@@ -25,6 +27,7 @@ from corfu.sequencer.state.archive import (
     config_of,
     store_progress,
 )
+from corfu.sequencer.state.deleted_streams import purge_stream
 from corfu.sequencer.state.directory import (
     ARCHIVE_CONFIG,
     EXEMPT_STREAMS,
@@ -99,16 +102,20 @@ def turn_archive_on(directory: Directory, later: Directory, trim_mark: Offset) -
         assert problem is None, problem
 
 
-def merge_later(directory: Directory, later: Directory, end: Offset) -> None:
+def merge_later(
+    directory: Directory, later: Directory, end: Offset, log_end: Offset | None = None
+) -> None:
     """Add what the entries below `end` need from a later directory of the same gateway era.
 
     That is the names of new or reused streams, the gateways' offset floor, and the groups' fences.
+    `log_end` is the end of the log, if archived records follow the entries.
     """
+    removed, kept = _merge_removals(directory, later, log_end or end)
     dropped = _merge_drops(directory, later, end)
     _merge_features(directory, later)
     for name, row in later.entries(Kind.STREAM).items():
-        if name in directory.entries(Kind.GUARDED):
-            # A table had this name at the end.
+        if name in directory.entries(Kind.GUARDED) or name.decode() in kept:
+            # Another stream or a table had this name at the end.
             continue
         if directory.get(Kind.STREAM, name) != row:
             _add_stream(directory, later, name)
@@ -116,7 +123,7 @@ def merge_later(directory: Directory, later: Directory, end: Offset) -> None:
             reveal(directory, [name.decode()])
         if later.is_permanent(name.decode()):
             directory.put(Kind.PERMANENT, name, b"")
-    _add_guarded(directory, later)
+    _add_guarded(directory, later, kept)
     for name in later.entries(Kind.SHAPE):
         shape = shape_of(later, name.decode())
         # A shape's revision is a log offset. One beyond the log would reject all new shapes.
@@ -125,8 +132,35 @@ def merge_later(directory: Directory, later: Directory, end: Offset) -> None:
     _raise_floor(directory, later)
     if directory.is_open:
         restart_groups(directory, Position(end, 0), max(map(highest_fence, (directory, later))))
-    for table in dropped:
-        _remove_groups_of(directory, table)
+    for stream in removed + [NamedStream(each.name, each.id) for each in dropped]:
+        _remove_groups_of(directory, stream)
+
+
+def _merge_removals(
+    directory: Directory, later: Directory, end: Offset
+) -> tuple[list[NamedStream], set[str]]:
+    """Of the streams whose names were reused, remove those that were deleted below `end`.
+
+    Returns them, and the names of the others. The streams that Kafka gateways remove are left out.
+    """
+    shaped = directory.entries(Kind.SHAPE).keys() - directory.entries(Kind.PERMANENT).keys()
+    names = [name.decode() for name in directory.entries(Kind.STREAM) if name not in shaped]
+    names += [each.name for each in all_guarded(directory) if is_removable(each)]
+    removed: list[NamedStream] = []
+    kept: set[str] = set()
+    for name in names:
+        old = readable_id(directory, name)
+        assert old is not None
+        if readable_id(later, name) in (None, old):
+            continue
+        # The new stream has no record below its own start, or below the old one's deletion.
+        start = (find_guarded(later, name) or state_of(later, old)).start
+        if start < end or state_of(directory, old).is_hidden:
+            purge_stream(directory, name, old)
+            removed.append(NamedStream(name, old))
+        else:
+            kept.add(name)
+    return removed, kept
 
 
 def _raise_floor(directory: Directory, later: Directory) -> None:
@@ -151,11 +185,11 @@ def _add_stream(directory: Directory, later: Directory, name: bytes) -> None:
     _copy_policy(directory, later, StreamId(later.number(Kind.STREAM, name)))
 
 
-def _add_guarded(directory: Directory, later: Directory) -> None:
+def _add_guarded(directory: Directory, later: Directory, kept: set[str]) -> None:
     for stream in all_guarded(later):
         group = group_of_done_table(stream.name)
         has_owner = group is None or RangeTable.load(directory, group) is not None
-        if has_owner and find_guarded(directory, stream.name) is None:
+        if has_owner and stream.name not in kept and find_guarded(directory, stream.name) is None:
             store_guarded(directory, stream)
             _copy_policy(directory, later, stream.id)
     streams = list(all_guarded(directory))
@@ -181,12 +215,12 @@ def _merge_drops(directory: Directory, later: Directory, end: Offset) -> list[Gu
     return dropped
 
 
-def _remove_groups_of(directory: Directory, table: GuardedInfo) -> None:
-    """Remove the groups that had to be removed before a table could be dropped."""
+def _remove_groups_of(directory: Directory, stream: NamedStream) -> None:
+    """Remove the groups that had to be removed before a table or stream could lose its name."""
     for name in [each.decode() for each in directory.entries(Kind.GROUP)]:
         group = find_group(directory, name)
-        is_queue = QUEUE_PREFIX + name == table.name + QUEUE_GROUP_SUFFIX
-        if group is not None and (is_queue or table.id in group[1]):
+        is_queue = QUEUE_PREFIX + name == stream.name + QUEUE_GROUP_SUFFIX
+        if group is not None and (is_queue or stream.id in group[1]):
             DeleteGroup(name, group[0]).apply(directory)
 
 

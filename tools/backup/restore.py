@@ -167,7 +167,8 @@ class Restorer:
             if plan.rebuilds_archive:
                 turn_archive_on(directory, later, plan.point.trim_mark)
             # Shapes must match the gateways' commands, and evicted ones are not restored.
-            merge_later(directory, later, plan.end if plan.evicted is None else plan.evicted.start)
+            entries_end = plan.end if plan.evicted is None else plan.evicted.start
+            merge_later(directory, later, entries_end, plan.end)
         adapt_to_new_cluster(directory, plan.end)
         if directory.has_archive:
             old = await self._manifest()

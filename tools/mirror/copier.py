@@ -207,6 +207,7 @@ class Mirror:
         end, is_busy = max(start, Position(tail, 0)), False
         if start < end or snapshot is not None:
             await self._follow_drops(snapshot)
+            await self._reader.follow_removals(snapshot, self._target.directory.guarded)
             shapes = await self._reader.read_shapes(tail)
             await put(partial(self._settings.copy_shapes, shapes, start.offset))
             if snapshot is not None:

@@ -13,7 +13,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.guarded import open_guarded
-from corfu.messages import MIRROR_REGISTRY, GuardedKind, is_droppable
+from corfu.messages import MIRROR_REGISTRY, GuardedKind
 from corfu.queues.rows import Row
 from corfu.transactions import Transaction
 from corfu.types import Offset, Position
@@ -262,8 +262,8 @@ class MirrorCreator:
     ) -> None:
         """Open the stream `own` in the target, which is created like the source's stream `name`."""
         source, target = self._source, self._target
-        if not is_new and is_droppable(target.directory.guarded.get(own)):
-            # The source may have dropped the table.
+        if not is_new and own in target.directory.guarded:
+            # The source may have dropped the table, or removed the stream.
             return
         if (guarded := source.directory.guarded.get(name)) is not None:
             await open_guarded(

@@ -5,9 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from corfu.client.log_client import LogClient
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
-from corfu.messages import DONE_PREFIX, QUEUE_GROUP_SUFFIX, Retention, StreamState
+from corfu.messages import (
+    DONE_PREFIX,
+    QUEUE_GROUP_SUFFIX,
+    GuardedInfo,
+    Retention,
+    StreamState,
+    is_droppable,
+)
 from corfu.table_reader import Rows
 from corfu.types import Offset, StreamId
 
@@ -81,6 +90,29 @@ class SourceReader:
         else:
             self.dropped.discard(name)
             self._ids[name] = id_
+
+    async def follow_removals(
+        self, snapshot: SourceSnapshot | None, copies: Mapping[str, GuardedInfo]
+    ) -> None:
+        """After reading a tail, find the removed streams and their successors.
+
+        A removed stream counts as deleted in the snapshot, so that its policy is not copied. That
+        policy deletes all records. `copies` has the guarded streams of the target.
+        """
+        log, directory = self._log, self._log.directory
+        guarded = {name: copies.get(self._spec.target_name(name)) for name in self._ids}
+        names = [name for name, copy in guarded.items() if not is_droppable(copy)]
+        await log.guarded.refresh_expired(names, request_deadline(log))
+        if names and directory.expects_removals:
+            await directory.refresh_shapes(request_deadline(log), names)
+        for name in names:
+            if guarded[name] is None and not directory.expects_removals:
+                continue
+            id_ = await directory.find_stream(name, request_deadline(log))
+            if id_ is not None:
+                self._ids[name] = max(id_, self._ids[name])
+            elif snapshot is not None and name in snapshot.states:
+                snapshot.states[name] = replace(snapshot.states[name], is_hidden=True)
 
     async def read_snapshot(self, options: MirrorOptions) -> SourceSnapshot:
         """Read the consumers and policies."""
