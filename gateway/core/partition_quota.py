@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
+from corfu.client.deleted_streams import restore_name
 from corfu.client.directory import DirectoryClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import HIDDEN_STREAMS_MAX
@@ -79,18 +80,44 @@ async def partition_allowance(
         yield PartitionAllowance(principal, await _costs(registry, principal, kafka))
 
 
+def needs_write_check(registry: StreamRegistry, principal: Principal | None, name: str) -> bool:
+    """Return True if `check_write` must precede a key's append to a stream."""
+    return (
+        principal is not None
+        and principal.quotas.partitions is not None
+        and registry.deleted_streams.may_include(name)
+        and _is_charged(principal, name)
+    )
+
+
+async def check_write(
+    registry: StreamRegistry,
+    principal: Principal | None,
+    name: str,
+    kafka: KafkaPartitions | None = None,
+) -> None:
+    """Restore a deleted stream for an append, which charges it. Raises PartitionQuotaError."""
+    if needs_write_check(registry, principal, name) and await registry.deleted_streams.includes(
+        name
+    ):
+        async with partition_allowance(registry, principal, kafka) as allowance:
+            allowance.take(name, 1)
+            await restore_name(registry.log, name)
+            await registry.deleted_streams.current()
+
+
+def _is_charged(principal: Principal, name: str) -> bool:
+    operations = Operation.CREATE, Operation.ALTER
+    return any(principal.allows(each, ResourceType.TOPIC, name) for each in operations)
+
+
 async def _costs(
     registry: StreamRegistry, principal: Principal, kafka: KafkaPartitions | None
 ) -> dict[str, int]:
     log, deadline = registry.log, registry.log.internals.deadline(None)
     streams = list(await log.directory.streams(deadline))
     streams += [each.name for each in await log.guarded.list_all(deadline) if ":" not in each.name]
-    names = [
-        name
-        async for name in _paced(streams)
-        if principal.allows(Operation.CREATE, ResourceType.TOPIC, name)
-        or principal.allows(Operation.ALTER, ResourceType.TOPIC, name)
-    ]
+    names = [name async for name in _paced(streams) if _is_charged(principal, name)]
     if principal.is_expired:
         # Its rules were withdrawn during an outage, so no stream would count.
         raise UnavailableError(f"the rights of the key {principal.label} cannot be confirmed")

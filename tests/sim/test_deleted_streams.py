@@ -1,12 +1,14 @@
 """Deleted streams, topics, tables, queues and groups use up no limit."""
 
 import asyncio
-import sys
 from dataclasses import replace
 
 import pytest
 
 from corfu.errors import LimitError, NotMarkedError
+from corfu.formats.batches import make_batch
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker import topic_expiry
 from corfu.keys import Role
 from corfu.messages import DeletedStream, RemoveDeletedStreams
 from corfu.rights import Operation, ResourceType, Rule
@@ -14,13 +16,11 @@ from corfu.sequencer.state import directory as directory_module
 from corfu.sequencer.state.directory import Directory, Kind
 from tests.sim.interfaces import PROTOCOLS, site_test
 from tests.sim.kafka_admin import directory_of
+from tests.sim.stream_removal import ID_VALID_S, KEPT, REMOVED_S, remove_streams_early
 
 pytestmark = pytest.mark.more
 
 LIMIT = 4
-KEPT = 2
-ID_VALID_S = 1.0
-REMOVED_S = 30
 TAKEN = {}
 """The part of each limit that the test cannot use."""
 RULE = Rule(ResourceType.TOPIC, "t.", True, Operation.ALL)
@@ -28,15 +28,7 @@ RULE = Rule(ResourceType.TOPIC, "t.", True, Operation.ALL)
 
 @pytest.fixture(autouse=True)
 def low_limits(monkeypatch):
-    values = {
-        "DELETED_STREAMS_KEPT": KEPT,
-        "HIDDEN_STREAMS_MAX": 34,
-        "ID_VALID_S": ID_VALID_S,
-        "REMOVAL_DELAY_S": 3 * ID_VALID_S,
-    }
-    for path, module in list(sys.modules.items()):
-        for name in values.keys() & vars(module) if path.startswith("corfu.") else ():
-            monkeypatch.setattr(module, name, values[name])
+    remove_streams_early(monkeypatch)
     count = Directory.count
     TAKEN.clear()
     monkeypatch.setattr(Directory, "count", lambda self, k: count(self, k) + TAKEN.get(k, 0))
@@ -137,6 +129,32 @@ async def test_deleted_topics_use_up_no_limit_or_quota_without_the_archive(site,
 @site_test()
 async def test_deleted_topics_use_up_no_limit_or_quota_with_the_archive(site, protocol):
     await delete_topics_as_tenant(site, protocol)
+
+
+async def append_as(clients, protocol, name):
+    if protocol == "Kinesis":
+        return await clients[protocol].request("PutRecord", name, Data=b"x", PartitionKey="k")
+    part = m.ProduceRequest.Partition(0, make_batch([(None, b"x", (), 0)]))
+    request = m.ProduceRequest(acks=-1, topic_data=[m.ProduceRequest.Topic(name, [part])])
+    (topic,) = (await clients[protocol].line.ask(request)).responses
+    return not topic.partition_responses[0].error_code
+
+
+@pytest.mark.parametrize(("owner", "writer"), [("Kinesis", "Kafka"), ("Pulsar", "Kinesis")])
+@site_test()
+async def test_append_to_a_deleted_stream_needs_the_quota(site, monkeypatch, owner, writer):
+    monkeypatch.setattr(topic_expiry, "DELETED_STREAMS_KEPT", 100)
+    clients = await site.tenant("t", RULE, partitions=1)
+    assert await clients[owner].create("t.a", 1)
+    assert await clients[writer].partitions("t.a")
+    assert await append_as(clients, writer, "t.a")
+    assert await clients[owner].delete("t.a")
+    assert await clients[owner].create("t.b", 1)
+    await asyncio.sleep(1)
+    assert not await append_as(clients, writer, "t.a")
+    assert await clients[owner].delete("t.b")
+    assert await append_as(clients, writer, "t.a")
+    assert not await clients[owner].create("t.c", 1)
 
 
 @pytest.mark.rule("removal-waits")

@@ -5,12 +5,15 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
+from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.core.access import Principal
 from corfu.gateway.core.catalog_entries import CATALOGS
 from corfu.gateway.core.deleted_topics import DELETED_TOPICS_CELL, encode_deleted_topics
 from corfu.gateway.core.partition_quota import (
+    KafkaPartitions,
     PartitionAllowance,
     PartitionQuotaError,
+    check_write,
     partition_allowance,
 )
 from corfu.gateway.core.stream_registry import StreamRegistry
@@ -38,7 +41,21 @@ def topic_allowance(
     broker: QuotaBroker, principal: Principal | None
 ) -> AbstractAsyncContextManager[PartitionAllowance]:
     """Like `partition_allowance`, for a broker that has caught up."""
+    return partition_allowance(broker.registry, principal, _partitions_of(broker))
 
+
+async def check_produce(broker: QuotaBroker, tenant: Principal, name: str) -> Code:
+    """Like `check_write`, but return an error code."""
+    try:
+        await check_write(broker.registry, tenant, name, _partitions_of(broker))
+    except UnavailableError:
+        return Code.NOT_LEADER_OR_FOLLOWER
+    except UsageError:
+        return Code.POLICY_VIOLATION
+    return Code.NONE
+
+
+def _partitions_of(broker: QuotaBroker) -> KafkaPartitions:
     def partitions(name: str) -> int | None:
         directory = broker.registry.log.directory
         if directory.known.get(name) in broker.state.deleted.waiting:
@@ -46,7 +63,7 @@ def topic_allowance(
         topic = broker.state.topic(name)
         return len(topic.partitions) if topic and (name in directory.shapes or topic.earlier) else 0
 
-    return partition_allowance(broker.registry, principal, partitions)
+    return partitions
 
 
 def take_partitions(allowance: PartitionAllowance, name: str, total: int) -> None:

@@ -38,9 +38,11 @@ from corfu.formats.batches import (
 )
 from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS, BatchLabel
 from corfu.gateway.core.access import Principal
+from corfu.gateway.core.partition_quota import needs_write_check
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.broker.broker import Broker, on_batch_result
 from corfu.gateway.kafka.broker.full_disk import FULL_DISK_TEXT
+from corfu.gateway.kafka.broker.partition_quota import check_produce
 from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
 from corfu.gateway.kafka.broker.topics import check_writable
 from corfu.gateway.kafka.messages import (
@@ -56,6 +58,7 @@ from corfu.gateway.kafka.state.errors import Code, LevelTooLowError, RefusedErro
 from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.gateway.kafka.wire import produce_codec
+from corfu.rights import Operation, ResourceType
 from corfu.steps import Steps
 
 from .coalescing import Coalescer
@@ -84,6 +87,9 @@ _RECORD_ERRORS_MAX = 10_000
 
 _LOOKUP_US, _BATCH_US = 2, 15
 """Estimated costs of finding a partition, and of queueing a batch apart from validating it."""
+
+_TOPICS_CHECKED_AT_ONCE = 64
+"""The quota check of a request with more topics is charged to the connection's budget."""
 
 _CHECKED_BYTES_PER_US = 3072
 """Estimated speed of copying and validating an uncompressed batch on the fast path."""
@@ -211,11 +217,12 @@ class ProduceHandler:
         """Handle Produce. Respond once every batch is durable or rejected, whatever `acks` is."""
         loop, before, budget = self._loop, self._delayed.get(context.session), context.budget
         pending = _PendingRequest(loop.create_future(), ProduceResponse([]))
-        if before is None and self._enqueue_single(request, context, pending):
-            return pending.done
         queueing, tenant = None, context.session.tenant
+        is_ready = before is None and (tenant is None or not self._needs_check(request, tenant))
+        if is_ready and self._enqueue_single(request, context, pending):
+            return pending.done
         lookups = sum([1 + len(topic.partition_data) for topic in request.topic_data])
-        if before is None and budget.try_spend(_LOOKUP_US * lookups):
+        if is_ready and budget.try_spend(_LOOKUP_US * lookups):
             found = [
                 self._find(request, topic.name, each, tenant)
                 for topic in request.topic_data
@@ -237,6 +244,30 @@ class ProduceHandler:
             return await pending.done
 
         return loop.create_task(delayed())
+
+    def _needs_check(self, request: ProduceRequest, tenant: Principal) -> bool:
+        """Return True if a request may restore a deleted stream, which needs the tenant's quota."""
+        topics, registry = request.topic_data, self._broker.registry
+        return len(topics) > _TOPICS_CHECKED_AT_ONCE or any(
+            needs_write_check(registry, tenant, each.name) for each in topics
+        )
+
+    async def _check_quota(
+        self, request: ProduceRequest, context: RequestContext
+    ) -> dict[str, Code]:
+        """Return the results of `check_produce` for the topics that a tenant may write."""
+        codes: dict[str, Code] = {}
+        if (tenant := context.session.tenant) is not None:
+            async for each in context.budget.paced(request.topic_data, _LOOKUP_US):
+                name, topic = each.name, self._broker.state.topic(each.name)
+                is_writable = topic is not None and not topic.is_read_only
+                if (
+                    is_writable
+                    and name not in codes
+                    and tenant.allows(Operation.WRITE, ResourceType.TOPIC, name)
+                ):
+                    codes[name] = await check_produce(self._broker, tenant, name)
+        return codes
 
     def _enqueue_single(
         self, request: ProduceRequest, context: RequestContext, pending: _PendingRequest
@@ -302,13 +333,17 @@ class ProduceHandler:
             return Code.INVALID_REQUIRED_ACKS
         return find_led_partition(self._broker, topic, data.index)
 
-    def _find_all(self, request: ProduceRequest, tenant: Principal | None) -> Steps[_Found]:
+    def _find_all(
+        self, request: ProduceRequest, tenant: Principal | None, refusals: dict[str, Code]
+    ) -> Steps[_Found]:
         found: _Found = []
         for topic in request.topic_data:
             yield _LOOKUP_US
             for each in topic.partition_data:
                 yield _LOOKUP_US
-                found.append(self._find(request, topic.name, each, tenant))
+                found.append(
+                    refusals.get(topic.name) or self._find(request, topic.name, each, tenant)
+                )
         return found
 
     async def _catch_up_and_enqueue(
@@ -320,7 +355,7 @@ class ProduceHandler:
     ) -> None:
         """Catch up if the client may have newer metadata, and wait for the previous request."""
         tenant = context.session.tenant
-        if Code in map(type, await context.budget.run(self._find_all(request, tenant))):
+        if Code in map(type, await context.budget.run(self._find_all(request, tenant, {}))):
             # If the log is unavailable, use the current state; the client will retry.
             with suppress(UnavailableError):
                 producer = ResourceKind.TRANSACTIONAL_ID, request.transactional_id or ""
@@ -328,7 +363,8 @@ class ProduceHandler:
                 await self._broker.load_topics(each.name for each in request.topic_data)
         if before is not None:
             await before.wait()
-        found = await context.budget.run(self._find_all(request, tenant))
+        refusals = await self._check_quota(request, context)
+        found = await context.budget.run(self._find_all(request, tenant, refusals))
         for steps in self._enqueue_request(request, context, pending, found):
             await context.budget.run_limited(steps)
 

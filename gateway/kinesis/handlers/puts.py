@@ -8,6 +8,7 @@ from corfu.client.appends.packing import chunks
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import CorfuError
 from corfu.formats.labels import NewRecord, new_record
+from corfu.gateway.core.partition_quota import PartitionQuotaError, check_write
 from corfu.gateway.kinesis.aggregates import MAGIC, AggregateReader
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, end_dry_run
 from corfu.gateway.kinesis.errors import ErrorType, KinesisError, invalid_argument
@@ -69,6 +70,10 @@ async def _put(
     records, hashes, bounds = _native_records(name, entries)
     stream = await _writable_stream(service, call, name, max(sizes), is_dry_run=request.dry_run)
     end_dry_run(request.dry_run)
+    try:
+        await check_write(service.registry, call.caller.principal, name)
+    except PartitionQuotaError as refusal:
+        raise KinesisError(ErrorType.LIMIT_EXCEEDED, str(refusal)) from refusal
     size_bytes = sum([len(each.data or b"") + each.label_bytes for each in records])
     call.caller.charge(QuotaKind.PRODUCE, size_bytes)
     positions, error = await _append(service, records, call.deadline)

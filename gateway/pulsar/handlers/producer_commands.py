@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from corfu.client.gateway_level import check_large_allowed
 from corfu.errors import UsageError
+from corfu.gateway.core.partition_quota import check_write
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.protocol.errors import PulsarError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.message_ids import EARLIEST
@@ -47,6 +48,7 @@ async def _create(service: PulsarService, producer: Producer, request: Proto) ->
 
     try:
         topic = await open_topic(service, session.caller, producer.topic)
+        await check_write(service.catalog.registry, session.caller.principal, topic.stream.name)
         await _make_appendable(service, topic)
         producer.large_refusal = await _large_refusal(service)
         schema_version = await service.schemas.for_producer(producer.stream, request)
