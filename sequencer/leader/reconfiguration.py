@@ -7,7 +7,7 @@ configuration that is chosen first and activated only after the old one has been
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from corfu.capacity import DiskSpace
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.layout import Layout, Leader, Unit
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
-from corfu.placement import Move
+from corfu.placement import Chain, Move
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import successor
 from corfu.sequencer.state.model import (
@@ -28,6 +28,7 @@ from corfu.sequencer.state.model import (
 )
 from corfu.sequencer.state.unsealed import units_to_seal, unsealed_units
 from corfu.sequencer.units.planner import UnitSurvey, plan
+from corfu.sequencer.units.shared_addresses import with_distinct_addresses
 from corfu.sequencer.units.tracker import probe_of
 from corfu.types import Epoch, Incarnation, Offset, UnitId
 
@@ -81,7 +82,23 @@ class Reconfigurator:
         return survey, self._with_current_addresses(proposal)
 
     def _with_current_addresses(self, proposal: ProposeLayout) -> ProposeLayout:
-        return replace(proposal, units=tuple(map(self._context.locate, proposal.units)))
+        segments = (*proposal.chains_below, proposal.open_chains)
+        return replace(proposal, units=self._located(proposal.units, segments))
+
+    def _located(
+        self, units: Sequence[Unit], segments: Iterable[Sequence[Chain]]
+    ) -> tuple[Unit, ...]:
+        context = self._context
+        replies = filter(None, map(context.core.tracker.last_reply, units))
+        heard_at = {reply.probed.unit: reply.heard_at for reply in replies}
+        return with_distinct_addresses([*map(context.locate, units)], segments, heard_at)
+
+    def has_moved(self, unit: Unit) -> bool:
+        """Return True if the next layout would list a unit of the active one at another address."""
+        if self._context.locate(unit) == unit:
+            return False
+        layout = self._context.state.active
+        return unit not in self._located(layout.units, (each.chains for each in layout.segments))
 
     def survey(self) -> UnitSurvey:
         """Return the current assessment of the units."""

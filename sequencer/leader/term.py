@@ -316,7 +316,7 @@ class EpochRunner:
         last_reply = self._context.core.tracker.last_reply(unit)
         if last_reply is None:
             return None
-        if self._context.locate(unit) != unit:
+        if self._reconfigurator.has_moved(unit):
             return f"unit {unit.id} is at another address"
         # A probe sent before the install reports the restart that caused this epoch.
         installed_at = self._installed_at.get((unit.id, unit.incarnation))

@@ -12,6 +12,7 @@ from corfu.sequencer.state.unsealed import unsealed_units
 from corfu.storage_units.handlers import control
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import set_goal
+from corfu.tools.lab.sim.address_faults import rotate_addresses
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.tools.lab.sim.recovery import wait_for_redundancy
 from corfu.types import GoalId
@@ -260,3 +261,23 @@ def test_unit_of_the_live_chain_stops_and_returns(spares, is_announced):
         await wait_for_redundancy(world)
 
     ClusterScenario(**TWO_CHAINS, spares=spares).play(test_body)
+
+
+@pytest.mark.rule("addresses-differ")
+@cluster_test(**TWO_CHAINS | {"units_per_chain": 1})
+async def test_unit_at_the_address_of_a_dead_one_does_not_answer_for_its_chain(world):
+    stream = (await world.log()).stream("s")
+    for data in BEFORE:
+        await stream.append(data)
+    dead, live = world.units[:2]
+    rotate_addresses(world, [dead, live], 0)
+    live.start()
+    await asyncio.sleep(6)
+    await stream.append(b"x")
+    epoch = state(world).active.epoch
+    with pytest.raises(UnavailableError):
+        await records((await world.log()).stream("s"))
+    assert state(world).active.epoch == epoch
+    dead.start()
+    await until(lambda: not unsealed_units(state(world)), 10)
+    assert await records(stream) == [*BEFORE, b"x"]
