@@ -155,7 +155,7 @@ class Cutter:
             losses=self._losses,
             is_uncounted=is_uncounted,
             partition_starts={key: first for key, first in starts.items() if first},
-            is_topic=None if state is None else partial(_has_generation, state),
+            generations=None if state is None else frozenset([*state.topics, *state.unnamed]),
             defers_index=self._has_backlog(status),
         )
         await self._publisher.publish(edit)
@@ -242,10 +242,6 @@ class Cutter:
 def _is_awaited(status: ArchiveStatus) -> bool:
     """Return True if a deletion or an operator waits for offsets that are not archived."""
     return status.archived < max(status.evict_until, status.run.until)
-
-
-def _has_generation(state: GatewayState, generation: int) -> bool:
-    return generation in state.topics or generation in state.unnamed
 
 
 def _with_offsets(row: Row, offsets: KafkaOffsets) -> Row | None:

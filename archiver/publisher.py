@@ -57,7 +57,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         partition_cutoffs: New cutoffs of partitions. A cutoff never decreases.
         compactions: The new progress of streams.
         dropped_tombstones: For some of them, the offset after the highest one that this step drops.
-        is_topic: Returns False for the generation of a deleted topic, whose starts are dropped.
+        generations: The generations of all topics, if known. The starts of others are dropped.
         based_on: The policies by which records were removed.
         finished_run: The operator's request that this step completes.
         abandoned: The abandoned files that this step deals with.
@@ -75,20 +75,25 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     partition_cutoffs: Mapping[PartitionKey, PartitionCutoff] = field(default_factory=dict)
     compactions: Mapping[StreamId, CompactionProgress] = field(default_factory=dict)
     dropped_tombstones: Mapping[StreamId, Offset] = field(default_factory=dict)
-    is_topic: Callable[[int], bool] | None = None
+    generations: frozenset[int] | None = None
     based_on: PolicyVersions = PolicyVersions()
     finished_run: int = 0
     abandoned: tuple[str, ...] = ()
     outlines: Mapping[str, Outline] = field(default_factory=dict)
     defers_index: bool = False
 
-    def apply(self, view: ArchiveView, added: Sequence[DataFile]) -> Manifest:
-        """Return the next manifest. Raises OutdatedError if the step no longer fits."""
-        old, removed = view.manifest, {file.name for file in self.removed}
-        if not removed <= {file.name for file in old.files}:
+    def check(self, view: ArchiveView) -> None:
+        """Raise OutdatedError if the step no longer fits the archive."""
+        removed = {file.name for file in self.removed}
+        if removed and not removed <= {file.name for file in view.manifest.files}:
             raise OutdatedError("another worker has replaced a file")
         if self.cut is not None and self.cut[0] != view.status.archived:
             raise OutdatedError("the archive's end has moved")
+
+    def apply(self, view: ArchiveView, added: Sequence[DataFile]) -> Manifest:
+        """Return the next manifest. Raises OutdatedError if the step no longer fits."""
+        self.check(view)
+        old, removed = view.manifest, {file.name for file in self.removed}
         files = [
             file if file.outline else replace(file, outline=self.outlines.get(file.name))
             for file in old.files
@@ -117,7 +122,11 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
             old.number + 1,
             old.end if self.cut is None else self.cut[1],
             tuple(sorted(files, key=lambda file: (file.start, file.name))),
-            {k: v for k, v in starts.items() if self.is_topic is None or self.is_topic(k[0])},
+            {
+                k: v
+                for k, v in starts.items()
+                if self.generations is None or k[0] in self.generations
+            },
             {each: p for each, p in compactions.items() if p.passed > view.start_of(each)},
             {k: c for k, c in cutoffs.items() if c.offset > view.start_of(stream_of(k[0]))},
         )
@@ -152,35 +161,59 @@ class Publisher:
 
     async def publish(self, edit: ManifestEdit) -> ArchiveView:
         """Commit a step, and return a view that includes it."""
-        copies, frees_space = self._copies, edit.frees_space
         async with self._lock:
             view = await self._follower.current()
-            number, copies_min = view.manifest.number + 1, view.status.copies_min
-            if not copies.is_shared and (running := 1 + len(copies.peers())) < copies_min:
-                raise StoreError(f"only {running} of the {copies_min} archivers that it needs run")
-            added = [each.named(copies.cluster, number, self._inline_bytes) for each in edit.added]
-            manifest = edit.apply(view, added)
-            for new, file in zip(edit.added, added, strict=True):
-                await new.check(file)
-                await copies.put(file.stored, new.data, frees_space=frees_space)
-                await self._read_back(file.name, new.data)
-            own, data = manifest.stored(copies.cluster)
-            await copies.put(own, data, frees_space=frees_space)
-            Manifest.decode(own, await copies.store.get(own.name, 0, own.size))
-            files = [*(file.stored for file in added), own]
-            await copies.replicate(files, self._own(), copies_min, frees_space=frees_space)
-            if not edit.defers_index:
-                for new, file in zip(edit.added, added, strict=True):
-                    await self._index_keys(file, new.data)
-            commit = ManifestCommit(
-                number, own, manifest.end, edit.is_uncounted, edit.based_on, edit.finished_run,
-                edit.abandoned,
+            edit.check(view)
+            added = await self.store_files(
+                edit.added, view.manifest.number + 1, view.status.copies_min,
+                frees_space=edit.frees_space, defers_index=edit.defers_index,
             )  # fmt: skip
-            await self._ask(CommitManifest(self._log.endpoint.new_request(), commit, edit.losses))
-            self.bytes_written += sum(file.stored.size for file in added)
-            view = await self._follower.current()
-            await copies.delete_garbage(view)
-            return view
+            return await self._commit(view, edit, added)
+
+    async def store_files(
+        self,
+        new_files: Sequence[NewFile],
+        number: int,
+        copies_min: int,
+        *,
+        frees_space: bool,
+        defers_index: bool,
+    ) -> list[DataFile]:
+        """Store new files for the manifest `number`, with their copies and key indexes."""
+        copies = self._copies
+        if not copies.is_shared and (running := 1 + len(copies.peers())) < copies_min:
+            raise StoreError(f"only {running} of the {copies_min} archivers that it needs run")
+        added = [each.named(copies.cluster, number, self._inline_bytes) for each in new_files]
+        for new, file in zip(new_files, added, strict=True):
+            await new.check(file)
+            await copies.put(file.stored, new.data, frees_space=frees_space)
+            await self._read_back(file.name, new.data)
+        if files := [file.stored for file in added]:
+            await copies.replicate(files, self._own(), copies_min, frees_space=frees_space)
+        if not defers_index:
+            for new, file in zip(new_files, added, strict=True):
+                await self._index_keys(file, new.data)
+        return added
+
+    async def _commit(
+        self, view: ArchiveView, edit: ManifestEdit, added: Sequence[DataFile]
+    ) -> ArchiveView:
+        """Store and commit the manifest after that of `view`. The `added` files are stored."""
+        copies, frees_space = self._copies, edit.frees_space
+        manifest = edit.apply(view, added)
+        own, data = manifest.stored(copies.cluster)
+        await copies.put(own, data, frees_space=frees_space)
+        Manifest.decode(own, await copies.store.get(own.name, 0, own.size))
+        await copies.replicate([own], self._own(), view.status.copies_min, frees_space=frees_space)
+        commit = ManifestCommit(
+            manifest.number, own, manifest.end, edit.is_uncounted, edit.based_on, edit.finished_run,
+            edit.abandoned,
+        )  # fmt: skip
+        await self._ask(CommitManifest(self._log.endpoint.new_request(), commit, edit.losses))
+        self.bytes_written += sum(file.stored.size for file in added)
+        view = await self._follower.current()
+        await copies.delete_garbage(view)
+        return view
 
     async def _read_back(self, name: str, data: bytes) -> None:
         """Raise BadFileError unless the store returns what was written (`checked-before-named`)."""
