@@ -30,13 +30,14 @@ from corfu.messages import (
     SeekPartition,
     WriteArchiveFile,
 )
-from corfu.types import Address
+from corfu.types import Address, Offset
 
 from .catalog import Caches, Catalog
-from .copies import CHUNK_BYTES, Copies, files_of
+from .copies import Copies
 from .cutter import Cutter
 from .file_readers import BackgroundReader, QueryReader
 from .follower import StateFollower, request_deadline
+from .handover import Handover
 from .inventory import Inventory
 from .kafka_offsets import CheckpointReader
 from .key_indexer import KeyIndexer
@@ -44,6 +45,8 @@ from .key_indexes import KeyIndexCache, KeyIndexReader
 from .maintenance import Maintenance, pending_run
 from .manifest import number_in
 from .partition_reads import PartitionReader
+from .peers import CHUNK_BYTES
+from .placement import FilePlacement
 from .problems import Problems
 from .publisher import OutdatedError, Publisher
 from .reads import read, seek
@@ -83,34 +86,37 @@ class Archive:
         self._settings = settings
         self.caches = Caches(settings)
         self.key_cache = KeyIndexCache(settings.key_index_bytes)
-        query_reader = QueryReader(copies.store)
+        query_reader = QueryReader(copies.reader)
         self.catalog = Catalog(query_reader, self.caches, copies.on_damage)
         self._key_indexes = KeyIndexReader(query_reader, self.key_cache, problems.warn)
-        self._background_reader = BackgroundReader(copies.store)
+        self._background_reader = BackgroundReader(copies.reader)
         background = Catalog(self._background_reader, self.caches, copies.on_damage)
         self.indexer = Indexer(background, settings.summary_bytes)
         self._key_indexer = KeyIndexer(
             self.key_cache, background, codec, copies, follower,
-            now=log.endpoint.now, own=own, warn=problems.warn,
+            now=log.endpoint.now, warn=problems.warn,
         )  # fmt: skip
         self.publisher = Publisher(
-            log, follower, copies, own, settings.inline_summary_bytes, self._key_indexer.index_new
+            log, follower, copies, settings.inline_summary_bytes, self._key_indexer.index_new
         )
-        self._rebuilds = ManifestRebuildHandler(log, follower, copies, own)
+        self._rebuilds = ManifestRebuildHandler(log, follower, copies)
         self.is_worker = False
         self._usage_checkpoints = CheckpointReader(log, codec, problems.warn)
-        self._totals: tuple[object, tuple[int, int]] = None, (0, 0)
-        """Cached, because each read sends a heartbeat that reports them."""
+        self.handover = Handover(copies, log.endpoint.now, problems.warn)
+        self.complete_until: Offset | None = None
+        """See `ArchiverReport`. It is None until the files are compared with a new placement."""
         self._listed_at = log.endpoint.now()
         follower.load_manifest = copies.load_manifest
+        follower.on_change = self._on_change
+        self._on_change()
 
-    def totals(self, view: ArchiveView) -> tuple[int, int]:
-        """Return how many of a view's files are missing here, and the size of all of them."""
-        inputs = view.manifest.number, self.copies.changes
-        if self._totals[0] != inputs:
-            size = sum(file.size for file in files_of(view))
-            self._totals = inputs, (len(self.copies.missing(view)), size)
-        return self._totals[1]
+    def _on_change(self) -> None:
+        follower, local = self._follower, self.copies.local
+        if follower.placement != local.placement.state:
+            local.set_placement(FilePlacement(follower.placement))
+            self.complete_until = None
+        if follower.latest is not None:
+            local.follow(follower.latest)
 
     # Queries.
 
@@ -128,16 +134,10 @@ class Archive:
             if number_in(query.name, copies.cluster) is None or not 0 < query.length <= CHUNK_BYTES:
                 raise StoreError("that is no range of an archive file")
             return FileChunk(
-                memoryview(await copies.store.get(query.name, query.position, query.length))
+                memoryview(await copies.read_own(query.name, query.position, query.length))
             )
         if isinstance(query, CopyArchiveFiles):
-            if copies.is_shared or any(
-                number_in(f.name, copies.cluster) is None for f in query.files
-            ):
-                raise StoreError("those files cannot be copied")
-            for file in query.files:
-                await copies.fetch(file, [query.source], frees_space=query.frees_space)
-            return Completed()
+            return await self._copy(query)
         view = await self._follower.current()
         while True:
             try:
@@ -145,8 +145,19 @@ class Archive:
             except BadFileError as error:
                 # Rule `read-confirms`: a rewrite may have replaced the file.
                 view = await self._follower.current()
-                if any(file.name == error.name for file in files_of(view)):
+                if copies.local.listed(error.name) is not None:
                     raise
+
+    async def _copy(self, query: CopyArchiveFiles) -> Completed:
+        copies = self.copies
+        if copies.is_shared or any(number_in(f.name, copies.cluster) is None for f in query.files):
+            raise StoreError("those files cannot be copied")
+        for file in query.files:
+            if query.owner:
+                await self.handover.confirm(file, query.owner[0])
+            else:
+                await copies.receive(file, query.source, frees_space=query.frees_space)
+        return Completed()
 
     async def _read(self, view: ArchiveView, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
         catalog, codec = self.catalog, self._codec
@@ -213,7 +224,16 @@ class Archive:
                 await self.copies.list_files()
                 self._listed_at = now
             await self.copies.delete_garbage(view)
-        await self.copies.repair(view, is_current)
+        self._measure_completeness()
+        await self.handover.step()
+        await self.copies.repair(is_current)
+
+    def _measure_completeness(self) -> None:
+        view, missing = self._follower.latest, self.copies.local.missing
+        assert view is not None
+        start, end = view.status.trim_mark, view.manifest.end
+        files = [each for each in view.manifest.files if each.end > start] if missing else ()
+        self.complete_until = min((f.start for f in files if f.name in missing), default=end)
 
     async def read_outlines(self) -> None:
         """Read the outlines that the manifest lacks before queries need them, until cancelled."""

@@ -1,38 +1,36 @@
 """Keeps an archiver's store in line with the manifest: copies, repairs, scrubs and deletes files.
 
-With folders, each archiver fetches from its peers whatever the manifest names and it lacks intact.
-That one loop is replication, repair and rebuild. An object store is shared, and needs no copies.
+With folders, each archiver fetches from its peers the listed files that it owns and lacks intact.
+That one loop is repair, rebuild and rebalancing. An object store is shared, and needs no copies.
 """
 
 from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 
 from xxhash import xxh3_64
 
 from corfu.client.log_client import LogClient
-from corfu.formats.archive_results import ArchiveProblem, Completed, FileChunk
-from corfu.messages import CopyArchiveFiles, ReadArchiveFile, StoredFile
+from corfu.messages import ArchiverInfo, StoredFile
 from corfu.ports import UnansweredError
 from corfu.types import Address, ClusterId, Incarnation
 
 from .leases import FileLeases
+from .local_files import LocalFiles
 from .manifest import DATA, MANIFEST, Manifest, check_digest, key_index_name, number_in
+from .peers import CHUNK_BYTES, NO_COPY, Peers, PlacedFileReader, read_chunk
+from .placement import FilePlacement
 from .starts_file import encode_starts, starts_name
 from .store import ArchiveStore, BadFileError, StoreError
 from .transfer_size import TransferSize
 from .view import ArchiveView
 
-CHUNK_BYTES = 4 << 20
+PASS_S = 10.0
+"""Repairs and handovers pause after this long, so that garbage is deleted in between."""
 
-_CHUNK_BUDGET_S = 5.0
-_COPY_BUDGET_S = 60.0
-"""Time for a peer to copy and sync new files. The wait ends sooner if its heartbeats stop."""
-
-_POLL_S = 0.5
 _SCRUB_BYTES_PER_S = 8 << 20
 
 
@@ -49,6 +47,11 @@ class Copies:
         store: The archiver's folder, or the object store.
         is_shared: Whether all archivers use the same store.
         leases: The leases of backups, which delay the deletion of replaced files.
+        local: What the store has, lacks and does not need.
+        remote: The other archivers.
+        reader: Reads any file, wherever it is stored.
+        suspects: The files of other owners that have failed a read here.
+        repaired: Counts the files that were copied here after their commit.
     """
 
     def __init__(
@@ -59,6 +62,7 @@ class Copies:
         warn: Callable[[str], None],
         leases: FileLeases,
         *,
+        own: Callable[[], Address],
         is_shared: bool,
     ) -> None:
         self.store = store
@@ -66,45 +70,58 @@ class Copies:
         self.leases = leases
         self.cluster = ClusterId(bytes.fromhex(log.cluster))
         self._log = log
-        self._own_id = own_id
+        self.own_id = own_id
         self._warn = warn
-        self._sizes: dict[str, int] | None = None
-        """The files of this cluster that the store is known to have. None before a listing."""
-        self._damaged: set[str] = set()
-        self._puts = 0
-        self._copying: dict[str, asyncio.Event] = {}
+        self.local = LocalFiles(own_id, is_shared=is_shared)
+        self.remote = Peers(log, self.local, own_id, own)
+        self.reader = PlacedFileReader(log, store, self.local, self.remote)
+        self.suspects: dict[str, StoredFile] = {}
+        self.repaired = 0
+        self._has_listed = False
+        self._staged: list[tuple[str, bytes]] = []
+        """The new files that peers are copying from this archiver's memory."""
+        self._busy: dict[str, asyncio.Event] = {}
+        self._repairing = asyncio.Lock()
+        """Limits the memory of repairs to one file."""
 
     @property
-    def changes(self) -> object:
-        """A value that differs whenever `missing` may have changed for the same view."""
-        return self._puts, len(self._sizes or ()), len(self._damaged)
+    def placement(self) -> FilePlacement:
+        """The placement that this archiver follows."""
+        return self.local.placement
+
+    @property
+    def is_retiring(self) -> bool:
+        """Whether an operator has retired this archiver."""
+        return self.placement.is_retiring(self.own_id)
 
     async def list_files(self) -> dict[str, int]:
         """List the store again, which finds files that have vanished or were written late."""
-        before = set(self._sizes or ())
+        before = set(self.local.sizes)
         listed = await self.store.sizes(self.cluster.hex())
         # Keep the files that were written during the listing.
-        added = {name: size for name, size in (self._sizes or {}).items() if name not in before}
-        self._sizes = listed | added
-        return self._sizes
+        added = {name: size for name, size in self.local.sizes.items() if name not in before}
+        self.local.on_listing(listed | added)
+        self._has_listed = True
+        return self.local.sizes
 
     async def _known_sizes(self) -> dict[str, int]:
-        return await self.list_files() if self._sizes is None else self._sizes
-
-    def missing(self, view: ArchiveView) -> list[StoredFile]:
-        """Return the files of a view that are not known to be intact here."""
-        files = files_of(view)
-        if self.is_shared:
-            return [file for file in files if file.name in self._damaged]
-        return [file for file in files if not self._has(file)]
-
-    def _has(self, file: StoredFile) -> bool:
-        return (self._sizes or {}).get(file.name) == file.size and file.name not in self._damaged
+        return self.local.sizes if self._has_listed else await self.list_files()
 
     def on_damage(self, error: BadFileError) -> None:
         """Record that a file has failed a read, so that it is copied again."""
-        if self.is_shared or error.name in (self._sizes or ()):
-            self._damaged.add(error.name)
+        name, local = error.name, self.local
+        self.reader.on_damage(name)
+        if local.listed(name) if self.is_shared else name in local.sizes:
+            local.on_damage(name)
+        elif (file := local.listed(name)) is not None and not local.owns(name):
+            self.suspects[name] = file
+
+    async def read_own(self, name: str, position: int, length: int) -> bytes:
+        """Return a range of this archiver's own copy of a file."""
+        for staged, data in self._staged:
+            if staged == name and position + length <= len(data):
+                return data[position : position + length]
+        return await self.store.get(name, position, length)
 
     async def put(self, file: StoredFile, data: bytes, *, frees_space: bool) -> None:
         """Store a file. For a manifest with starts of partitions, first store its starts file."""
@@ -117,9 +134,7 @@ class Copies:
     async def _put(self, name: str, data: bytes, *, frees_space: bool) -> None:
         await self._known_sizes()
         await self.store.put(name, data, frees_space=frees_space)
-        (await self._known_sizes())[name] = len(data)
-        self._damaged.discard(name)
-        self._puts += 1
+        self.local.on_stored(name, len(data))
 
     async def load_manifest(self, file: StoredFile) -> Manifest:
         """Return a manifest, which is copied from a peer if necessary."""
@@ -138,27 +153,35 @@ class Copies:
 
     def peers(self) -> list[Address]:
         """Return the addresses of the other live archivers."""
-        return [each.address for each in self._log.archive.archivers if each.id != self._own_id]
+        return [each.address for each in self._log.archive.archivers if each.id != self.own_id]
+
+    def owners(self, name: str) -> list[Address]:
+        """Return the addresses of the live owners of a file, in the order of their rank."""
+        return [e.address for e in self.remote.ranked(name) if self.placement.owns(e.id, name)]
+
+    @asynccontextmanager
+    async def _locked(self, name: str) -> AsyncIterator[None]:
+        while (busy := self._busy.get(name)) is not None:
+            await busy.wait()
+        self._busy[name] = asyncio.Event()
+        try:
+            yield
+        finally:
+            self._busy.pop(name).set()
 
     async def fetch(
         self, file: StoredFile, sources: Sequence[Address], *, frees_space: bool
     ) -> None:
         """Copy a file from the first source that has it intact, unless it is here."""
         await self._known_sizes()
-        while (copying := self._copying.get(file.name)) is not None:
-            await copying.wait()
-        if self._has(file):
-            return
-        done = self._copying[file.name] = asyncio.Event()
-        try:
+        async with self._locked(file.name):
+            if self.local.has(file):
+                return
             for source in sources:
                 if (data := await self._read_from(source, file)) is not None:
                     await self.put(file, data, frees_space=frees_space)
                     return
-        finally:
-            del self._copying[file.name]
-            done.set()
-        raise BadFileError(file.name, "is missing or damaged, and no running archiver has a copy")
+        raise BadFileError(file.name, NO_COPY)
 
     async def _read_from(self, source: Address, file: StoredFile) -> bytes | None:
         try:
@@ -166,82 +189,137 @@ class Copies:
         except (UnansweredError, StoreError):
             return None
 
-    async def repair(self, view: ArchiveView, is_current: Callable[[], bool]) -> None:
-        """Copy the missing files of a view, newest first, for as long as it is the current one."""
-        if self.is_shared:
-            await self._check_damaged(view)
-            return
-        await self._known_sizes()
+    async def repair(self, is_current: Callable[[], bool]) -> None:
+        """Copy missing files, for a limited time. A failure counts only if the view is current."""
+        local, until = self.local, self._log.endpoint.now() + PASS_S
         failure: StoreError | None = None
-        for file in reversed(self.missing(view)):
-            was_damaged = file.name in self._damaged
+        failed: dict[str, StoredFile] = {}
+        for file in reversed(list(local.missing.values())):
+            if self._log.endpoint.now() > until:
+                break
             try:
-                await self.fetch(file, self.peers(), frees_space=False)
+                if file.name in local.missing:
+                    await self._repair(file)
             except StoreError as error:
-                if not is_current():
-                    return
-                failure = failure or error
-            else:
-                if was_damaged:
-                    self._warn(f"{file.name} was damaged, and is repaired from another archiver")
+                failure, failed[file.name] = failure or error, file
         if failure is not None:
-            raise failure
+            # The next pass tries them last.
+            local.missing = {k: v for k, v in failed.items() if k in local.missing} | local.missing
+            if is_current() and not local.missing.keys().isdisjoint(failed):
+                raise failure
 
-    async def _check_damaged(self, view: ArchiveView) -> None:
-        """Verify the files that have failed a read. An operator may have put them back."""
-        for file in self.missing(view):
+    async def _repair(self, file: StoredFile) -> None:
+        if self.is_shared:
+            # An operator may have put the file back.
             await self._verify(file, is_paced=False)
-            self._damaged.discard(file.name)
+            self.local.on_stored(file.name, file.size)
+            return
+        async with self._repairing:
+            was_damaged = file.name in self.local.damaged
+            await self.fetch(file, self.remote.sources(file.name), frees_space=False)
+        self.repaired += 1
+        if was_damaged:
+            self._warn(f"{file.name} was damaged, and is repaired from another archiver")
+
+    async def verify_or_repair(self, file: StoredFile) -> None:
+        """Return once the disk has returned an intact copy of a file."""
+        await self._known_sizes()
+        for is_last in (False, True):
+            if not self.local.has(file):
+                await self._repair(file)
+            try:
+                # The lock waits for a deletion that began under an earlier placement.
+                async with self._locked(file.name):
+                    return await self._verify(file, is_paced=False)
+            except BadFileError as error:
+                self.on_damage(error)
+                if is_last:
+                    raise
+        raise AssertionError("the last attempt returns or raises")
+
+    # New files.
+
+    async def store_new(
+        self, file: StoredFile, data: bytes, copies_min: int, *, frees_space: bool
+    ) -> None:
+        """Store a new file on its owners. The next archivers substitute for those that fail."""
+        placement = self.placement
+        if placement.state is None or not placement.places(file.name):
+            await self.put(file, data, frees_space=frees_space)
+            await self._read_back(file)
+            await self.replicate([file], copies_min, frees_space=frees_space)
+            return
+
+        async def store_on(archiver: ArchiverInfo) -> str | None:
+            if archiver.id != self.own_id:
+                return await self.remote.ask_to_copy(archiver, [file], frees_space=frees_space)
+            try:
+                await self.put(file, data, frees_space=frees_space)
+                await self._accept(file)
+            except StoreError as error:
+                return str(error)
+            return None
+
+        left = [e for e in self.remote.ranked(file.name) if not placement.is_retiring(e.id)]
+        wanted, problems = max(copies_min, placement.state.copies), list[str | None]()
+        self._staged.append(staged := (file.name, data))
+        try:
+            while left and (count := wanted - problems.count(None)):
+                problems += await asyncio.gather(*map(store_on, left[:count]))
+                del left[:count]
+        finally:
+            self._staged.remove(staged)
+        self._require_copies(problems, copies_min)
+
+    async def receive(self, file: StoredFile, source: Address, *, frees_space: bool) -> None:
+        """Copy a new file from the archiver that has written it."""
+        await self.fetch(file, [source], frees_space=frees_space)
+        if self.placement.places(file.name):
+            await self._accept(file)
+
+    async def _accept(self, file: StoredFile) -> None:
+        """Raise StoreError unless the copy that was just stored counts towards a commit."""
+        await self._read_back(file)
+        if self.is_retiring:
+            # It may already have reported that it can be stopped.
+            raise StoreError("it is retiring")
+
+    async def _read_back(self, file: StoredFile) -> None:
+        """Raise BadFileError unless the store returns what was written (`checked-before-named`)."""
+        try:
+            await self._verify(file, is_paced=False, fresh=False)
+        except BadFileError as error:
+            self.on_damage(error)
+            raise
 
     async def replicate(
-        self, files: Sequence[StoredFile], own: Address, copies_min: int, *, frees_space: bool
+        self, files: Sequence[StoredFile], copies_min: int, *, frees_space: bool
     ) -> None:
-        """Have every live peer copy new files (rule `stored-before-named`)."""
+        """Have every live peer copy new files that are stored here and belong on all archivers."""
         if self.is_shared:
             return
-        asks = [
-            self._ask_to_copy(peer, files, own, frees_space=frees_space) for peer in self.peers()
-        ]
-        problems = await asyncio.gather(*asks)
-        if (copies := 1 + problems.count(None)) < copies_min:
+        peers = [each for each in self.remote.ranked(files[0].name) if each.id != self.own_id]
+        asks = [self.remote.ask_to_copy(each, files, frees_space=frees_space) for each in peers]
+        problems = dict(zip([each.id for each in peers], await asyncio.gather(*asks), strict=True))
+        problems[self.own_id] = None
+        counted = [each for id_, each in problems.items() if not self.placement.is_retiring(id_)]
+        self._require_copies(counted, copies_min)
+
+    def _require_copies(self, problems: list[str | None], copies_min: int) -> None:
+        """Raise StoreError unless enough archivers had no problem (rule `stored-before-named`)."""
+        if (copies := problems.count(None)) < copies_min:
             why = next(filter(None, problems), "start more archivers")
             raise StoreError(
                 f"a new file has {copies} of the {copies_min} copies that it needs: {why}"
             )
 
-    async def _ask_to_copy(
-        self, peer: Address, files: Sequence[StoredFile], own: Address, *, frees_space: bool
-    ) -> str | None:
-        """Return why a peer has not copied the files; None if it has."""
-        asking = asyncio.ensure_future(
-            self._log.archive.connection.query(
-                peer,
-                lambda request, burst: CopyArchiveFiles(
-                    request, burst, own, tuple(files), frees_space
-                ),
-                _COPY_BUDGET_S,
-            )
-        )
-        try:
-            while not asking.done() and peer in self.peers():
-                await asyncio.wait([asking], timeout=_POLL_S)
-            result = asking.result() if asking.done() else None
-        except UnansweredError:
-            result = None
-        finally:
-            asking.cancel()
-        if isinstance(result, ArchiveProblem):
-            return f"the archiver at {peer} reports: {result.text}"
-        return None if isinstance(result, Completed) else f"the archiver at {peer} did not answer"
-
     # Deletion and scrub.
 
     async def delete_garbage(self, view: ArchiveView) -> None:
         """Delete the files that no later manifest can list (rule `garbage-by-number`)."""
-        listed = {file.name for file in files_of(view)}
-        kept = listed | {key_index_name(file.name) for file in view.manifest.files}
-        kept |= {starts_name(name) for name in listed if name.endswith(MANIFEST)}
-        garbage = [name for name in await self._known_sizes() if name not in kept]
+        await self._known_sizes()
+        self.local.follow(view)
+        garbage = list(self.local.unlisted)
         if self.is_shared:
             # Another archiver may have built an index since the last listing.
             garbage = [key_index_name(name) for name in garbage if name.endswith(DATA)] + garbage
@@ -250,12 +328,18 @@ class Copies:
             number = number_in(name, self.cluster)
             if number is not None and number > leased and number <= view.manifest.number:
                 await self.delete(name)
-        self._damaged &= listed
+
+    async def delete_surplus(self, name: str, confirmed_in: FilePlacement) -> None:
+        """Delete a data file that its owners have confirmed, unless the placement has changed."""
+        async with self._locked(name):
+            if self.placement is confirmed_in:
+                await self.delete(key_index_name(name))
+                await self.delete(name)
 
     async def delete(self, name: str) -> None:
         """Delete a file, if it exists."""
         await self.store.delete(name)
-        (await self._known_sizes()).pop(name, None)
+        self.local.on_deleted(name)
 
     async def scrub(self, current: Callable[[], Awaitable[ArchiveView]]) -> None:
         """Verify each file once, at a limited rate. An object store is only listed."""
@@ -265,19 +349,21 @@ class Copies:
             try:
                 if self.is_shared:
                     _check_listed(file, sizes)
-                elif self._has(file):
+                elif self.local.has(file):
                     await self._verify(file, is_paced=True)
             except BadFileError as error:
-                # The worker may have replaced and deleted the file since.
-                if file in files_of(await current()):
+                # The worker may have replaced and deleted the file since, or it may have moved.
+                await current()
+                if self.local.listed(file.name) and self.local.owns(file.name):
                     self._warn(str(error))
                     self.on_damage(error)
 
-    async def _verify(self, file: StoredFile, *, is_paced: bool) -> None:
+    async def _verify(self, file: StoredFile, *, is_paced: bool, fresh: bool = True) -> None:
         digest = xxh3_64()
         for position in range(0, file.size, CHUNK_BYTES):
             length = min(CHUNK_BYTES, file.size - position)
-            digest.update(await self.store.get(file.name, position, length, fresh=not position))
+            is_fresh = fresh and not position
+            digest.update(await self.store.get(file.name, position, length, fresh=is_fresh))
             if is_paced:
                 await self._log.endpoint.sleep(length / _SCRUB_BYTES_PER_S)
         if digest.intdigest() != file.digest:
@@ -294,13 +380,7 @@ async def read_file(log: LogClient, source: Address, file: StoredFile) -> bytes:
     buffer, chunk = io.BytesIO(), TransferSize(CHUNK_BYTES)
     while (position := buffer.tell()) < file.size:
         length, began = min(chunk.size, file.size - position), log.endpoint.now()
-        make = partial(ReadArchiveFile, name=file.name, position=position, length=length)
-        result = await log.archive.connection.query(source, make, _CHUNK_BUDGET_S)
-        if isinstance(result, ArchiveProblem) and not result.file:
-            raise StoreError(f"the archiver at {source} reports: {result.text}")
-        if not isinstance(result, FileChunk) or len(result.data) != length:
-            raise BadFileError(file.name, f"is missing at the archiver at {source}")
-        buffer.write(result.data)
+        buffer.write(await read_chunk(log, source, file.name, position, length))
         chunk.record(length, log.endpoint.now() - began)
     data = buffer.getvalue()
     check_digest(file, data)

@@ -9,15 +9,18 @@ from corfu.client.cluster import SharedRound
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.messages import (
+    ACCEPTS_REPORTS,
     ARCHIVE_IS_OFF,
     ArchiveIs,
+    ArchivePlacement,
     ArchiverHeartbeat,
     ArchiverInfo,
+    ArchiverReport,
     ArchiveStatus,
     StoredFile,
     StreamState,
 )
-from corfu.types import StreamId
+from corfu.types import Incarnation, StreamId
 
 from .manifest import Manifest
 from .settings import REQUEST_TIMEOUT_S
@@ -39,11 +42,26 @@ class StateFollower:
     Attributes:
         latest: The newest view that was loaded, if any.
         load_manifest: Returns a manifest. It must be set before a view is requested.
+        placement: The placement in the last confirmed reply, so it never goes back.
+        on_change: Called when `latest` or `placement` has changed.
+        upgraded: The live archivers that send reports, and so are not of an earlier version.
+        is_upgraded: Whether those are all live archivers. The replicas are then upgraded too.
     """
 
-    def __init__(self, log: LogClient, describe: Callable[[], ArchiverInfo]) -> None:
+    def __init__(
+        self,
+        log: LogClient,
+        describe: Callable[[], ArchiverInfo],
+        report: Callable[[], ArchiverReport],
+    ) -> None:
         self._log = log
         self._describe = describe
+        self._report = report
+        self._sends_reports = False
+        self.placement: ArchivePlacement | None = None
+        self.on_change: Callable[[], None] = lambda: None
+        self.upgraded: set[Incarnation] = set()
+        self.is_upgraded = False
         self._confirmations = SharedRound(self._confirm)
         self._loading = asyncio.Lock()
         self.latest: ArchiveView | None = None
@@ -55,9 +73,22 @@ class StateFollower:
 
     async def heartbeat(self, *, confirmed: bool) -> ArchiveIs:
         """Send a heartbeat, and return the leader's reply."""
-        log = self._log
-        message = ArchiverHeartbeat(log.endpoint.new_request(), self._describe(), confirmed)
-        return await log.archive.expect_report(message, request_deadline(log), "heartbeat")
+        log, report = self._log, (self._report(),) if self._sends_reports else ()
+        message = ArchiverHeartbeat(log.endpoint.new_request(), self._describe(), confirmed, report)
+        reply = await log.archive.expect_report(message, request_deadline(log), "heartbeat")
+        self._sends_reports |= reply.accepted == ACCEPTS_REPORTS
+        if self._sends_reports and not report:
+            return await self.heartbeat(confirmed=confirmed)
+        self.upgraded = {each.id for each in reply.members.reports}
+        self.is_upgraded = bool(report) and all(e.id in self.upgraded for e in reply.archivers)
+        if reply.members.placement != self.placement:
+            if confirmed:
+                self.placement = reply.members.placement
+                self.on_change()
+            else:
+                # This reply may be from a former leader. A failure is retried with the next one.
+                await self._confirmations.join()
+        return reply
 
     async def _confirm(self) -> ArchiveIs | UnavailableError:
         try:
@@ -98,6 +129,7 @@ class StateFollower:
             if status.manifest is not None and manifest.number != status.number:
                 manifest = await self.load_manifest(status.manifest)
             self.latest = ArchiveView(status, manifest, *await self._states(old, status))
+            self.on_change()
             return self.latest
 
     async def _states(

@@ -1,8 +1,8 @@
 """Builds the key indexes of data files, and loads the newest ones before reads need them.
 
 The worker indexes a new file before its commit. Any other missing index is built in the background:
-by each archiver for its folder, or by the worker for an object store. A damaged one is built again
-by the archiver that finds the damage.
+by each owner of the data file, or by the worker for an object store. A damaged one is built again
+by the owner that finds the damage.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from xxhash import xxh3_64_intdigest
 
 from corfu.formats.compression import EntryCodec
 from corfu.messages import StoredFile
-from corfu.types import Address
 
 from .catalog import FOOTER_COST, Catalog
 from .copies import Copies
@@ -42,6 +41,10 @@ _LOAD_S = 10.0
 """Loading is interrupted after this long, so that builds and newer files do not wait for it."""
 
 
+def _stored(file: DataFile, index: bytes) -> StoredFile:
+    return StoredFile(key_index_name(file.name), len(index), xxh3_64_intdigest(index))
+
+
 class KeyIndexer:
     """The work of one archiver on key indexes."""
 
@@ -54,7 +57,6 @@ class KeyIndexer:
         follower: StateFollower,
         *,
         now: Callable[[], float],
-        own: Callable[[], Address],
         warn: Callable[[str], None],
     ) -> None:
         self._cache = cache
@@ -62,10 +64,12 @@ class KeyIndexer:
         self._codec = codec
         self._copies = copies
         self._follower = follower
-        self._now, self._own, self._warn = now, own, warn
-        self._store = BackgroundReader(copies.store)
+        self._now, self._warn = now, warn
+        self._store = BackgroundReader(copies.reader)
         self._reader = KeyIndexReader(self._store, cache, warn)
         self._listed_at = -math.inf
+        self._repaired = 0
+        """`Copies.repaired` at the last listing. Those files arrive without their indexes."""
         self._build_at = now() + _START_DELAY_S
         self._loaded: int | None = None
         """The number of the manifest whose indexes are loaded."""
@@ -73,15 +77,16 @@ class KeyIndexer:
         """The files that are skipped until the next listing, because they could not be read."""
 
     async def index_new(self, file: DataFile, data: bytes) -> None:
-        """Store the index of a new file on all archivers. A failure does not fail the commit."""
+        """Store the index of a new file on its owners. A failure does not fail the commit."""
         try:
-            stored = await self._put(file, await build_key_index(file, data, self._codec))
-            await self._copies.replicate([stored], self._own(), 1, frees_space=False)
+            index = await build_key_index(file, data, self._codec)
+            await self._copies.store_new(_stored(file, index), index, 1, frees_space=False)
+            self._cache.on_built(file, len(index))
         except StoreError as error:
             self._warn(f"a key index is postponed: {error}")
 
     async def _put(self, file: DataFile, index: bytes) -> StoredFile:
-        stored = StoredFile(key_index_name(file.name), len(index), xxh3_64_intdigest(index))
+        stored = _stored(file, index)
         await self._copies.put(stored, index, frees_space=False)
         self._cache.on_built(file, len(index))
         return stored
@@ -94,21 +99,34 @@ class KeyIndexer:
         """
         cache, files = self._cache, view.manifest.files
         is_complete = not (cache.damaged or self._failed) and all(cache.sizes.values())
+        is_complete &= self._repaired == self._copies.repaired
         if self._now() - self._listed_at >= (_LISTING_S if is_complete else _RETRY_S):
-            sizes = await self._copies.list_files()
-            cache.sizes = {file.name: sizes.get(key_index_name(file.name), 0) for file in files}
+            await self._list(files)
             self._listed_at, self._loaded, self._failed = self._now(), None, set()
         if self._loaded != view.manifest.number and await self._load(files):
             self._loaded = view.manifest.number
         if is_complete or self._now() < self._build_at:
             return None
-        skipped = self._failed | {file.name for file in self._copies.missing(view)}
+        skipped = self._failed | self._copies.local.missing.keys()
         builds_missing = is_worker or not self._copies.is_shared
         for file in filter(cache.lacks, reversed(files)):
-            if file.name not in skipped and (builds_missing or file.name in cache.damaged):
+            is_here = file.name not in skipped and self._copies.local.owns(file.name)
+            if is_here and (builds_missing or file.name in cache.damaged):
                 await self._build(file)
                 return file.stored.size / _BUILD_BYTES_PER_S
         return None
+
+    async def _list(self, files: Sequence[DataFile]) -> None:
+        cache, self._repaired = self._cache, self._copies.repaired
+        sizes = await self._copies.list_files()
+        for file in files:
+            if self._copies.local.owns(file.name):
+                cache.sizes[file.name] = sizes.get(key_index_name(file.name), 0)
+            elif cache.lacks(file):
+                # Its owners may have built it since, or another owner's copy may be intact.
+                self._copies.reader.on_damage(key_index_name(file.name))
+                cache.on_built(file, 0)
+                del cache.sizes[file.name]
 
     async def _build(self, file: DataFile) -> None:
         buffer, size = io.BytesIO(), file.stored.size
@@ -134,8 +152,8 @@ class KeyIndexer:
             self._warn(f"{stored.name} was missing or damaged, and is rebuilt")
 
     async def _is_listed(self, file: DataFile) -> bool:
-        view = await self._follower.current()
-        return any(each.name == file.name for each in view.manifest.files)
+        await self._follower.current()
+        return self._copies.local.listed(file.name) is not None
 
     async def _load(self, files: Sequence[DataFile]) -> bool:
         """Load the indexes of the newest files, as far as they fit. Return False if interrupted."""
@@ -161,7 +179,7 @@ class KeyIndexer:
         try:
             index = await self._reader.open(file)
             self._cache.blooms[file.name] = await self._reader.bloom(file, index)
-            if index.size <= page_room:
+            if index.size <= page_room and self._copies.local.owns(file.name):
                 await self._reader.pages(file, index, index.pages)
                 await self._catalog.blocks(file)
         except FileError:

@@ -20,6 +20,7 @@ from corfu.messages import (
     ArchiveIs,
     ArchiveQuery,
     ArchiverInfo,
+    ArchiverReport,
     ArchiveStatus,
     CheckArchiveStore,
     GetArchiveParts,
@@ -144,7 +145,7 @@ class ArchiverProcess:
             entropy=self._entropy,
             sequencers=self._replicas.addresses,
         )
-        self._follower = StateFollower(self.log, self._describe)
+        self._follower = StateFollower(self.log, self._describe, self._report)
         self._queries = QueryServer(driver, self._answer, self._spawn, settings.cache_bytes)
         self._spawn(self._send_heartbeats())
 
@@ -189,14 +190,23 @@ class ArchiverProcess:
     # Heartbeats.
 
     def _describe(self) -> ArchiverInfo:
-        view, archive = self._follower.latest, self.archive
         number = missing = stored = 0
-        if view is not None and archive is not None:
-            number, (missing, stored) = view.manifest.number, archive.totals(view)
+        if self.archive is not None:
+            local = self.archive.copies.local
+            number, missing, stored = local.number, len(local.missing), local.stored_bytes
         return ArchiverInfo(
             self.identity.id, self.address, self._version, number, missing, stored,
             self._disk.free_bytes(), self._problems.current,
         )  # fmt: skip
+
+    def _report(self) -> ArchiverReport:
+        settings = self._settings
+        location = self.identity.id, settings.zone, settings.machine or self.address.host
+        archive, placement = self.archive, self._follower.placement
+        if archive is None or placement is None or archive.complete_until is None:
+            return ArchiverReport(*location)
+        surplus = archive.handover.files_left
+        return ArchiverReport(*location, placement.revision, surplus, archive.complete_until)
 
     def _counts(self) -> dict[str, int]:
         archive = self.archive
@@ -205,6 +215,7 @@ class ArchiverProcess:
             "disk_free_bytes": self._disk.free_bytes(),
             "archive_bytes_read": 0 if archive is None else archive.caches.bytes_read,
             "archive_bytes_written": 0 if archive is None else archive.publisher.bytes_written,
+            "archive_peer_bytes_read": 0 if archive is None else archive.copies.reader.peer_bytes,
             "archive_unindexed_reads": 0 if archive is None else archive.key_cache.scanned_files,
         }
 
@@ -269,7 +280,15 @@ class ArchiverProcess:
         log, settings, problems = self.log, self._settings, self._problems
         store = self._open_store(url) if url else self._folder
         leases = FileLeases(self._loop.time, self._is_disk_full)
-        copies = Copies(log, store, self.identity.id, problems.warn, leases, is_shared=bool(url))
+        copies = Copies(
+            log,
+            store,
+            self.identity.id,
+            problems.warn,
+            leases,
+            own=lambda: self.address,
+            is_shared=bool(url),
+        )
         codec = EntryCodec(settings.client.compression, self._native)
         self._log_line(f"the archive is on, in {url or 'the folders of the archivers'}")
         return Archive(log, codec, self._follower, copies, problems, settings, lambda: self.address)

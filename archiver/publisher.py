@@ -22,9 +22,9 @@ from corfu.messages import (
     StreamUpdates,
     UpdateStreams,
 )
-from corfu.types import Address, Offset, StreamId
+from corfu.types import Offset, StreamId
 
-from .copies import CHUNK_BYTES, Copies
+from .copies import Copies
 from .data_file import NewFile
 from .follower import StateFollower, request_deadline
 from .manifest import (
@@ -35,7 +35,7 @@ from .manifest import (
     PartitionKey,
 )
 from .outline import Outline
-from .store import BadFileError, StoreError
+from .store import StoreError
 from .view import ArchiveView
 
 
@@ -146,7 +146,6 @@ class Publisher:
         log: LogClient,
         follower: StateFollower,
         copies: Copies,
-        own: Callable[[], Address],
         inline_summary_bytes: int,
         index_keys: Callable[[DataFile, bytes], Awaitable[None]],
     ) -> None:
@@ -154,7 +153,6 @@ class Publisher:
         self._log = log
         self._follower = follower
         self._copies = copies
-        self._own = own
         self._inline_bytes = inline_summary_bytes
         self._lock = asyncio.Lock()
         self.bytes_written = 0
@@ -186,10 +184,7 @@ class Publisher:
         added = [each.named(copies.cluster, number, self._inline_bytes) for each in new_files]
         for new, file in zip(new_files, added, strict=True):
             await new.check(file)
-            await copies.put(file.stored, new.data, frees_space=frees_space)
-            await self._read_back(file.name, new.data)
-        if files := [file.stored for file in added]:
-            await copies.replicate(files, self._own(), copies_min, frees_space=frees_space)
+            await copies.store_new(file.stored, new.data, copies_min, frees_space=frees_space)
         if not defers_index:
             for new, file in zip(new_files, added, strict=True):
                 await self._index_keys(file, new.data)
@@ -204,7 +199,7 @@ class Publisher:
         own, data = manifest.stored(copies.cluster)
         await copies.put(own, data, frees_space=frees_space)
         Manifest.decode(own, await copies.store.get(own.name, 0, own.size))
-        await copies.replicate([own], self._own(), view.status.copies_min, frees_space=frees_space)
+        await copies.replicate([own], view.status.copies_min, frees_space=frees_space)
         commit = ManifestCommit(
             manifest.number, own, manifest.end, edit.is_uncounted, edit.based_on, edit.finished_run,
             edit.abandoned,
@@ -214,13 +209,6 @@ class Publisher:
         view = await self._follower.current()
         await copies.delete_garbage(view)
         return view
-
-    async def _read_back(self, name: str, data: bytes) -> None:
-        """Raise BadFileError unless the store returns what was written (`checked-before-named`)."""
-        for position in range(0, len(data), CHUNK_BYTES):
-            length = min(CHUNK_BYTES, len(data) - position)
-            if not data.startswith(await self._copies.store.get(name, position, length), position):
-                raise BadFileError(name, "is damaged: it differs from what was just written")
 
     async def update_streams(self, updates: StreamUpdates) -> None:
         """Raise the starts of streams, or change their states otherwise."""

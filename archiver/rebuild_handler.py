@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
 from corfu.formats.archive_results import Completed, FileList
@@ -14,7 +12,6 @@ from corfu.messages import (
     StoredFile,
     WriteArchiveFile,
 )
-from corfu.types import Address
 
 from .copies import Copies
 from .follower import StateFollower, request_deadline
@@ -25,13 +22,10 @@ from .store import BadFileError, StoreError
 class ManifestRebuildHandler:
     """Lists and receives files. Every call may raise StoreError and UnavailableError."""
 
-    def __init__(
-        self, log: LogClient, follower: StateFollower, copies: Copies, own: Callable[[], Address]
-    ) -> None:
+    def __init__(self, log: LogClient, follower: StateFollower, copies: Copies) -> None:
         self._log = log
         self._follower = follower
         self._copies = copies
-        self._own = own
         self._file: StoredFile | None = None
         self._received = bytearray()
         """The first bytes of `_file`. One file is received at a time."""
@@ -60,9 +54,7 @@ class ManifestRebuildHandler:
             raise StoreError(f"{file.name} is no data file with this content, nor the manifest")
         try:
             commit = await self._commit_of(query, data, status) if query.replaces else None
-            await copies.put(file, data, frees_space=False)
-            check_digest(file, await copies.store.get(file.name, 0, file.size, fresh=True))
-            await copies.replicate([file], self._own(), status.copies_min, frees_space=False)
+            await copies.store_new(file, data, status.copies_min, frees_space=False)
             if commit is not None:
                 message = CommitManifest(self._log.endpoint.new_request(), commit)
                 await self._log.archive.expect_report(

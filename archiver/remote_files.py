@@ -13,7 +13,7 @@ from corfu.messages import ListArchiveFiles, ReadArchiveFile, StoredFile, WriteA
 from corfu.ports import UnansweredError
 from corfu.types import Address
 
-from .copies import CHUNK_BYTES
+from .peers import CHUNK_BYTES
 from .store import BadFileError
 
 _WRITE_BYTES = 512 << 10

@@ -19,6 +19,10 @@ class ArchiverSettings(Struct, frozen=True, kw_only=True):
     advertise: Address | None = None
     """The address at which others reach this archiver; by default that of its socket."""
 
+    zone: str = ""
+    machine: str = ""
+    """A file's copies are spread over zones, and then machines. The default machine is the host."""
+
     file_bytes: int = 64 << 20
     cut_s: float = 60.0
     """A file is written once there are `file_bytes` for it, or its oldest entry is this old."""

@@ -153,7 +153,7 @@ def shape_of(message: type[Message]) -> BodyShape:
         packed = True
     except _NeedsCborError:
         source = _Source()
-        source.use_cbor(fields)
+        source.use_cbor(fields, omits_empty_last=getattr(message, "omits_empty_last_field", False))
         packed = False
     names: dict[str, Any] = source.names | {"Made": message}
     exec(source.text(KIND_OF[message], field_names(message)), names)  # noqa: S102 - of our types
@@ -217,12 +217,14 @@ class _Source:
         ]
         return "\n".join(lines)
 
-    def use_cbor(self, fields: dict[str, Any]) -> None:
+    def use_cbor(self, fields: dict[str, Any], *, omits_empty_last: bool) -> None:
         """Generate code that encodes these fields as a CBOR array."""
         kind: Any = tuple[tuple(fields.values())]  # type: ignore[misc]
-        self._head = [f"{self.name(schema.packer(kind, list(fields)))}(message)"]
+        pack = schema.packer(kind, list(fields), omits_empty_last=omits_empty_last)
+        unpack = schema.unpacker(kind, omits_empty_last=omits_empty_last)
+        self._head = [f"{self.name(pack)}(message)"]
         found = self.name()
-        self._reads = [f"{found} = {self.name(schema.unpacker(kind))}(bytes(body))"]
+        self._reads = [f"{found} = {self.name(unpack)}(bytes(body))"]
         self._values = {name: f"{found}[{place}]" for place, name in enumerate(fields)}
 
     def pack(self, fields: dict[str, Any]) -> None:

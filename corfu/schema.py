@@ -65,9 +65,13 @@ def pack(value: object) -> bytes:
     return cbor2.dumps(_encoder(cast("Any", type(value)))(value))
 
 
-def packer(kind: Any, names: Sequence[str]) -> Callable[[object], bytes]:
+def packer(
+    kind: Any, names: Sequence[str], *, omits_empty_last: bool = False
+) -> Callable[[object], bytes]:
     """Return an encoder for the attributes `names` of a value, as the tuple type `kind`."""
     encode = _fields_encoder(picker(names), [_encoder(k) for k in get_args(kind)])
+    if omits_empty_last:
+        return lambda value: cbor2.dumps(raw if (raw := encode(value))[-1] else raw[:-1])
     return lambda value: cbor2.dumps(encode(value))
 
 
@@ -82,9 +86,9 @@ def unpack(kind: type[T], data: bytes) -> T:
 
 
 @cache
-def unpacker(kind: Any) -> Callable[[bytes], Any]:
+def unpacker(kind: Any, *, omits_empty_last: bool = False) -> Callable[[bytes], Any]:
     """Return `unpack` for one type. Keeping the result avoids a lookup for each message."""
-    decode = _decoder(kind)
+    decode, count = _decoder(kind), len(get_args(kind))
 
     def unpack_one(data: bytes) -> Any:
         try:
@@ -99,7 +103,7 @@ def unpacker(kind: Any) -> Callable[[bytes], Any]:
             # Also catches trailing bytes, which the decoder ignores.
             if cbor2.dumps(raw) != data:
                 raise WireError("not in canonical form")
-            return decode(raw)
+            return decode(_with_last_field(raw, count) if omits_empty_last else raw)
         except (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError) as error:
             raise WireError(f"not a {kind.__name__}: {error}") from error
 

@@ -77,6 +77,9 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     stop_grace_s: float = 600.0
     """How long a unit that stopped cleanly keeps its place before a spare copies its entries."""
 
+    archiver_grace_s: float = 600.0
+    """How long an archiver that is down keeps its place before the others copy its files."""
+
     return_grace_s: float = 20.0
     """How long a large rebuild waits for the failed unit to return, while two copies remain."""
 
@@ -209,6 +212,8 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("placement_delay_s must be above 0")
         if not self.return_grace_s >= 0:
             raise ValueError("return_grace_s must be at least 0")
+        if not self.archiver_grace_s >= 0:
+            raise ValueError("archiver_grace_s must be at least 0")
         if not self.stop_grace_s >= 0:
             raise ValueError("stop_grace_s must be at least 0")
         if not (self.sample_s > 0 and self.slow_disk_s > 0):

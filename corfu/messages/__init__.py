@@ -13,7 +13,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `paxos`: messages between sequencer replicas.
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
   metadata and access keys.
-- `archive`: the archive, its archivers and the policies of streams.
+- `archive`, `archive_members`: the archive, its archivers and the policies of streams.
 - `transactions`: guarded streams and conditional appends.
 - `open_tokens`: the streams of tokens.
 - `slow_clients`: the clients that hold offsets longest.
@@ -24,6 +24,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 """
 
 from corfu.messages.archive import *
+from corfu.messages.archive_members import *
 from corfu.messages.data import *
 from corfu.messages.directory import *
 from corfu.messages.gateway_reports import *

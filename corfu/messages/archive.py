@@ -6,11 +6,13 @@ A replica older than `ARCHIVE_VERSION` does not reply to them. docs/archive.md d
 from __future__ import annotations
 
 import enum
+from typing import ClassVar
 
 from msgspec import Struct
 
 from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
+from corfu.messages.archive_members import ArchiveMembership, ArchivePlacement, ArchiverReport
 from corfu.messages.directory import Retention
 from corfu.messages.kinds import Message, numbered
 from corfu.messages.sequencer import SequencerMessage
@@ -54,7 +56,7 @@ class ArchiveConfig(Struct, frozen=True):
         store: The URL of the object store, or "" for the archivers' folders. It never changes.
         hot_s: Units drop archived entries that are this old.
         hot_bytes: Units also drop archived entries beyond the newest this many bytes; 0 for none.
-        copies: The number of archivers that should be running.
+        copies: The number of archivers that should be running, and the least copies of a file.
         is_paused: Whether retention and compaction are suspended, as they are after a restore.
     """
 
@@ -158,8 +160,8 @@ class ArchiverInfo(Struct, frozen=True):
         address: The address at which it serves.
         version: The version of its program.
         manifest: The number of the newest manifest that it has loaded.
-        missing_files: How many files of that manifest it lacks an intact copy of.
-        stored_bytes: The size of that manifest's files.
+        missing_files: How many of its files in that manifest it lacks an intact copy of.
+        stored_bytes: The size of its files in that manifest.
         free_bytes: The free space of its disk.
         problem: What keeps it from working, or "".
     """
@@ -253,21 +255,36 @@ class ArchiveIs(SequencerMessage, frozen=True):
     """Replica to client or archiver. `status` is None while the archive is off.
 
     Only a replica that `leads` knows the live `archivers`. The first of them is the worker.
-    `accepted` is the `ReadArchive.accepted` of the requested group.
+    `accepted` is the `ReadArchive.accepted` of the requested group. `membership` has one item
+    if the request had a report or asked `WITH_MEMBERS`; older programs cannot decode it.
     """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     epoch: Epoch
     status: ArchiveStatus | None
     archivers: tuple[ArchiverInfo, ...]
     accepted: int = 0
     leads: bool = True
+    membership: tuple[ArchiveMembership, ...] = ()
+
+    @property
+    def members(self) -> ArchiveMembership:
+        """The membership, which is empty if the reply has none."""
+        return self.membership[0] if self.membership else ArchiveMembership()
 
 
 @numbered(212, Role.ADMIN)
 class SetArchive(SequencerMessage, frozen=True):
-    """Tool to leader: turn the archive on, or change its settings. It needs the next revision."""
+    """Tool to leader: turn the archive on, or change its settings. It needs the next revision.
+
+    If `placement` has an item, only that and `config.copies` are stored.
+    """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     config: ArchiveConfig
+    placement: tuple[ArchivePlacement, ...] = ()
 
 
 @numbered(213, Role.READER)
@@ -371,10 +388,16 @@ class RemoveDeletedStreams(SequencerMessage, frozen=True):
 
 @numbered(217, Role.SERVER)
 class ArchiverHeartbeat(SequencerMessage, frozen=True):
-    """Heartbeat of an archiver. The reply is an `ArchiveIs`, which may have to be `confirmed`."""
+    """Heartbeat of an archiver. The reply is an `ArchiveIs`, which may have to be `confirmed`.
+
+    `report` has one item once a leader has replied with `ACCEPTS_REPORTS`.
+    """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     archiver: ArchiverInfo
     confirmed: bool
+    report: tuple[ArchiverReport, ...] = ()
 
 
 class PolicyVersions(Struct, frozen=True):
@@ -638,14 +661,19 @@ class LeaseArchiveFiles(ArchiveQuery, frozen=True):
 
 @numbered(238, Role.SERVER)
 class CopyArchiveFiles(ArchiveQuery, frozen=True):
-    """Worker to archiver: copy these files from `source`, and reply once they are durable.
+    """Archiver to archiver: copy these files from `source`, and reply once they are durable.
 
-    `frees_space` allows the archiver to use its disk reserve.
+    `frees_space` allows the archiver to use its disk reserve. Before the sender deletes its copy,
+    `owner` has the receiver's id and the digest of the sender's placement. The receiver then
+    refuses unless both are its own, and verifies the files (rule `owners-confirm`).
     """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     source: Address
     files: tuple[StoredFile, ...]
     frees_space: bool
+    owner: tuple[tuple[Incarnation, int], ...] = ()
 
 
 @numbered(239, Role.ADMIN)

@@ -8,18 +8,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
+    ACCEPTS_REPORTS,
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
     ARCHIVERS_MAX,
     NAMES_PER_MESSAGE_MAX,
     STATES_PER_MESSAGE_MAX,
+    WITH_MEMBERS,
     AbandonArchiveFile,
     AgesAre,
     ArchiveIs,
+    ArchiveMembership,
+    ArchivePlacement,
     ArchiverHeartbeat,
     ArchiverInfo,
+    ArchiverReport,
     ArchiveStatus,
     CommitManifest,
     CreateGatewayStream,
@@ -47,6 +54,7 @@ from corfu.sequencer.state.archive import (
     eviction_target,
     progress_of,
 )
+from corfu.sequencer.state.archive_placement import ReplacePlacement, copies_min, placement_of
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.deleted_streams import PurgeStreams
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
@@ -99,6 +107,8 @@ class ArchiveHandler:
         self._directory = directory
         self._heard: dict[Incarnation, tuple[ArchiverInfo, float]] = {}
         """The archivers' last heartbeats, the longest-lived archiver first."""
+        self.reports: dict[Incarnation, ArchiverReport] = {}
+        """The reports in those heartbeats. An archiver of an earlier version sends none."""
         self._changing: set[RequestId] = set()
         self.handlers: dict[type[Message], Handler] = {
             GetArchive: self._on_get_archive,
@@ -120,13 +130,21 @@ class ArchiveHandler:
     def archivers(self, now: float) -> tuple[ArchiverInfo, ...]:
         """Return the live archivers. The first is the worker.
 
-        The worker changes only if it dies or reports a problem that others do not have. Two workers
-        are safe, so this needs no lease (rule `commit-compares`).
+        The worker changes only if it dies, retires or reports a problem that others do not have.
+        Two workers are safe, so this needs no lease (rule `commit-compares`).
         """
         alive = [each for each in self._heard.items() if now - each[1][1] < ARCHIVER_DEAD_S]
-        alive.sort(key=lambda each: bool(each[1][0].problem))
+        placement = placement_of(self._core.directory) or ArchivePlacement()
+        alive.sort(key=lambda each: (bool(each[1][0].problem), placement.is_retiring(each[0])))
         self._heard = dict(alive)
+        self.reports = {id_: each for id_, each in self.reports.items() if id_ in self._heard}
         return tuple(info for _, (info, _) in alive)
+
+    def membership(self, now: float) -> ArchiveMembership:
+        """Return the placement, and the reports of the live archivers."""
+        core = self._core
+        reports = tuple(self.reports[e.id] for e in self.archivers(now) if e.id in self.reports)
+        return ArchiveMembership(placement_of(core.directory), reports, core.state.wanted_replicas)
 
     def report(self, request: RequestId, now: float, group: str = "") -> ArchiveIs:
         """Return the archive's state as this replica knows it."""
@@ -134,7 +152,8 @@ class ArchiveHandler:
         archivers = self.archivers(now) if core.leads else ()
         accepted = accepted_revision(core.directory, group) if group else 0
         epoch, status = core.state.active.epoch, self._status(now)
-        return ArchiveIs(request, epoch, status, archivers, accepted, core.leads)
+        members = (self.membership(now),) if group == WITH_MEMBERS else ()
+        return ArchiveIs(request, epoch, status, archivers, accepted, core.leads, members)
 
     def _status(self, now: float) -> ArchiveStatus | None:
         state, directory = self._core.state, self._core.directory
@@ -158,7 +177,7 @@ class ArchiveHandler:
             run=progress.run,
             finished_run=progress.finished_run,
             abandoned=progress.abandoned,
-            copies_min=min(config.copies, state.active.min_replicas),
+            copies_min=copies_min(directory, state.active.min_replicas),
             keys_revision=revision_of(directory),
             has_gateways=directory.has_gateways,
             losses=losses_of(state),
@@ -177,9 +196,16 @@ class ArchiveHandler:
 
     def _on_heartbeat(self, message: ArchiverHeartbeat, sender: Address, now: float) -> None:
         info = message.archiver
+        texts = info.problem, info.version, *(each.zone + each.machine for each in message.report)
+
+        def answer() -> Message:
+            reply = self.report(message.request, now, WITH_MEMBERS if message.report else "")
+            is_upgraded = self._core.directory.is_enabled(ClusterFeature.CHAINS)
+            return replace(reply, accepted=ACCEPTS_REPORTS) if is_upgraded else reply
+
         if not self._core.leads:
             self._core.not_leader(message.request, sender)
-        elif len(info.problem) + len(info.version) > 2 * ARCHIVE_TEXT_MAX:
+        elif sum(map(len, texts)) > 2 * ARCHIVE_TEXT_MAX:
             self._directory.refuse(message, sender, "the heartbeat is too long")
         elif not self._make_room(info, now):
             self._directory.refuse(
@@ -187,7 +213,12 @@ class ArchiveHandler:
             )
         else:
             self._heard[info.id] = info, now
-            self._on_get_archive(GetArchive(message.request, message.confirmed), sender, now)
+            self.reports.pop(info.id, None)
+            self.reports.update((info.id, each) for each in message.report)
+            if message.confirmed:
+                self._directory.confirm_and_reply(message, sender, answer, now)
+            else:
+                self._directory.send(sender, answer())
 
     def _make_room(self, info: ArchiverInfo, now: float) -> bool:
         """Return True if the list has this archiver or room for it.
@@ -233,8 +264,16 @@ class ArchiveHandler:
     def _on_set_archive(self, message: SetArchive, sender: Address, now: float) -> None:
         if not self._directory.admits(message, sender):
             return
-        if self._directory.require(ClusterFeature.ARCHIVE, message, sender, now):
+        if message.placement:
+            self._set_placement(message, sender, now)
+        elif self._directory.require(ClusterFeature.ARCHIVE, message, sender, now):
             self._out.notify(ArchiveRequested(message, sender))
+
+    def _set_placement(self, message: SetArchive, sender: Address, now: float) -> None:
+        least = message.config.copies
+        new = replace(message.placement[0], copies=max(least, self._core.state.wanted_replicas))
+        if self._directory.require(ClusterFeature.CHAINS, message, sender, now):
+            self._change(ReplacePlacement(new, least), message, sender, now)
 
     def _on_set_policy(self, message: SetStreamPolicy, sender: Address, now: float) -> None:
         change = message.change

@@ -25,6 +25,7 @@ from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, LOG_START, mark_o
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.types import Address, Incarnation, Offset, Range, RequestId
 
+from .archive_members import ArchiveMembers
 from .compaction_lags import CompactionLags
 from .context import TermContext
 from .group_scanner import prepare_trim
@@ -57,6 +58,7 @@ class ArchiveManager:
         self._sizes: dict[Range, int] = {}
         self._by_size = Offset(0)
         self._lags = CompactionLags()
+        self._members = ArchiveMembers(context)
         self._measured: tuple[object, ...] = ()
         self._capable: set[Incarnation] = set()
         """The spares that are known to support the archive."""
@@ -139,6 +141,7 @@ class ArchiveManager:
         context = self._context
         while True:
             self._wake.clear()
+            await self._members.update()
             spares = context.state.registered
             self._capable &= {unit.incarnation for unit in spares}
             await self._check([unit for unit in spares if not self.may_join(unit)])
@@ -157,6 +160,7 @@ class ArchiveManager:
         wanted = min(archived, await self._wanted_mark(config, archived))
         allowed = current_holds(context).allowed(wanted)
         if allowed > context.state.trim_mark:
+            self._members.on_eviction()
             await prepare_trim(context, allowed)
             await context.decide(RaiseTrimMark(current_holds(context).allowed(allowed)))
         # The worker requests the other checkpoints. Requesting all would never end, because each
@@ -165,17 +169,18 @@ class ArchiveManager:
 
     async def _wanted_mark(self, config: ArchiveConfig, archived: Offset) -> Offset:
         context, directory = self._context, self._context.core.directory
-        if not config.hot_s or self._lacks_space():
+        if self._lacks_space():
             return archived
         # Measuring asks every chain, so it is repeated only when more can be evicted.
-        if config.hot_bytes and self._measured != (archived, config):
+        if config.hot_s and config.hot_bytes and self._measured != (archived, config):
             self._measured = archived, config
             measurement = SizeMeasurement(context, self._sizes)
             self._by_size = await measurement.start_of_newest(config.hot_bytes)
         ages = context.core.ages_at(context.now())
+        cold = max(ages.older_than(config.hot_s), self._by_size) if config.hot_s else archived
         return max(
-            ages.older_than(config.hot_s),
-            self._by_size,
+            # Only a deletion or a lack of space overrides this (rule `evict-when-replicated`).
+            min(cold, self._members.replicated_until()),
             eviction_target(directory, ages),
             self._lags.eviction_target(directory, ages),
             mark_of(directory, LOG_START),

@@ -47,6 +47,7 @@ from .archive import (
     ReplaceManifest,
     RequestRun,
 )
+from .archive_placement import ReplacePlacement
 from .credentials import ChangeKeys
 from .deleted_streams import PurgeStreams
 from .directory import (
@@ -545,6 +546,7 @@ KINDS: dict[int, type[Command]] = {
     75: RemoveReplica,
     76: LowerCopies,
     78: PurgeStreams,
+    86: ReplacePlacement,
     90: LoseOffsets,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

@@ -77,7 +77,9 @@ BUGS = (
     Bug(
         name="commit-before-copies",
         broken="The worker commits a manifest although too few archivers have copied its files.",
-        edits=(edit(Copies, "replicate", ("< copies_min:", "< copies_min and not planted():")),),
+        edits=(
+            edit(Copies, "_require_copies", ("< copies_min:", "< copies_min and not planted():")),
+        ),
         options=archive_options("archiver_disk_full", archivers=2, units_per_chain=2),
     ),
     Bug(

@@ -11,10 +11,11 @@ from corfu.archiver.settings import ArchiverSettings
 from corfu.client.settings import ClientSettings
 from corfu.errors import CorfuError
 from corfu.formats.compression import Compression, EntryCodec
+from corfu.placement import checked_name
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.server_log import ServerLog, run_logged
 from corfu.runtime.standard_streams import occupy_standard_streams
-from corfu.tools.cli.common.arguments import SIZE, TIME
+from corfu.tools.cli.common.arguments import SIZE, TIME, ParsedType
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import SilentExit, Status, status_of, text_of
 from corfu.tools.cli.common.options import replicas_option
@@ -30,7 +31,7 @@ Examples:
   corfu archive serve --data /data/archive --key cluster.key
   corfu archive serve --data /data/archive --listen 0.0.0.0:9900 --advertise archiver1:9900
 
-An archiver waits until `corfu archive on`. It then keeps a complete copy of the archive in its
+An archiver waits until `corfu archive on`. It then keeps its share of the archive in its
 folder, unless the archive is in S3; it takes the credentials for S3 from the AWS_* environment
 variables. Clients and the other archivers must be able to reach its UDP port.
 
@@ -56,6 +57,16 @@ folder or port that cannot be used.
     "--advertise",
     metavar="HOST:PORT",
     help="Advertise this address to clients and other archivers.  [default: the listen address]",
+)
+@click.option(
+    "--zone",
+    type=ParsedType("name", checked_name),
+    help="Name the archiver's availability zone or rack. Each file is spread over zones.",
+)
+@click.option(
+    "--machine",
+    type=ParsedType("name", checked_name),
+    help="Name the archiver's machine.  [default: the host of its address]",
 )
 @click.option(
     "--cut-every",
@@ -84,6 +95,8 @@ def serve(
     folder: Path,
     listen: str | None,
     advertise: str | None,
+    zone: str | None,
+    machine: str | None,
     cut_s: int,
     file_bytes: int,
     dictionaries: tuple[bytes, ...],
@@ -99,6 +112,8 @@ def serve(
     settings = ArchiverSettings(
         sequencers=parse_addresses(cluster),
         advertise=None if advertise is None else parse_reachable(advertise),
+        zone=zone or "",
+        machine=machine or "",
         file_bytes=file_bytes,
         block_bytes=min(file_bytes, ArchiverSettings().block_bytes),
         cut_s=cut_s,
