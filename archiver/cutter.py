@@ -11,13 +11,13 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
-from corfu.errors import ConflictError, MissingCodecError, UnavailableError, WireError
-from corfu.formats.archived_entry import NO_DETAILS, EntryDetails, Row, encode_joined
+from corfu.errors import UnavailableError, WireError
+from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import headers_of
 from corfu.formats.labels import BatchLabel, batch_labels
 from corfu.formats.large import is_main, is_part
-from corfu.formats.value import Value, data_value
+from corfu.formats.value import Value
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import ArchiveStatus
 from corfu.types import Offset, State
@@ -26,6 +26,7 @@ from .data_file import FileWriter, NewFile
 from .entries import describe, head_of_row
 from .follower import request_deadline
 from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
+from .large_rows import large_row
 from .manifest import PartitionKey
 from .pacer import Pacer
 from .partition_sizes import partition_sizes
@@ -112,23 +113,18 @@ class Cutter:
         return await self._joined(row) if is_main(headers) else None
 
     async def _joined(self, main: Row) -> Row:
-        try:
-            value = data_value(main.offset, main.entry, self._codec)
-            value = await self._log.joined(value, timeout=REQUEST_TIMEOUT_S)
-        except (WireError, ConflictError):
-            # No reader can join it either, and each gets the same error from the archive.
-            return main
-        if value.missing is not None:
-            missing = MissingCodecError(
-                main.offset, value.missing.library, value.missing.dictionary
-            )
-            raise UnavailableError(f"a large append cannot be archived: {missing}")
-        if value.state is State.TRIMMED:
+        join = partial(self._log.joined, timeout=REQUEST_TIMEOUT_S)
+        if (row := await large_row(main, self._codec, join, self._stored_part)) is None:
             raise OutdatedError(f"the units have dropped a part of offset {main.offset}")
-        if value.state is State.LOST:
-            return Row(main.offset, NO_DETAILS, b"")
-        entry = encode_joined(value.records, value.timestamp_us, value.headers)
-        return Row(main.offset, EntryDetails(is_joined=True), entry)
+        return row
+
+    async def _stored_part(self, offset: Offset) -> Value:
+        log, found = self._log, []
+        # A malformed main entry may name an offset that is never written.
+        if offset < await log.tail(timeout=REQUEST_TIMEOUT_S):
+            entries = log.stored_entries(offset, Offset(offset + 1), timeout=REQUEST_TIMEOUT_S)
+            found = [value async for values in entries for value in values]
+        return found[0] if found else Value(offset, State.JUNK)
 
     async def _cut(self, view: ArchiveView) -> bool:
         status, start = view.status, self._start

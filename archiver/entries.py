@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, cached_property, lru_cache
 from itertools import islice
 
@@ -37,6 +37,7 @@ from corfu.formats.entry import (
     has_valid_head,
     headers_of,
     packed_bytes,
+    record_count_of,
     timestamp_us_of,
 )
 from corfu.formats.generations import stream_of
@@ -51,6 +52,7 @@ from corfu.formats.labels import (
     decode_columns,
     encode_batch_headers,
     encode_headers,
+    split_main_headers,
     summary_of,
 )
 from corfu.formats.large import is_main
@@ -67,13 +69,28 @@ from .data_file import StreamSizes
 _CACHED_HEADERS_BYTES = 32
 """Labels this short have no keys, so many entries have the same."""
 
+_REWRITTEN_RECORDS_MAX = 1 << 22
+"""Bounds the memory of a rewrite. The labels of one entry can claim a billion records."""
+
 
 class UnreadableError(CorfuError):
     """An entry is malformed, or needs a library or dictionary that this archiver lacks."""
 
 
 def head_of_row(row: Row) -> tuple[int, bytes | None]:
-    """Return a row's append time and labels. The labels are None if it is no valid entry."""
+    """Return a row's append time and labels. The labels are None if it is no valid entry.
+
+    A large append that is not joined has the labels that gateways count, which lack the keys.
+    """
+    timestamp_us, headers = _stored_head(row)
+    if headers and is_main(headers):
+        with suppress(WireError):
+            # Malformed labels stay as they are, and fail when they are decoded.
+            headers = split_main_headers(headers)[0]
+    return timestamp_us, headers
+
+
+def _stored_head(row: Row) -> tuple[int, bytes | None]:
     entry = row.entry
     if row.details.is_joined:
         timestamp_us, _, headers = joined_head(entry)
@@ -134,7 +151,7 @@ def _weights(row: Row, headers: bytes, codec: EntryCodec) -> dict[StreamId, int]
 
 def keys_by_stream(row: Row, codec: EntryCodec) -> dict[StreamId, set[bytes]]:
     """Return the keys of the records that native readers get. Raises UnreadableError."""
-    headers = head_of_row(row)[1]
+    headers = _stored_head(row)[1]
     if headers is None or is_main(headers):
         raise UnreadableError(f"the keys of offset {row.offset} are unknown")
     found: dict[StreamId, set[bytes]] = {}
@@ -155,7 +172,8 @@ def _key_runs(
             (each.stream, each.keys) for each in OpenEntry(row, codec).groups() if each.is_native
         ]
     # The labels of native records suffice, so their data is not decompressed.
-    keys, end = decode_columns(summary, packed, sum(count for _, count in summary.runs)).keys, 0
+    records = joined_head(row.entry)[1] if row.details.is_joined else record_count_of(row.entry)
+    keys, end = decode_columns(summary, packed, records).keys, 0
     return [(stream, keys[end : (end := end + count)]) for stream, count in summary.runs]
 
 
@@ -414,7 +432,14 @@ class OpenEntry:
 
     def with_only(self, keep: Keep) -> Row | None:
         """Return the row with only the records to keep: the same object if that is all of them."""
-        return self._only_batches(keep) if self._labels else self._only_native(keep)
+        offset = self.row.offset
+        if (count := sum(label.count for label in self._labels)) > _REWRITTEN_RECORDS_MAX:
+            raise UnreadableError(f"offset {offset} has too many records to rewrite: {count:,}")
+        try:
+            return self._only_batches(keep) if self._labels else self._only_native(keep)
+        except WireError as error:
+            # For example, the timestamps that stay in a batch may be too far apart for its format.
+            raise UnreadableError(f"offset {offset} cannot be encoded again: {error}") from error
 
     def _only_native(self, keep: Keep) -> Row | None:
         kept: dict[int, tuple[StreamId, int]] = {}

@@ -25,8 +25,9 @@ from corfu.types import Offset, StreamId
 
 from .compaction import Compaction, due_streams
 from .data_file import Contents
+from .eviction import eviction_target, request_eviction
 from .follower import StateFollower, request_deadline
-from .inventory import Inventory, older_than
+from .inventory import Cutoffs, Inventory, older_than
 from .kafka_offsets import CheckpointReader
 from .manifest import CompactionProgress, DataFile, Fingerprint, PartitionCutoff, PartitionKey
 from .publisher import ManifestEdit, OutdatedError, Publisher
@@ -34,6 +35,7 @@ from .rewriter import Rewriter, mergeable
 from .settings import ArchiverSettings
 from .store import FileError
 from .stream_index import Indexer
+from .tail_samples import TailSamples
 from .view import ArchiveView
 
 _DEAD_SHARE, _DEAD_SHARE_IF_FULL = 0.5, 0.1
@@ -77,6 +79,7 @@ class Maintenance:
         self._warn = warn
         self._is_disk_full = is_disk_full
         self._rewriter = Rewriter(indexer.catalog, codec, settings)
+        self._samples = TailSamples()
         self._failures: dict[DataFile, FileError] = {}
         """The files that this pass has needed and could not read."""
         self._forced = 0, set[StreamId]()
@@ -91,7 +94,7 @@ class Maintenance:
         if view.status.abandoned:
             view = await self._publisher.publish(await self._rewriter.abandon(view))
         run, is_paused = pending_run(view.status), view.status.config.is_paused
-        ages = await self._log.archive.ages(request_deadline(self._log))
+        ages = await self._ages()
         if not is_paused:
             await self._raise_starts(await self._inventory(), ages)
         await self._assign_revisions()
@@ -109,6 +112,9 @@ class Maintenance:
         if (failure := inventory.failure_of(None)) is not None:
             raise failure
         return sum(map(len, inventory.ranges.values()))
+
+    async def _ages(self) -> AgesAre:
+        return self._samples.refine(await self._log.archive.ages(request_deadline(self._log)))
 
     async def _inventory(self) -> Inventory:
         view = await self._follower.current()
@@ -130,11 +136,20 @@ class Maintenance:
 
     # Retention only raises starts. Rewrites then remove what is below them.
 
+    async def _evicted_cutoffs(self, inventory: Inventory, ages: AgesAre) -> Cutoffs:
+        """Return the cutoffs up to the trim mark, and have the other due records evicted."""
+        status = inventory.view.status
+        due = await inventory.cutoffs(ages, status.archived, self._checkpoints)
+        if (target := await eviction_target(inventory, due, ages)) <= status.trim_mark:
+            streams = {stream: min(at, status.trim_mark) for stream, at in due.streams.items()}
+            return Cutoffs(streams, due.partitions)
+        if not await request_eviction(self._log, target):
+            self._warn("policies act up to --hot late until the sequencer's replicas are upgraded")
+        return await inventory.cutoffs(ages, status.trim_mark, self._checkpoints)
+
     async def _raise_starts(self, inventory: Inventory, ages: AgesAre) -> None:
         view = inventory.view
-        cutoffs, partitions = await inventory.cutoffs(
-            ages, view.status.trim_mark, self._checkpoints
-        )
+        cutoffs, partitions = await self._evicted_cutoffs(inventory, ages)
         for topic in await self._topics_with_deleted_records(inventory):
             try:
                 first_kept = await self._first_kept(inventory, topic)
@@ -264,13 +279,13 @@ class Maintenance:
 
     async def _compact(self, run: ArchiveRun | None) -> None:
         """Compact up to the present trim mark, so that new records do not delay the other work."""
-        log, covered, ends = self._log, set[StreamId](), dict[StreamId, Offset]()
+        covered, ends = set[StreamId](), dict[StreamId, Offset]()
         if run is not None and run.number != self._forced[0]:
             self._forced = run.number, set()
         # A run that waits for a file must not compact the other streams again in each pass.
         forced = self._forced[1]
         while True:
-            inventory, ages = await self._inventory(), await log.archive.ages(request_deadline(log))
+            inventory, ages = await self._inventory(), await self._ages()
             limits = {}
             if run is not None:
                 limits = await due_streams(inventory, ages, covered | forced, is_forced=True)

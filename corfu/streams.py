@@ -89,8 +89,8 @@ class Stream:
     ) -> None:
         """Replace what this stream keeps. Without arguments, the log's retention applies again.
 
-        This needs an admin key, and a cluster whose archive is on. A policy deletes only records
-        that the storage units have evicted.
+        This needs an admin key, and a cluster whose archive is on. Records are deleted within
+        about a minute after they exceed a limit.
 
         Args:
             time: Delete records that are older than this, in seconds or as a timedelta.

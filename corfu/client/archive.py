@@ -192,6 +192,14 @@ class ArchiveClient:
         await self.expect_report(RunArchive(self._endpoint.new_request(), run), deadline, "run")
         return run
 
+    async def request_eviction(self, until: Offset, deadline: float) -> None:
+        """Ask the present leader to have the offsets below `until` archived and evicted.
+
+        A leader of an earlier version ignores or refuses this.
+        """
+        message = RunArchive(self._endpoint.new_request(), ArchiveRun(0, until))
+        await self.expect_report(message, deadline, "request an eviction")
+
     async def abandon(self, name: str, deadline: float) -> None:
         """Declare the records of an archive file lost."""
         message = AbandonArchiveFile(self._endpoint.new_request(), name)

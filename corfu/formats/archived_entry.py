@@ -5,8 +5,9 @@ A *row* is one entry with its offset. All integers are big-endian:
     offset u64, length of the details u32, length of the entry u32, details, entry
 
 The details are MessagePack, and empty for most entries. An entry is stored as it was appended, with
-three exceptions. A large append is joined. A *sparse* entry, from which records were removed, is
-encoded again. A lost offset has an empty entry.
+three exceptions. A large append is joined, or followed by its parts if the archiver cannot
+decompress them. A *sparse* entry, from which records were removed, is encoded again. A lost offset
+has an empty entry.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
+from corfu.formats.large import is_main, is_part, join_pieces, parts_of
 from corfu.formats.value import ReducedValue, Value, data_value
 from corfu.types import Offset, State, StreamId
 
@@ -59,7 +61,7 @@ class EntryDetails(Struct, frozen=True, array_like=True, gc=False):
     """What the archive knows about an entry, beyond its bytes.
 
     Attributes:
-        is_joined: Whether the entry has the form of `encode_joined`.
+        is_joined: Whether the entry has the form of `encode_joined` or `encode_with_parts`.
         indexes: For a sparse entry, the original index of each of its record indexes.
         spans: The Kafka offsets of the records.
         deltas: For a sparse entry with spans, each record's Kafka offset relative to its span.
@@ -114,7 +116,7 @@ class Row(NamedTuple):
         if not entry:
             return Value(offset, State.LOST)
         if details.is_joined:
-            value = _decode_joined(offset, entry)
+            value = _decode_joined(offset, entry, codec)
         else:
             value = data_value(offset, entry, codec)
         if details.indexes is None:
@@ -152,22 +154,57 @@ def encode_joined(records: Sequence[bytes], timestamp_us: int, headers: bytes) -
     return b"".join((head, headers, lengths, *records))
 
 
+def encode_with_parts(main: Value, parts: Sequence[bytes]) -> bytes:
+    """Encode a main entry as `encode_joined` does, followed by the stored entries of its parts.
+
+    To earlier versions, this is a malformed entry: readers fail, and archivers keep it unchanged.
+    """
+    head = encode_joined([b""] * main.record_count, main.timestamp_us, main.headers)
+    return b"".join((head, struct.pack(f">{len(parts)}I", *map(len, parts)), *parts))
+
+
 def joined_head(entry: bytes) -> tuple[int, int, bytes]:
     """Return the timestamp, record count and labels of a result of `encode_joined`."""
     timestamp_us, count, length = _JOINED_HEAD.unpack_from(entry)
     return timestamp_us, count, entry[_JOINED_HEAD.size : _JOINED_HEAD.size + length]
 
 
-def _decode_joined(offset: Offset, entry: bytes) -> Value:
+def _decode_joined(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
     try:
         timestamp_us, count, headers = joined_head(entry)
-        at = _JOINED_HEAD.size + len(headers)
-        lengths = struct.unpack_from(f">{count}I", entry, at)
+        at, size = (
+            _JOINED_HEAD.size + len(headers),
+            len(entry) - _JOINED_HEAD.size + ENTRY_HEAD_BYTES,
+        )
+        if not is_main(headers):
+            records = _split(entry, at, count)
+            return Value(offset, State.DATA, records, size, timestamp_us, None, headers)
+        main = Value(offset, State.DATA, (), size, timestamp_us, None, headers, (count, size))
+        parts = _split(entry, at + RECORD_LENGTH_BYTES * count, len(parts_of(main).offsets))
     except struct.error as error:
         raise WireError(f"a joined entry that is cut short: {error}") from error
+    return _join_stored(main, parts, codec)
+
+
+def _split(entry: bytes, at: int, count: int) -> tuple[bytes, ...]:
+    """Return the `count` byte strings that end an entry, and whose lengths begin at `at`."""
+    lengths = struct.unpack_from(f">{count}I", entry, at)
     ends = list(accumulate(lengths, initial=at + RECORD_LENGTH_BYTES * count))
     if ends[-1] != len(entry):
         raise WireError("a joined entry whose record lengths do not add up")
-    records = tuple([entry[start:end] for start, end in pairwise(ends)])
-    size = len(entry) - _JOINED_HEAD.size + ENTRY_HEAD_BYTES
-    return Value(offset, State.DATA, records, size, timestamp_us, None, headers)
+    return tuple([entry[start:end] for start, end in pairwise(ends)])
+
+
+def _join_stored(main: Value, entries: Sequence[bytes], codec: EntryCodec) -> Value:
+    """Like `corfu.scans.large_reader.join`, given the stored entries of the parts."""
+    parts, pieces, size = parts_of(main), [], 0
+    for offset, entry in zip(parts.offsets, entries, strict=True):
+        part = data_value(offset, entry, codec)
+        if not is_part(part.headers) or part.record_count != 1:
+            raise WireError(f"offset {offset} is not a part")
+        if part.missing is not None:
+            return replace(main, missing=part.missing, omitted=(main.record_count, parts.length))
+        pieces.append(part.records[0])
+        if (size := size + len(pieces[-1])) > parts.length:
+            raise WireError(f"parts of more than the declared {parts.length} bytes")
+    return join_pieces(main, parts, pieces)

@@ -491,7 +491,11 @@ class AgesAre(SequencerMessage, frozen=True):
 
 @numbered(222, Role.ADMIN)
 class RunArchive(SequencerMessage, frozen=True):
-    """Tool to leader: store a request, which needs the next number. The reply is an `ArchiveIs`."""
+    """Tool to leader: store a request, which needs the next number. The reply is an `ArchiveIs`.
+
+    With the number 0, it only asks to archive and evict the offsets below `run.until`. The leader
+    does not store that, so the sender repeats it until the trim mark is there.
+    """
 
     run: ArchiveRun
 

@@ -44,6 +44,9 @@ async def join(main: Value, read: ReadOffset) -> Value:
     Raises:
         ConflictError: The main entry is malformed, or does not match its parts.
     """
+    if main.missing is not None:
+        # The archive has sent the parts with the entry, and the units no longer have them.
+        return main
     try:
         return await _join(main, read)
     except (WireError, UnwrittenError) as error:

@@ -110,6 +110,8 @@ class ArchiveHandler:
         self.reports: dict[Incarnation, ArchiverReport] = {}
         """The reports in those heartbeats. An archiver of an earlier version sends none."""
         self._changing: set[RequestId] = set()
+        self.requested_eviction = Offset(0)
+        """The highest offset below which a `RunArchive` has asked this replica to evict."""
         self.handlers: dict[type[Message], Handler] = {
             GetArchive: self._on_get_archive,
             ArchiverHeartbeat: self._on_heartbeat,
@@ -167,7 +169,9 @@ class ArchiveHandler:
             trim_mark=state.trim_mark,
             archived=archived,
             closed_until=state.closed_until,
-            evict_until=eviction_target(directory, self._core.ages_at(now)),
+            evict_until=max(
+                self.requested_eviction, eviction_target(directory, self._core.ages_at(now))
+            ),
             uncounted_until=mark_of(directory, UNCOUNTED_UNTIL),
             lag_s=int(self._core.ages_at(now).age_s(archived)) if is_behind else 0,
             number=progress.number,
@@ -341,8 +345,13 @@ class ArchiveHandler:
             self._change(ChangeStarts(updates), message, sender, now)
 
     def _on_run(self, message: RunArchive, sender: Address, now: float) -> None:
-        if self._is_granted(message, sender, message.run.until):
+        if not self._is_granted(message, sender, message.run.until):
+            return
+        if message.run.number:
             self._change(RequestRun(message.run), message, sender, now)
+        elif self._directory.admits(message, sender, changes=False):
+            self.requested_eviction = max(self.requested_eviction, message.run.until)
+            self._directory.send(sender, self.report(message.request, now))
 
     def _on_abandon(self, message: AbandonArchiveFile, sender: Address, now: float) -> None:
         self._change(AbandonFile(message.name), message, sender, now)

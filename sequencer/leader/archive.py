@@ -165,7 +165,9 @@ class ArchiveManager:
             await context.decide(RaiseTrimMark(current_holds(context).allowed(allowed)))
         # The worker requests the other checkpoints. Requesting all would never end, because each
         # checkpoint is a new entry.
-        await request_limit(context, min(wanted, mark_of(context.core.directory, EVICT_UNTIL)))
+        requested = context.core.archive_handler.requested_eviction
+        awaited = max(requested, mark_of(context.core.directory, EVICT_UNTIL))
+        await request_limit(context, min(wanted, awaited))
 
     async def _wanted_mark(self, config: ArchiveConfig, archived: Offset) -> Offset:
         context, directory = self._context, self._context.core.directory
@@ -181,6 +183,7 @@ class ArchiveManager:
         return max(
             # Only a deletion or a lack of space overrides this (rule `evict-when-replicated`).
             min(cold, self._members.replicated_until()),
+            context.core.archive_handler.requested_eviction,
             eviction_target(directory, ages),
             self._lags.eviction_target(directory, ages),
             mark_of(directory, LOG_START),

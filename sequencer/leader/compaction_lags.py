@@ -15,7 +15,7 @@ _STATES_PER_CALL = 5000
 class CompactionLags:
     """Follows the lags that admins have set.
 
-    Eviction affects the readers of all streams, so the configs of a Kafka topic do not hasten it.
+    The worker requests the eviction that any policy needs, but one of an earlier version does not.
     """
 
     def __init__(self) -> None:

@@ -363,7 +363,7 @@ def _rights_text(order: ChangeRights | MarkGateway) -> str:
 
 def _archive_order_text(
     order: SetArchive | SetStreamPolicy | RunArchive | AbandonArchiveFile,
-) -> str:
+) -> str | None:
     match order:
         case SetArchive():
             return "configure the archive"
@@ -371,6 +371,8 @@ def _archive_order_text(
             return f"delete the records of stream {change.stream} below {change.start}"
         case SetStreamPolicy(change=change):
             return f"set the policy of stream {change.stream}"
+        case RunArchive(run=run) if not run.number:
+            return None
         case RunArchive(run=run):
             return "purge the archive" if run.purges else "apply the archive's policies"
         case AbandonArchiveFile():

@@ -26,6 +26,7 @@ from corfu.messages import (
     RetentionIs,
     SetRetention,
 )
+from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.sequencer.state.retention import ChangeRetention, retention_of
 from corfu.types import Address, Offset, Range, RequestId, UnitId
@@ -48,6 +49,9 @@ Unrecorded time is lost if all replicas restart, and entries are then kept that 
 
 _ARCHIVE_PERIOD_S = 3600
 """Stands for the retention period while the archive is on, where each stream may have its own."""
+
+_POLICY_SAMPLE_S = 20.0
+"""The longest interval between samples while streams have policies, which act that much later."""
 
 
 class RetentionManager:
@@ -103,8 +107,11 @@ class RetentionManager:
             # With an archive, its worker enforces the policy.
             if not self._context.core.directory.has_archive:
                 await self._trim()
+            sample_s = self._context.settings.sample_s
+            if self._context.core.directory.entries(Kind.POLICY):
+                sample_s = min(sample_s, _POLICY_SAMPLE_S)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._context.settings.sample_s):
+                async with asyncio.timeout(sample_s):
                     await self._wake.wait()
 
     async def _record_tail(self) -> None:

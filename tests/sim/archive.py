@@ -1,11 +1,16 @@
 """Test harness: a simulated cluster with archivers, and optionally with Kafka gateways."""
 
 import asyncio
+import dataclasses
+from functools import cache
 
+import zstandard
 from msgspec.structs import replace
 
 import corfu
 from corfu.archiver.settings import ArchiverSettings
+from corfu.client.settings import ClientSettings
+from corfu.formats.compression import Compression
 from corfu.goals import Goal, GoalKind
 from corfu.messages import ArchiveConfig
 from corfu.tools.cli.clients.goal_client import set_goal
@@ -33,6 +38,13 @@ class ArchiveScenario(Scenario):
     async def settled(self):
         if self.gateways:
             await super().settled()
+
+    async def dictionary_log(self):
+        """Return a client with the settings of `dictionary_client`."""
+        usual = self.options
+        self.options = dataclasses.replace(usual, client=dictionary_client())
+        log, self.options = self.client()[0], usual
+        return await log.open(timeout=20)
 
     def deadline(self, seconds=120):
         return self.loop.time() + seconds
@@ -104,3 +116,11 @@ async def lose_the_chain(scenario, log):
     assert (await set_goal(cluster, goal, 30)).accepted
     for unit in chain:
         scenario.units[unit - 1].start()
+
+
+@cache
+def dictionary_client():
+    """Return the settings of a client that compresses with a dictionary, which archivers lack."""
+    rows = [b'{"number": %d, "item": "%s"}' % (n, b"ab" * (n % 20)) for n in range(1000)]
+    dictionary = zstandard.train_dictionary(1024, rows).as_bytes()
+    return ClientSettings(large=True, compression=Compression("zstd", dictionaries=(dictionary,)))

@@ -8,17 +8,16 @@ The first two still have the records that were deleted between the points.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing
 
 from msgspec.structs import replace
 
 from corfu.archiver.data_file import FileWriter
 from corfu.archiver.entries import describe
+from corfu.archiver.large_rows import large_row
 from corfu.archiver.manifest import CompactionProgress, DataFile, Manifest
 from corfu.archiver.settings import ArchiverSettings
 from corfu.archiver.store import ArchiveStore
-from corfu.errors import ConflictError, UsageError
-from corfu.formats.archived_entry import NO_DETAILS, EntryDetails, Row, encode_joined
+from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.value import Value
 from corfu.scans.large_reader import join
@@ -78,7 +77,7 @@ class ArchiveBuilder:
     async def _add_entries(self, source: ArchiveReader, end: Offset) -> None:
         rows: list[Row] = []
         size = 0
-        async for row in self._entry_rows(source, end):
+        async for row in self._entry_rows(end):
             rows.append(row)
             size += len(row.entry) + _ROW_COST_BYTES
             if size >= _SETTINGS.file_bytes:
@@ -86,38 +85,28 @@ class ArchiveBuilder:
                 rows, size = [], 0
         await self._add_file(source, rows, is_for_compaction=False)
 
-    async def _entry_rows(self, source: ArchiveReader, end: Offset) -> AsyncGenerator[Row, None]:
+    async def _entry_rows(self, end: Offset) -> AsyncGenerator[Row, None]:
         """Yield the point's entries that are not in its archive, as the worker archives them."""
         async for row in rows_in(self._store, self._plan.entries, self._plan.point.archived, end):
             if parts_of_row(row):
-                yield await self._joined(source, row)
+                yield await self._joined(row)
             elif not is_part_row(row):
                 yield Row(row.offset, NO_DETAILS, row.entry or b"")
 
-    async def _joined(self, source: ArchiveReader, main: EntryRow) -> Row:
+    async def _joined(self, main: EntryRow) -> Row:
         async def read(offset: Offset) -> Value:
             row = await self._lookup.row_at(offset)
             return Value(offset, State.JUNK) if row is None else value_of_row(row, self._codec)
 
-        try:
-            value = await join(value_of_row(main, self._codec), read)
-        except ConflictError:
-            # No reader can join it either, and each gets the same error from the archive.
-            return Row(main.offset, NO_DETAILS, main.entry or b"")
-        if value.state is State.LOST:
-            return Row(main.offset, NO_DETAILS, b"")
-        if value.missing is None:
-            entry = encode_joined(value.records, value.timestamp_us, value.headers)
-            return Row(main.offset, EntryDetails(is_joined=True), entry)
-        # The archiver had the library or dictionary that this process lacks.
-        async with aclosing(source.rows(main.offset, Offset(main.offset + 1))) as rows:
-            async for row in rows:
-                if row.entry and row.details.indexes is None:
-                    return row
-        raise UsageError(
-            f"the large append at offset {main.offset} cannot be decompressed here, so it cannot "
-            f"be archived: {self._plan.nearest_text}"
-        )
+        async def read_stored(offset: Offset) -> Value:
+            row = await self._lookup.row_at(offset)
+            entry = None if row is None else row.entry
+            return Value(offset, State.DATA, (entry,)) if entry else await read(offset)
+
+        stored = Row(main.offset, NO_DETAILS, main.entry or b"")
+        joined = await large_row(stored, self._codec, lambda head: join(head, read), read_stored)
+        assert joined is not None
+        return joined
 
     async def _add_file(
         self, source: ArchiveReader, rows: Sequence[Row], *, is_for_compaction: bool

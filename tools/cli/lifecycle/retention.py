@@ -75,8 +75,8 @@ This replaces the whole setting: an omitted option means no limit. The leader ch
 and keeps entries when in doubt. Age counts only while the cluster runs, starting at the first use
 of streams or retention. Sizes are rounded down, so about a quarter more than --bytes may remain.
 
-With the archive on, records are deleted only after the storage units have evicted them, so up to
-the --hot of `corfu archive on` later. --compact can be combined with --time and --bytes.
+Records are deleted within about a minute after they exceed a limit.
+--compact can be combined with --time and --bytes.
 """,
 )
 @click.option(

@@ -43,11 +43,6 @@ def _archive_notes(status: ArchiveStatus) -> list[str]:
     notes = [PAUSED] if status.config.is_paused else []
     if status.archived < status.closed_until:
         notes.append(f"the sizes exclude the offsets from {status.archived:,} on: not archived yet")
-    if status.trim_mark < status.archived:
-        notes.append(
-            f"records from offset {status.trim_mark:,} on are deleted only after the storage units "
-            "have evicted them"
-        )
     return notes
 
 

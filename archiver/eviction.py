@@ -1,0 +1,41 @@
+"""The eviction that policies need, since they delete only below the trim mark.
+
+Eviction affects the readers of all streams, so it goes only as far as records are due.
+"""
+
+from __future__ import annotations
+
+from corfu.client.log_client import LogClient
+from corfu.errors import UsageError
+from corfu.messages import AgesAre, PolicyOwner
+from corfu.types import Offset
+
+from .follower import request_deadline
+from .inventory import Cutoffs, Inventory, older_than
+
+
+async def eviction_target(inventory: Inventory, cutoffs: Cutoffs, ages: AgesAre) -> Offset:
+    """Return the trim mark that these cutoffs and the maximum compaction lags need."""
+    view = inventory.view
+    of_partitions = (at for own in cutoffs.partitions.values() for at in own.values())
+    target = max([view.status.trim_mark, *of_partitions])
+    for stream, cutoff in cutoffs.streams.items():
+        if cutoff > max(target, view.start_of(stream)):
+            target = max(target, await inventory.start_for(stream, cutoff))
+    for state in map(view.state_of, view.with_lag_max):
+        if not state.policy.compacts or state.owner is PolicyOwner.UNADOPTED:
+            continue
+        lag_s = state.policy.lag_s_max
+        if await inventory.kept_bytes(state.stream, target, older_than(ages, lag_s)):
+            # At the full lag, each new record would be overdue at once, and start a compaction.
+            target = max(target, min(older_than(ages, lag_s // 2), view.status.archived))
+    return target
+
+
+async def request_eviction(log: LogClient, until: Offset) -> bool:
+    """Ask the leader to evict the offsets below `until`. Return False if it is too old for that."""
+    try:
+        await log.archive.request_eviction(until, request_deadline(log))
+    except UsageError:
+        return False
+    return True
