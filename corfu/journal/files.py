@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from msgspec import Struct, field
 
 from corfu.journal.format import (
+    SPARE_ALLOCATED,
     JournalSettings,
     journal_name,
     spare_name,
@@ -62,7 +63,7 @@ class JournalStart(Struct, frozen=True):
     next_serial: int = 1
     live: Mapping[int, LiveFile] = field(default_factory=dict)
     spares: Sequence[str] = ()
-    next_spare: int = 2**63
+    next_spare: int = SPARE_ALLOCATED
     doubt: InDoubtTail = field(default_factory=InDoubtTail)
     doubt_serials: tuple[int, int] | None = None
     has_version_file: bool = False
@@ -90,6 +91,10 @@ class Spares:
         """The error of the last allocation, or None if it succeeded."""
         self.written = True
         """Whether the next spare is filled with zeros or only has its space reserved."""
+        self.replaces_recycled = False
+        """Whether new spares are allocated as if the recycled ones did not exist."""
+        self.recycles_from = 0
+        """Freed files with a lower serial are removed durably, and not recycled."""
 
     def __len__(self) -> int:
         return len(self.names)
@@ -102,6 +107,18 @@ class Spares:
         """Add a file of the right size to the pool."""
         self.names.append(name)
         self.refused = None
+
+    @property
+    def unused(self) -> list[str]:
+        """The spares that were never journal files. The others still hold old records."""
+        return [name for name in self.names if name >= spare_name(SPARE_ALLOCATED)]
+
+    def remove_recycled(self) -> list[DiskOperation]:
+        """Take the recycled spares out of the pool, and return the operations that remove them."""
+        unused, self.replaces_recycled = self.unused, False
+        operations: list[DiskOperation] = [Remove(n) for n in self.names if n not in unused]
+        self.names[:] = unused
+        return operations
 
     @property
     def _count_wanted(self) -> int:
@@ -123,7 +140,8 @@ class Spares:
         They may run in another thread, concurrently with commits. Call `ready` or `failed`
         afterwards; until then no further allocation is returned.
         """
-        if self._allocating or len(self.names) >= self._count_wanted:
+        ready = self.unused if self.replaces_recycled else self.names
+        if self._allocating or len(ready) >= self._count_wanted:
             return None
         self._allocating = True
         name = spare_name(self._next_number)
@@ -206,7 +224,9 @@ class Releases:
                 continue
             self.freed_files += 1
             self.freed_bytes += size
-            if size == settings.file_bytes and not spares.enough:
+            if serial < spares.recycles_from:
+                operations += Remove(journal_name(serial)), SyncFolder()
+            elif size == settings.file_bytes and not spares.enough:
                 operations.append(Rename(journal_name(serial), spare_name(serial)))
                 spares.add(spare_name(serial))
             else:

@@ -15,6 +15,7 @@ from corfu.journal.format import (
     FILE_BYTES_MIN,
     RECORD_HEADER_BYTES,
     SECTOR_BYTES,
+    SPARE_ALLOCATED,
     VERSION_NAME,
     CutFileError,
     ForeignFileError,
@@ -36,9 +37,6 @@ from corfu.types import Incarnation
 
 READ_BYTES = 4096
 """Block size for reading a file that has unreadable parts: the unit of disk read errors."""
-
-_SPARE_ALLOCATED = 2**63
-"""First number of newly allocated spares. Recycled files use their serial instead."""
 
 
 class FileOnDisk(Struct, frozen=True):
@@ -67,7 +65,7 @@ class JournalFolder:
         self.settings = settings
         self.files: dict[int, str] = {}
         self.spares: list[str] = []
-        self.next_spare = _SPARE_ALLOCATED
+        self.next_spare = SPARE_ALLOCATED
         self.has_version_file = False
         for name in disk.names():
             serial = journal_serial(name)

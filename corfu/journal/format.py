@@ -65,6 +65,9 @@ _FLAG_OPENING = 1
 _JOURNAL_PREFIX = "journal-"
 _SPARE_PREFIX = "spare-"
 
+SPARE_ALLOCATED = 2**63
+"""First number of newly allocated spares. Recycled files use their serial instead."""
+
 
 class Origin(enum.IntEnum):
     """Why a journal file was started. It is part of the seed, so any valid header shows it."""

@@ -122,6 +122,8 @@ class Journal:
         self._closing: list[int] = []
         self._closing_in_commit: list[int] = []
         self._finished: list[int] = []
+        self._purge_commits = 0
+        """The value of `commits_done` at which the removals of a purge so far are durable."""
 
     # Appending and committing.
 
@@ -223,7 +225,7 @@ class Journal:
             return ()
         operations = [*self._rotation_operations, *self._take_batch()]
         if self._releases.pending:
-            operations += self._releases.free(self._settings, self._spares)
+            operations += self._free()
         self._rotation_operations = []
         self._unmarked = True
         self._begin_commit()
@@ -264,7 +266,7 @@ class Journal:
         if (self._unmarked or clean) and self._mark_fits():
             operations += self._take_batch(clean=clean)
             self._unmarked = False
-        operations += self._releases.free(self._settings, self._spares)
+        operations += self._free()
         if operations:
             self._begin_commit()
         return tuple(operations)
@@ -370,6 +372,37 @@ class Journal:
         if self.tail.serial:
             self._set_limit()
 
+    # Purges. A recycled file keeps old records beyond the position that was written last.
+
+    def begin_purge(self) -> None:
+        """Begin to replace every file that may hold a record appended so far. A restart ends this.
+
+        Call `advance_purge` until it returns True, and then release the files in `live`.
+        """
+        self._spares.replaces_recycled = True
+
+    def advance_purge(self) -> bool:
+        """Return True if a purge now continues in an unused file, which needs a cut.
+
+        That waits until enough new spares are allocated, so that no append is refused.
+        """
+        spares = self._spares
+        if not spares.replaces_recycled or len(spares.unused) < self._settings.spares_wanted:
+            return False
+        self._rotation_operations += spares.remove_recycled()
+        self._begin(0)
+        spares.recycles_from = self.tail.serial
+        return True
+
+    @property
+    def is_purged(self) -> bool:
+        """Whether all files that were used before the last `begin_purge` are durably removed."""
+        oldest = min([self.tail.serial, *self._live.files, *self._releases.pending])
+        is_replaced = (
+            0 < self._spares.recycles_from <= oldest and not self._spares.replaces_recycled
+        )
+        return is_replaced and self.tail.commits_done >= self._purge_commits
+
     # Records in doubt.
 
     @property
@@ -468,6 +501,11 @@ class Journal:
         self._spares.add(name)
 
     # Helpers.
+
+    def _free(self) -> list[DiskOperation]:
+        if any(serial < self._spares.recycles_from for serial in self._releases.pending):
+            self._purge_commits = self.tail.commits_begun + 1
+        return self._releases.free(self._settings, self._spares)
 
     def _begin_commit(self) -> None:
         self.tail.begin_commit()
