@@ -45,14 +45,14 @@ async def test_topic_configs_act_on_time(scenario):
     for topic, configs, kept in (
         ("time", {"retention.ms": "5000"}, 0),
         ("size", {"retention.bytes": "4000"}, 2),
-        ("compacted", compacts | {"delete.retention.ms": "30000"}, 1),
+        ("compacted", compacts | {"delete.retention.ms": "70000"}, 1),
     ):
         await scenario.create(topic, 1, configs)
         for data in (*[bytes(5000)] * 5, None):
             await produce(scenario, (b"k", data, 0), topic=topic)
         await asyncio.sleep(LATE_S)
         assert len(await read(await scenario.log(), topic)) == kept, topic
-    await asyncio.sleep(LATE_S)
+    await asyncio.sleep(70 + LATE_S / 2)
     assert not await read(await scenario.log(), "compacted")
 
 
