@@ -11,10 +11,11 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
+from corfu.archive_counts import ALL_TOPICS
 from corfu.client.deleted_streams import REMOVAL_DELAY_S, remove_deleted_streams
 from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError, CorfuError, UnavailableError
-from corfu.formats.archive_results import ArchiveResult, Completed, FileChunk
+from corfu.formats.archive_results import ArchiveResult, Completed, FileChunk, PartitionEnds
 from corfu.formats.compression import EntryCodec
 from corfu.messages import (
     DELETED_STREAMS_KEPT,
@@ -44,6 +45,7 @@ from .key_indexer import KeyIndexer
 from .key_indexes import KeyIndexCache, KeyIndexReader
 from .maintenance import Maintenance, pending_run
 from .manifest import number_in
+from .native_offsets import partition_ends
 from .partition_reads import PartitionReader
 from .peers import CHUNK_BYTES
 from .placement import FilePlacement
@@ -167,6 +169,9 @@ class Archive:
                 return await read(catalog, self._key_indexes, codec, view, query, bytes_max)
             case SeekArchive():
                 return await seek(catalog, view, query)
+            case ReadPartition() if query.generation == ALL_TOPICS:
+                ends = (await partition_ends(catalog, view.manifest)).items()
+                return PartitionEnds(view.status.archived, tuple((*key, end) for key, end in ends))
             case ReadPartition():
                 reader = PartitionReader(catalog, codec, view, (query.generation, query.partition))
                 return await reader.read(query, min(query.bytes_max, page_bytes))
@@ -277,7 +282,14 @@ class Archive:
     async def cut(self) -> None:
         """Copy the closed log into files, until cancelled."""
         checkpoints = CheckpointReader(self._log, self._codec, self._problems.warn)
-        cutter = Cutter(self._log, self._codec, self.publisher, checkpoints, self._settings)
+        cutter = Cutter(
+            self._log,
+            self._codec,
+            self.publisher,
+            checkpoints,
+            self._settings,
+            self.indexer.catalog,
+        )
 
         async def step() -> float:
             has_cut = await cutter.step(await self._follower.current())

@@ -83,13 +83,6 @@ def _short_keys(group: RecordGroup) -> Sequence[bytes | None]:
     ]
 
 
-def _scopes(group: RecordGroup) -> list[Scope]:
-    scopes: list[Scope] = [group.stream] if group.is_native else []
-    return (
-        scopes if group.span is None else [*scopes, (group.span.generation, group.span.partition)]
-    )
-
-
 def _places(group: RecordGroup) -> list[int]:
     """Return a number for each record that orders them. Its lowest bit marks a tombstone."""
     entry, base = group.entry, group.entry.row.offset << _INDEX_BITS
@@ -161,6 +154,13 @@ class Compaction:
     def _is_covered(self, stream: StreamId, offset: Offset) -> bool:
         return self._view.start_of(stream) <= offset < self._limits.get(stream, 0)
 
+    def _scopes(self, group: RecordGroup) -> list[Scope]:
+        scopes: list[Scope] = [group.stream] if group.is_native else []
+        # Before the first gateway, both views have the same records.
+        if group.span is None or (scopes and not self._view.status.has_gateways):
+            return scopes
+        return [*scopes, (group.span.generation, group.span.partition)]
+
     # The first phase finds the latest record of each key.
 
     async def find_latest(self, keys_max: int) -> None:
@@ -216,7 +216,7 @@ class Compaction:
     def _note_group(self, group: RecordGroup, *, only_tombstones: bool) -> None:
         pairs = list(zip(_short_keys(group), _places(group), strict=True))
         pairs = [pairs[number] for number in group.nulls] if only_tombstones else pairs
-        for scope in _scopes(group):
+        for scope in self._scopes(group):
             latest = self._latest[scope]
             self._key_count -= len(latest)
             latest.update(pairs)
@@ -289,7 +289,7 @@ class Compaction:
 
     def _kept(self, group: RecordGroup, since_ms: int, stamps: list[int]) -> list[int]:
         """Return the records of a group that stay, and add the stamps of their tombstones."""
-        scopes = _scopes(group)
+        scopes = self._scopes(group)
         if not scopes:
             # An aborted batch that shares its entry with a committed one.
             return []

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from contextlib import aclosing, suppress
-from functools import partial
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -22,14 +21,16 @@ from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import ArchiveStatus
 from corfu.types import Offset, State
 
+from .catalog import Catalog
 from .data_file import FileWriter, NewFile
 from .entries import describe, head_of_row
 from .follower import request_deadline
 from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
 from .large_rows import large_row
 from .manifest import PartitionKey
+from .native_offsets import count_rows, ends_for_cut
 from .pacer import Pacer
-from .partition_sizes import partition_sizes
+from .partition_sizes import measure_for
 from .publisher import ManifestEdit, OutdatedError, Publisher
 from .rewriter import without_deleted
 from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
@@ -52,7 +53,9 @@ class Cutter:
         publisher: Publisher,
         checkpoints: CheckpointReader,
         settings: ArchiverSettings,
+        catalog: Catalog,
     ) -> None:
+        self._catalog = catalog
         self._log = log
         self._codec = codec
         self._publisher = publisher
@@ -130,16 +133,21 @@ class Cutter:
         status, start = view.status, self._start
         state = await self._checkpoints.refresh() if status.has_gateways else None
         counted = start if state is None else max(start, decided_until(state))
-        # Once the gateways are released, the archive goes on beyond their last checkpoint.
         is_uncounted = counted == start and (
-            self._checkpoints.is_released or not status.has_gateways
+            not status.has_gateways or await self._checkpoints.may_be_skipped()
         )
         end = self._end if is_uncounted else await self._counted_end(state, counted, status)
         if end <= start:
             return False
-        offsets = KafkaOffsets()
+        offsets, new_ends, missing_until = KafkaOffsets(), None, Offset(0)
         if state is not None and not is_uncounted:
             offsets = await self._checkpoints.offsets_in(state, start, end)
+        elif not status.has_gateways and (
+            ends := await ends_for_cut(self._log, self._catalog, view.manifest)
+        ):
+            counts = await count_rows(self._rows, self._codec)
+            offsets, missing_until = await counts.offsets(ends), counts.missing_until
+            new_ends = {**({} if view.manifest.partition_ends else ends), **counts.ends_after(ends)}
         # A trim has passed the archive's end, so no file tells where the partitions now begin.
         starts = dict(offsets.first_offsets) if start > view.manifest.end else {}
         added, deleted_bytes = await self._files(view, end, state, offsets, starts)
@@ -150,6 +158,8 @@ class Cutter:
             cut=(start, end),
             losses=self._losses,
             is_uncounted=is_uncounted,
+            partition_ends=new_ends,
+            missing_until=missing_until,
             partition_starts={key: first for key, first in starts.items() if first},
             generations=None if state is None else frozenset([*state.topics, *state.unnamed]),
             defers_index=self._has_backlog(status),
@@ -184,9 +194,9 @@ class Cutter:
             self._requested = status.closed_until
             await self._checkpoints.request_checkpoint(status.closed_until)
         if is_stuck and status.lag_s >= _GATEWAY_PATIENCE_S:
-            why = "a checkpoint of the Kafka gateways: start one, or run `corfu gateway release`"
+            why = "a Kafka checkpoint: start a gateway, or run `corfu gateway release`"
             if state is not None and counted < state.at:
-                why = "the end of a Kafka transaction, which needs a running gateway"
+                why = "a Kafka transaction to end or to time out"
             raise UnavailableError(f"offset {waiting[0]} waits for {why}")
         # After the first request, the next attempt usually finds the whole buffer counted.
         return self._start if is_first_request or is_stuck else waiting[0]
@@ -207,7 +217,7 @@ class Cutter:
     ) -> tuple[list[NewFile], int]:
         """Return the files of the rows below `end`, and the size of their deleted records."""
         block_bytes = self._settings.block_bytes
-        measure = partial(partition_sizes, codec=self._codec)
+        measure = measure_for(view.status, self._codec)
         general, compacted = (
             FileWriter(block_bytes, measure),
             FileWriter(block_bytes, measure, is_for_compaction=True),
@@ -218,7 +228,7 @@ class Cutter:
         for stored in self._rows:
             if stored.offset >= end:
                 break
-            row = stored if state is None else _with_offsets(stored, offsets)
+            row = (_with_counts if state is None else _with_offsets)(stored, offsets)
             if row is not None and row.offset < view.deleted_until:
                 row = without_deleted(view, row, self._codec, starts)
                 deleted_bytes += len(stored.entry) - (0 if row is None else len(row.entry))
@@ -238,6 +248,13 @@ class Cutter:
 def _is_awaited(status: ArchiveStatus) -> bool:
     """Return True if a deletion or an operator waits for offsets that are not archived."""
     return status.archived < max(status.evict_until, status.run.until)
+
+
+def _with_counts(row: Row, offsets: KafkaOffsets) -> Row | None:
+    """Return a row with the Kafka offsets that the cut itself has assigned, if any."""
+    if spans := offsets.spans.get(row.offset):
+        return Row(row.offset, replace(row.details, spans=tuple(spans)), row.entry)
+    return row
 
 
 def _with_offsets(row: Row, offsets: KafkaOffsets) -> Row | None:

@@ -345,7 +345,9 @@ class FileWriter:
         (offset, details, entry), prefix = row, row.encode_prefix()
         spans, row_bytes = details.spans, len(prefix) + len(entry)
         streams = tuple(map(_STREAM, sizes)) if len(sizes) < _SHARED_STREAMS_MIN else ()
-        partition = (spans[0].generation, spans[0].partition) if len(spans) == 1 else (0, 0)
+        # Without gateways, blocks by partition would only slow down the readers of whole streams.
+        is_separate = len(spans) == 1 and self._measure is not None
+        partition = (spans[0].generation, spans[0].partition) if is_separate else (0, 0)
         blocks = self._blocks.setdefault((streams, partition), [])
         block_bytes = self._block_bytes if streams else self._block_bytes // _SHARED_BLOCK_DIVISOR
         if not blocks or blocks[-1].size >= block_bytes:

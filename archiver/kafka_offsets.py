@@ -1,13 +1,14 @@
 """Finds the Kafka offsets of entries in the gateways' checkpoint.
 
-The offsets are written into the archive, which therefore needs none of the gateways' entries. They
-come only from the checkpoint that the pointer names, never from a count of the archiver's own,
-which a state rebuild could contradict (rule `offsets-from-checkpoint`).
+The offsets are written into the archive, which therefore needs none of the gateways' entries. Once
+a gateway has run, they come only from the checkpoint that the pointer names, because a state
+rebuild could contradict any other count (rule `offsets-from-checkpoint`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
@@ -30,13 +31,16 @@ from corfu.gateway.kafka.state.partitions import (
 )
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.messages import Cell
-from corfu.trim_holds import LIMIT_CELL, REQUEST_CELL, LimitReason, TrimLimit
+from corfu.trim_holds import LIMIT_CELL, REQUEST_CELL, is_released
 from corfu.types import Offset
 
+from .counts_cell import enable_counts
 from .follower import request_deadline
 from .manifest import PartitionKey
 
 _PARTITIONS_PER_TURN = 1000
+
+_RELEASED_WAIT_S = 30.0
 
 ANY_PRODUCER = -1
 
@@ -76,7 +80,6 @@ class CheckpointReader:
 
     Attributes:
         state: The newest checkpoint that was read, if any.
-        is_released: Whether an operator has declared that the cluster no longer uses gateways.
     """
 
     def __init__(self, log: LogClient, codec: EntryCodec, warn: Callable[[str], None]) -> None:
@@ -86,21 +89,33 @@ class CheckpointReader:
         self._checkpoints = CheckpointStore(log)
         self._last_part = CheckpointPointer().last_part
         self.state: GatewayState | None = None
-        self.is_released = False
+        self._is_released = False
+        self._requested_at = math.inf
+        """When a checkpoint after the newest one was first requested."""
 
     async def refresh(self) -> GatewayState | None:
         """Return the newest checkpoint; None if there is none, or it was lost."""
         limit = (await self._checkpoints.refresh_cells()).get(LIMIT_CELL)
-        reason = None if limit is None else TrimLimit.from_cell(limit).reason
-        self.is_released = reason is LimitReason.RELEASED
+        self._is_released = is_released(limit)
         pointer = self._checkpoints.pointer
         if pointer.last_part != self._last_part:
             self.state = await self._checkpoints.read(pointer.last_part)
-            self._last_part = pointer.last_part
+            self._last_part, self._requested_at = pointer.last_part, math.inf
         return self.state
+
+    async def may_be_skipped(self) -> bool:
+        """Return True if a cut may go on without a checkpoint, after `corfu gateway release`.
+
+        In an upgraded cluster, the archivers first get time to write one, which ends the release.
+        """
+        if not self._is_released:
+            return False
+        is_late = self._log.endpoint.now() - self._requested_at >= _RELEASED_WAIT_S
+        return is_late or await enable_counts(self._log) is None
 
     async def request_checkpoint(self, offset: Offset) -> None:
         """Ask the gateways for a checkpoint that includes all entries below `offset`."""
+        self._requested_at = min(self._requested_at, self._log.endpoint.now())
         cell = Cell(REQUEST_CELL, offset, b"")
         await self._log.directory.raise_cell(cell, request_deadline(self._log))
 

@@ -92,6 +92,7 @@ class Manifest(Struct, frozen=True):
             or a trim has removed from the files.
         compactions: The progress of each stream that was ever compacted.
         partition_cutoffs: The cutoffs that are above the start of their topic's stream.
+        partition_ends: The next Kafka offset of each partition, until the first gateway starts.
     """
 
     number: int = 0
@@ -100,6 +101,7 @@ class Manifest(Struct, frozen=True):
     partition_starts: dict[PartitionKey, int] = field(default_factory=dict)
     compactions: dict[StreamId, CompactionProgress] = field(default_factory=dict)
     partition_cutoffs: dict[PartitionKey, PartitionCutoff] = field(default_factory=dict)
+    partition_ends: dict[PartitionKey, int] = field(default_factory=dict)
 
     def encode(self) -> bytes:
         """Return the bytes of the manifest's file."""

@@ -5,19 +5,29 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 
 from corfu.errors import WireError
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import BATCH_COPY, BatchLabel, batch_labels
+from corfu.messages import ArchiveStatus
 from corfu.types import StreamId
 
-from .data_file import PartitionBytes, StreamSizes
+from .data_file import MeasurePartitions, PartitionBytes, StreamSizes
 from .entries import OpenEntry, UnreadableError, head_of_row
 from .manifest import PartitionKey
 
 _Part = tuple[PartitionKey, PartitionBytes]
+
+
+def measure_for(status: ArchiveStatus, codec: EntryCodec) -> MeasurePartitions | None:
+    """Return how a new file measures its partitions; None in a cluster without gateways.
+
+    Measuring decodes the records. A topic that later needs the sizes has them measured then.
+    """
+    return partial(partition_sizes, codec=codec) if status.has_gateways else None
 
 
 def partition_sizes(row: Row, sizes: StreamSizes, codec: EntryCodec) -> list[_Part]:

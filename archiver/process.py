@@ -37,6 +37,7 @@ from corfu.types import Address
 from corfu.version import installed_version
 
 from .archive import Archive
+from .checkpointer import Checkpointer
 from .copies import Copies
 from .follower import StateFollower, request_deadline
 from .identity import ArchiverIdentity
@@ -94,6 +95,7 @@ class ArchiverProcess:
         on_fatal: Callable[[Exception], None],
         native: ModuleType | None = None,
         keys: tuple[ClusterKey, ...] = (),
+        wall_us: Callable[[], int] | None = None,
     ) -> None:
         """Create a process. `open_store` opens an object store by its URL, or raises StoreError."""
         self.identity = identity
@@ -104,6 +106,7 @@ class ArchiverProcess:
         self._on_fatal = on_fatal
         self._native = native
         self._keys = keys
+        self._wall_us = wall_us
         self._version = installed_version()
         self._problems = Problems(loop.time, log)
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -144,10 +147,13 @@ class ArchiverProcess:
             rng=self._rng,
             entropy=self._entropy,
             sequencers=self._replicas.addresses,
+            wall_us=self._wall_us,
         )
         self._follower = StateFollower(self.log, self._describe, self._report)
         self._queries = QueryServer(driver, self._answer, self._spawn, settings.cache_bytes)
         self._spawn(self._send_heartbeats())
+        checkpointer = Checkpointer(self.log, id_, self._problems, self._rng)
+        self._spawn(checkpointer.run(self.ready, settings.heartbeat_s))
 
     @property
     def address(self) -> Address:

@@ -25,6 +25,7 @@ from corfu.messages import (
 from corfu.types import Offset, StreamId
 
 from .copies import Copies
+from .counts_cell import record_counted
 from .data_file import NewFile
 from .follower import StateFollower, request_deadline
 from .manifest import (
@@ -34,6 +35,7 @@ from .manifest import (
     PartitionCutoff,
     PartitionKey,
 )
+from .native_offsets import forget_deleted, is_complete
 from .outline import Outline
 from .store import StoreError
 from .view import ArchiveView
@@ -54,6 +56,8 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         frees_space: Whether the step frees more than it writes, and so may use a disk's reserve.
         is_uncounted: See `ManifestCommit`.
         partition_starts: Starts of partitions that the manifest must have at least.
+        partition_ends: For a cut that has counted its own records, the ends that it changes.
+        missing_until: For such a cut, the offset after the last entry that it could not count.
         partition_cutoffs: New cutoffs of partitions. A cutoff never decreases.
         compactions: The new progress of streams.
         dropped_tombstones: For some of them, the offset after the highest one that this step drops.
@@ -72,6 +76,8 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     frees_space: bool = True
     is_uncounted: bool = False
     partition_starts: Mapping[PartitionKey, int] = field(default_factory=dict)
+    partition_ends: Mapping[PartitionKey, int] | None = None
+    missing_until: Offset = Offset(0)
     partition_cutoffs: Mapping[PartitionKey, PartitionCutoff] = field(default_factory=dict)
     compactions: Mapping[StreamId, CompactionProgress] = field(default_factory=dict)
     dropped_tombstones: Mapping[StreamId, Offset] = field(default_factory=dict)
@@ -89,6 +95,9 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
             raise OutdatedError("another worker has replaced a file")
         if self.cut is not None and self.cut[0] != view.status.archived:
             raise OutdatedError("the archive's end has moved")
+        ends = self.partition_ends
+        if ends is not None and not (is_complete(ends) or view.manifest.partition_ends):
+            raise OutdatedError("the manifest has lost the ends of its partitions")
 
     def apply(self, view: ArchiveView, added: Sequence[DataFile]) -> Manifest:
         """Return the next manifest. Raises OutdatedError if the step no longer fits."""
@@ -103,6 +112,10 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         starts = dict(old.partition_starts)
         for key, start in self.partition_starts.items():
             starts[key] = max(start, starts.get(key, 0))
+        ends = old.partition_ends if self.cut is None else {}
+        if self.partition_ends is not None:
+            ends = {**old.partition_ends, **self.partition_ends}
+            forget_deleted(starts, ends)
         compactions = dict(old.compactions)
         for stream, new in self.compactions.items():
             before = compactions.get(stream, CompactionProgress())
@@ -129,6 +142,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
             },
             {each: p for each, p in compactions.items() if p.passed > view.start_of(each)},
             {k: c for k, c in cutoffs.items() if c.offset > view.start_of(stream_of(k[0]))},
+            partition_ends=ends,
         )
 
 
@@ -200,6 +214,8 @@ class Publisher:
         await copies.put(own, data, frees_space=frees_space)
         Manifest.decode(own, await copies.store.get(own.name, 0, own.size))
         await copies.replicate([own], view.status.copies_min, frees_space=frees_space)
+        if edit.partition_ends is not None:
+            await record_counted(self._log, view.status, manifest.end, edit.missing_until)
         commit = ManifestCommit(
             manifest.number, own, manifest.end, edit.is_uncounted, edit.based_on, edit.finished_run,
             edit.abandoned,

@@ -326,6 +326,7 @@ def _next_manifest(
         end=end,
         files=_sorted(files),
         compactions=compactions,
+        partition_ends={},
     )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Container, Sequence
 from contextlib import aclosing
-from functools import partial
 
 from corfu.formats.archived_entry import ROW_HEAD, EntryDetails, Row
 from corfu.formats.compression import EntryCodec
@@ -17,7 +16,7 @@ from .data_file import FileWriter, NewFile
 from .entries import describe
 from .inventory import Inventory
 from .manifest import DataFile, PartitionKey
-from .partition_sizes import partition_sizes
+from .partition_sizes import measure_for
 from .publisher import ManifestEdit
 from .settings import ArchiverSettings
 from .store import FileError
@@ -68,7 +67,7 @@ class Rewriter:
         Returns None if that would change nothing.
         """
         is_for_compaction = files[0].is_for_compaction
-        measure = partial(partition_sizes, codec=self._codec)
+        measure = measure_for(view.status, self._codec)
         writer = FileWriter(
             self._settings.block_bytes, measure, is_for_compaction=is_for_compaction
         )

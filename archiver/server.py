@@ -7,6 +7,7 @@ import contextlib
 import gc
 import os
 import signal
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -111,6 +112,7 @@ async def _serve(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None
         settings=replace(options.settings, advertise=advertise, link=link),
         open_store=_open_store,
         keys=options.keys,
+        wall_us=lambda: time.time_ns() // 1000,
     )
     announcing = asyncio.create_task(_announce(process, log))
     try:

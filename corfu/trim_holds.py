@@ -76,6 +76,11 @@ HOLD_EVERYTHING = TrimLimit(Offset(0), LimitReason.CHECKPOINT)
 RELEASED = TrimLimit(Offset(0), LimitReason.RELEASED)
 
 
+def is_released(limit: Cell | None) -> bool:
+    """Return True if the trim limit's cell was last set by `corfu gateway release`."""
+    return limit is not None and TrimLimit.from_cell(limit).reason is LimitReason.RELEASED
+
+
 class TopicRetention(Struct, frozen=True):
     """How long and how much a topic's own configs keep. 0 means that the topic asks for nothing."""
 
@@ -257,12 +262,12 @@ class TrimHolds(Struct, frozen=True):
         assert self.limit is not None
         cause = (
             "the Kafka gateways have no newer checkpoint of their committed offsets, configs and "
-            "transactions. A running gateway writes one within seconds"
+            "transactions. A running gateway or archiver writes one within seconds"
         )
         if self.limit.reason is LimitReason.TRANSACTION:
             cause = (
                 "a Kafka transaction has records there, and is open or not yet copied to its "
-                "topics. A running gateway releases them once it has ended or timed out"
+                "topics. A running gateway or archiver releases them once it has ended or timed out"
             )
         return (
             f"{HELD_BACK} {self.limit.offset:,}, short of {wanted:,}: {cause}, so start one if "

@@ -127,12 +127,20 @@ class FileList(_Result, frozen=True, tag=9):
     manifest: bytes
 
 
+class PartitionEnds(_Result, frozen=True, tag=20):
+    """The generation, number and end of each Kafka partition, at the log offset `archived`."""
+
+    archived: Offset
+    ends: tuple[tuple[int, int, int], ...]
+
+
 ArchiveResult = (
     ArchiveProblem
     | EntryPage
     | StartPassed
     | FoundOffset
     | PartitionPage
+    | PartitionEnds
     | ArchiveUsage
     | FileChunk
     | Completed

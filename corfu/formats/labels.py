@@ -600,6 +600,19 @@ def decode_columns(summary: Summary, columns: bytes, count: int) -> Columns:
     return Columns(runs, slots, keys, headers, times, nulls)
 
 
+def decode_slots_and_times(
+    summary: Summary, columns: bytes, count: int
+) -> tuple[tuple[tuple[StreamId, int], ...], Sequence[int], Sequence[int] | None]:
+    """Like `decode_columns`, but decode only the runs, the slots and the times."""
+    found = _by_number(columns)
+    runs = _checked_runs(summary, found, count)
+    slots = _numbers("H", found.get(_Column.SLOTS, bytes(2)), count)
+    if max(slots) >= SLOTS:
+        raise WireError(f"a slot of an entry that is not below {SLOTS}")
+    times = _numbers("q", found[_Column.TIMES], count) if _Column.TIMES in found else None
+    return runs, slots, times
+
+
 def decode_runs_and_keys(
     summary: Summary, columns: bytes
 ) -> tuple[tuple[tuple[StreamId, int], ...], Sequence[bytes | None] | None]:

@@ -199,7 +199,7 @@ class ArchiveStatus(Struct, frozen=True):
         archived: The archive has all kept records below this offset.
         closed_until: All offsets below this one are decided.
         evict_until: A deletion waits for `trim_mark` to reach this offset.
-        uncounted_until: Entries below this offset may have been archived without Kafka offsets.
+        uncounted_until: Entries below this offset may have been archived without a checkpoint.
         lag_s: A lower bound on the age of the oldest entry that is not archived.
         number: The number of the current manifest; 0 before the first.
         manifest: The current manifest's file.
@@ -609,7 +609,8 @@ class SeekArchive(ArchiveQuery, frozen=True):
 class ReadPartition(ArchiveQuery, frozen=True):
     """Gateway to archiver: return a partition's batches with Kafka offsets in `[start, end)`.
 
-    With a `bytes_max` of 0, only the partition's start is returned.
+    With a `bytes_max` of 0, only the partition's start is returned. With a `generation` of 0, the
+    ends of all partitions are.
     """
 
     generation: int

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
+from corfu.archive_counts import COUNTS_CELL
 from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
@@ -54,6 +55,7 @@ from corfu.sequencer.state.gateways import (
     ChangeCell,
     ChangeShapes,
     cell_of,
+    ignores_archive_counts,
     reshaped,
     shape_of,
 )
@@ -381,7 +383,13 @@ class DirectoryHandler:
 
     def _on_raise_cell(self, message: RaiseCell, sender: Address, now: float) -> None:
         command, names = ChangeCell(message.cell), [message.cell.name]
-        self._change(command, message, sender, lambda: self._cells(message, names), now)
+        directory, leads = self._core.directory, self._core.leads
+        if leads and names == [COUNTS_CELL] and not directory.is_enabled(ClusterFeature.CHAINS):
+            self.refuse(message, sender, "counting Kafka offsets needs `corfu sequencer upgrade`")
+        elif leads and ignores_archive_counts(directory, message.cell):
+            self.ask_to_retry(message, sender)
+        else:
+            self._change(command, message, sender, lambda: self._cells(message, names), now)
 
     def _on_get_cells(self, message: GetCells, sender: Address, now: float) -> None:
         def proceed(leads: bool) -> None:

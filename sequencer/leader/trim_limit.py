@@ -15,7 +15,7 @@ from corfu.types import Offset, RequestId
 from .context import TermContext
 
 _CHECKPOINT_WAIT_S = 3.0
-"""How long a trim waits for a running gateway to raise the limit, before the client must retry."""
+"""How long a trim waits for the limit to rise, before the client must retry."""
 
 _POLL_S = 0.02
 
@@ -48,7 +48,7 @@ async def wait_for_limit(context: TermContext, mark: Offset) -> None:
         give_up = context.now() + _CHECKPOINT_WAIT_S
         while (
             current_holds(context).allowed(mark) < mark
-            and has_running_gateway(context.core.directory)
+            and _may_rise(context)
             and context.now() < give_up
         ):
             await context.driver.sleep(_POLL_S)
@@ -59,6 +59,14 @@ def limit_rejection(context: TermContext, request: RequestId, mark: Offset) -> R
     holds, epoch = current_holds(context), context.state.active.epoch
     if holds.allowed(mark) == mark:
         return Rejected(request, epoch, Rejection.BUSY, "the trim limit has just been raised")
-    may_succeed = has_running_gateway(context.core.directory)
+    may_succeed = _may_rise(context)
     reason = Rejection.BUSY if may_succeed else Rejection.MALFORMED
     return Rejected(request, epoch, reason, holds.limit_text(mark))
+
+
+def _may_rise(context: TermContext) -> bool:
+    """Return True if a gateway or an archiver runs, either of which raises the limit on request."""
+    core = context.core
+    return has_running_gateway(core.directory) or bool(
+        core.archive_handler.archivers(context.now())
+    )

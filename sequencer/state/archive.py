@@ -10,6 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu import schema
+from corfu.archive_counts import COUNTS_CELL, ArchiveCounts
 from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
@@ -20,7 +21,7 @@ from corfu.messages import (
     ManifestCommit,
     StoredFile,
 )
-from corfu.trim_holds import LIMIT_CELL, POINTER_CELL, LimitReason, TrimLimit
+from corfu.trim_holds import LIMIT_CELL, POINTER_CELL, is_released
 from corfu.types import Offset
 
 from .directory import (
@@ -30,7 +31,7 @@ from .directory import (
     Kind,
     OpenFeature,
 )
-from .gateways import OLD_GATEWAYS, cell_of, is_old_pointer
+from .gateways import OLD_GATEWAYS, ChangeCell, cell_of, is_old_pointer
 from .guarded_rows import all_guarded
 from .marks import ARCHIVED, EVICT_UNTIL, LOG_START, UNCOUNTED_UNTIL, mark_of, raise_mark
 from .policies import protect_compacted, restore_gateway_streams, set_guarded_policies, stale_policy
@@ -171,9 +172,16 @@ class CommitCut(ReplaceManifest, frozen=True):
 
 def _is_released(directory: Directory) -> bool:
     """Return True after `corfu gateway release`, until a gateway runs again."""
-    cell = cell_of(directory, LIMIT_CELL)
-    is_released = cell is not None and TrimLimit.from_cell(cell).reason is LimitReason.RELEASED
-    return is_released and not has_running_gateway(directory)
+    return is_released(cell_of(directory, LIMIT_CELL)) and not has_running_gateway(directory)
+
+
+def adopt_counts(directory: Directory) -> None:
+    """Record that a restored manifest has counted offsets. It may be newer than the directory."""
+    cell, archived = cell_of(directory, COUNTS_CELL), mark_of(directory, ARCHIVED)
+    missing = ArchiveCounts.from_cell(cell).incomplete_until(mark_of(directory, UNCOUNTED_UNTIL))
+    problem = ChangeCell(ArchiveCounts(missing, archived).to_cell(cell)).apply(directory)
+    assert problem is None, problem
+    directory.put_number(Kind.ARCHIVE, UNCOUNTED_UNTIL, archived)
 
 
 class RequestRun(DirectoryCommand, frozen=True):

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from corfu.client.trim_holds import release_trim_limit
 from corfu.errors import UsageError
 from corfu.formats.batches import Codec
 from corfu.gateway.kafka import messages as m
@@ -183,30 +182,6 @@ async def test_admin_policy_is_described_and_cannot_be_changed_by_configs(scenar
         await log.stream("t").retain()
     await log.stream("t").delete(timeout=120)
     assert (await configs(line, "t"))["retention.ms"].value == "3600000"
-
-
-@archive_test(gateways=1)
-async def test_archive_waits_for_stopped_gateways_until_they_are_released(scenario):
-    log = await scenario.archive_on()
-    await scenario.create("t")
-    await fill(scenario, batches=2)
-    await scenario.run_archive(log)
-    before = await consume(scenario)
-    scenario.gateways[0].kill()
-    position = await log.stream("t").append(b"without a gateway")
-    await asyncio.sleep(150)
-    report = await log.archive.report(scenario.deadline())
-    assert report.status.archived <= position.offset
-    assert "corfu gateway release" in report.archivers[0].problem
-    await release_trim_limit(log, scenario.deadline())
-    await scenario.run_archive(log)
-    assert len([record async for record in log.stream("t").scan()]) == 7
-
-    scenario.gateways[0].start()
-    await scenario.settled()
-    await produce(scenario, (None, b"later", 0))
-    await scenario.run_archive(log)
-    assert list((await consume(scenario)).values()) == [*before.values(), (None, b"later")]
 
 
 @pytest.mark.more

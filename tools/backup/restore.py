@@ -22,6 +22,7 @@ from corfu.rights import DEFAULT_LABEL
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.archive import adopt_counts
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state, is_restored_state
 from corfu.storage_units.settings import UnitSettings
@@ -180,6 +181,8 @@ class Restorer:
                 store=archive[0],
                 copies=archive[1],
             )
+            if old.partition_ends:
+                adopt_counts(directory)
         return directory
 
     async def copy_archive(self, targets: Sequence[ArchiveStore], cluster: ClusterId) -> None:

@@ -39,6 +39,7 @@ from corfu.sequencer.state.archive import (
     ArchiveProgress,
     ConfigureArchive,
     RaiseLogStart,
+    adopt_counts,
     config_of,
     progress_of,
     store_progress,
@@ -180,6 +181,8 @@ class DirectoryUpdate:
                 )
             self._execute(RaiseLogStart(trim_mark))
         raise_mark(directory, ARCHIVED, manifest.end)
+        if manifest.partition_ends:
+            adopt_counts(directory)
         if manifest.number > progress.number:
             run = progress.run
             store_progress(

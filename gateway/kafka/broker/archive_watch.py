@@ -2,24 +2,11 @@
 
 from __future__ import annotations
 
-from corfu.client.log_client import LogClient
-
 from .checkpoints import request_deadline
 from .stream_removal import StreamRemover
 from .topic_retention import publish_retention
 
 _POLL_S = 1.0
-
-
-async def skip_uncounted(log: LogClient) -> None:
-    """Treat the entries that were archived without Kafka offsets as trimmed.
-
-    Offsets that a gateway gave them would vanish with their eviction. Call this once the trim limit
-    is set, after which no more such entries are archived, and before the state is loaded.
-    """
-    if await log.archive.is_on():
-        status = await log.archive.status(request_deadline(log))
-        log.archive.prefer_archive_below(status.uncounted_until)
 
 
 async def watch_archive(broker: StreamRemover) -> None:

@@ -74,7 +74,8 @@ from corfu.gateway.kafka.state.topic_changes import is_topic_change
 from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, State
 
-from .archive_watch import skip_uncounted, watch_archive
+from .archive_watch import watch_archive
+from .archived_offsets import prefer_archive
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
 from .full_disk import TRIAL_S, FullDiskDetector
 from .loading import LoadingReplayer
@@ -342,7 +343,7 @@ class Broker:
     async def _run_tasks(self) -> None:
         await self._replayer.open()
         await self._trim_limit.hold()
-        await skip_uncounted(self.log)
+        await prefer_archive(self.log)
         tail = await self.log.tail(timeout=REQUEST_TIMEOUT_S)
         await run_until_first(
             self._replayer.run(),

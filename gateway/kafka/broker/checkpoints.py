@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from msgspec import DecodeError
 
+from corfu.archive_counts import FIRST_POINTER_NUMBER
 from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError
 from corfu.formats.disk_reserve import Reserve
@@ -99,7 +100,7 @@ class CheckpointStore:
     async def update(self, transform: Callable[[CheckpointPointer], CheckpointPointer]) -> None:
         """Update the pointer by compare-and-set, until `transform` leaves it unchanged."""
         while (new := transform(self.pointer)) != self.pointer:
-            cell = new.to_cell(self._number + 1)
+            cell = new.to_cell(max(self._number + 1, FIRST_POINTER_NUMBER))
             self._update_from(
                 await self._log.directory.raise_cell(cell, request_deadline(self._log))
             )

@@ -80,13 +80,14 @@ class CommitCopier:
         while True:
             await self._changed.wait()
             self._changed.clear()
-            await retry_until_available(self._broker.log, self._copy_all)
+            await retry_until_available(self._broker.log, self.copy_all)
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         if applied.commands and self._broker.state.transactions.uncopied:
             self._changed.set()
 
-    async def _copy_all(self) -> None:
+    async def copy_all(self) -> None:
+        """Copy until the partitions that this gateway leads have no uncopied batch."""
         broker = self._broker
         while selected := next_copies(broker.state, broker.fence, broker.fits_entry):
             await self._copy(selected)

@@ -40,6 +40,7 @@ from corfu.gateway.kafka.state.topics import TopicSpec
 from corfu.messages import INTERNAL_STREAMS, Retention
 from corfu.types import Offset, Position, State
 
+from .archived_offsets import continue_from_archive
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline
 from .open_offsets import read_final
 from .replay import StateReplayer
@@ -283,6 +284,8 @@ class RecoveringReplayer(StateReplayer):
         draft.era = pointer.era + 1
         # The `RaiseLevel` command may be among the entries that the draft has not applied.
         draft.raise_level(pointer.level if pointer.era else self._settings.initial_level, draft.at)
+        if not pointer.era:
+            await continue_from_archive(self.log, draft)
         if not is_exact:
             await self._rebuild(draft, pointer)
         draft.is_closed = False

@@ -129,8 +129,7 @@ class StateReplayer:
         tail = await self.log.tail(timeout=REQUEST_TIMEOUT_S)
         if self.is_replaying and self.deferred.applied_until >= tail:
             return
-        self._target = max(self._target, tail)
-        self._has_target.set()
+        self.request_replay(tail)
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 if resources is None:
@@ -145,6 +144,11 @@ class StateReplayer:
             raise UnavailableError(
                 f"the log ends at {tail}, and could be read only up to {reached}"
             ) from None
+
+    def request_replay(self, tail: Offset) -> None:
+        """Have replay reach `tail`, even if the last entries below it belong to no stream."""
+        self._target = max(self._target, tail)
+        self._has_target.set()
 
     async def wait_until(self, end: int) -> None:
         """Wait until all entries below the log offset `end` have been applied."""

@@ -78,7 +78,7 @@ class TrimLimitPublisher:
 
     async def hold(self) -> None:
         """Stop all trims if there is no limit. Call this before the state is loaded."""
-        await self._refresh()
+        await self.refresh()
         while self._limit is None:
             await self._store(HOLD_EVERYTHING)
 
@@ -92,7 +92,7 @@ class TrimLimitPublisher:
             await self._log.endpoint.sleep(self._poll_s)
             if not leads() and poll % _STANDBY_POLLS:
                 continue
-            await self._refresh()
+            await self.refresh()
             limit = self._limit
             is_pending = limit is None or limit.offset < self._wanted
             if leads() or (is_pending and was_pending):
@@ -140,7 +140,8 @@ class TrimLimitPublisher:
         limit = self._limit
         return limit is None or (limit.offset, limit.reason) < (needed.offset, needed.reason)
 
-    async def _refresh(self) -> None:
+    async def refresh(self) -> None:
+        """Fetch the current limit and request."""
         self._cells = await self._replayer.checkpoints.refresh_cells()
 
     async def _store(self, limit: TrimLimit) -> None:

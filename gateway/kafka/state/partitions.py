@@ -355,6 +355,10 @@ class Partition(Struct, array_like=True):
         )
         self._touch_producer(producer, epoch, now_ms)
 
+    def append_archived(self, end: int, at: Offset) -> None:
+        """Continue at `end`, after records up to the log offset `at` that only the archive has."""
+        self._add(GapExtent(self.end, end, at, NO_TIME))
+
     def skip_to_floor(self, floor: int) -> None:
         """Continue at the offset `floor`, after log entries that could not be replayed."""
         if floor > self.end:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import corfu
 from corfu.client.log_client import LogClient, Prefix
 from corfu.client.trim_holds import read_trim_holds
+from corfu.cluster_features import ClusterFeature
 from corfu.display import exact_time_text
 from corfu.gateway.core.membership import live_gateways
 from corfu.messages import GuardedKind, TrimReached
@@ -61,7 +62,7 @@ async def _kafka_warnings(log: LogClient, offset: Offset, timeout_s: float) -> l
     await directory.refresh_shapes(deadline)
     await directory.streams(deadline)
     holds, warnings = await read_trim_holds(log, deadline), []
-    if holds.allowed(offset) < offset and not await live_gateways(log, deadline):
+    if holds.allowed(offset) < offset and not await _may_raise_limit(log, deadline):
         warnings.append(f"the trim will be {holds.limit_text(offset)}")
     if keeping := [str(each) for each in holds.topics.topics if not each.compacted]:
         warnings.append(f"a trim ignores the retention of Kafka topics, such as {keeping[0]}")
@@ -71,6 +72,15 @@ async def _kafka_warnings(log: LogClient, offset: Offset, timeout_s: float) -> l
             "in which programs keep their state"
         )
     return warnings
+
+
+async def _may_raise_limit(log: LogClient, deadline: float) -> bool:
+    """Return True if a gateway or an archiver runs."""
+    if await live_gateways(log, deadline):
+        return True
+    if not await log.directory.leader_supports(ClusterFeature.CHAINS.version, deadline, "trim"):
+        return False
+    return bool((await log.archive.report(deadline)).archivers)
 
 
 def prefix_sentence(prefix: Prefix) -> str:
