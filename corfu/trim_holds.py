@@ -27,6 +27,9 @@ REQUEST_CELL = "trim-request"
 TOPICS_CELL = "topic-retention"
 SIZE_HELD_CELL = "size-held"
 """Set by the leader. Its number is odd while a topic's retention.ms holds back the size limit."""
+IDLE_TOPICS_CELL = "idle-topic-retention"
+"""The name under which a gateway raises `TOPICS_CELL` if it stores policies in an idle archive."""
+
 CELLS = POINTER_CELL, LIMIT_CELL, REQUEST_CELL, TOPICS_CELL, SIZE_HELD_CELL
 
 HELD_BACK = "held back at offset"
@@ -156,14 +159,14 @@ class TopicRetentions(Struct, frozen=True):
         size_bytes = 0 if size_bytes == UNLIMITED else size_bytes
         return replace(retention, time_s=time_s, size_bytes=size_bytes)
 
-    def refusal(self, retention: Retention) -> str | None:
+    def refusal(self, retention: Retention, remedy: str = "") -> str | None:
         """Return why the log may not be given this retention; None if it may."""
         if not (topics := self.exceeding(retention)):
             return None
         return (
             f"keeping {retention_text(retention.time_s, retention.size_bytes)} would delete "
             f"records that Kafka topics are configured to keep: {self._names(topics)}. "
-            f"{_remedy(topics)}"
+            f"{remedy[:1].upper() + remedy[1:] or _remedy(topics)}"
         )
 
     def hold_text(self, retention: Retention) -> str | None:

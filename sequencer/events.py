@@ -15,7 +15,6 @@ from corfu.messages import (
     GetMaintenance,
     GetRetention,
     Message,
-    SetArchive,
     SetGoal,
     SetMaintenance,
     SetRetention,
@@ -75,9 +74,9 @@ class RetentionRequested(Struct, frozen=True):
 
 
 class ArchiveRequested(Struct, frozen=True):
-    """An operator turns the archive on or configures it. Emitted only while this replica leads."""
+    """A request configures the archive, or must activate it. Only a leader emits this."""
 
-    request: SetArchive
+    request: Message
     sender: Address
 
 

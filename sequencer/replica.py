@@ -258,7 +258,10 @@ class ReplicaCore:
         )
         self._registration_prober = RegistrationProber(self._out, self._paxos.new_request)
         self.feature_handler = FeatureHandler(
-            self, self._out, enables_all=is_blank and settings.enable_all_features
+            self,
+            self._out,
+            enables_all=is_blank and settings.enable_all_features,
+            idle_archive=settings.idle_archive,
         )
         self.directory_handler = DirectoryHandler(
             self, self._out, self.feature_handler, settings.waiting_max
@@ -399,6 +402,7 @@ class ReplicaCore:
             **self._gateway_reports.logins.counts(now),
             "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.CHAINS)),
             "has_archive": int(self.directory.has_archive),
+            "archive_idle": int(self.directory.has_idle_archive),
             "has_mirrors": int(has_mirrors(self.directory)),
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,

@@ -164,6 +164,13 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     Otherwise it enables each at its first use, as an existing cluster does.
     """
 
+    idle_archive: bool = True
+    """Whether a new cluster turns its archive on when that is first needed and an archiver runs.
+
+    Otherwise it waits for `corfu archive on`, as an existing cluster does. This applies only at the
+    cluster's first start, and needs `enable_all_features`.
+    """
+
     clients_max: int = 4096
     answers_max: int = 1024
     """Grants are cached for `clients_max` clients, and for `answers_max` requests of each."""

@@ -93,7 +93,7 @@ POLICY = StateKind(
 OWNER = StateKind(
     "owner",
     """StreamState.owner Topic.is_removable TopicRow.is_managed StreamRow.is_managed
-    directory.GATEWAY_STREAM""",
+    directory.GATEWAY_STREAM directory.NEW_TOPIC""",
     backup=_COPIED,
     restore=_AS_OF_POINT,
     mirror=Treatment(StateAction.COPIED, "with the policy"),

@@ -9,14 +9,15 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
+from corfu.client.archiver_connection import ArchiverConnection, MakeQuery, no_archiver_text
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
 from corfu.cluster_features import ClusterFeature
-from corfu.errors import ArchiveFileError, UnavailableError, UsageError
-from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, Completed
+from corfu.errors import ArchiveFileError, OldReplicaError, UnavailableError, UsageError
+from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage
 from corfu.messages import (
     ARCHIVE_IS_OFF,
+    INCLUDE_IDLE,
     STATES_PER_MESSAGE_MAX,
     AbandonArchiveFile,
     AgesAre,
@@ -25,7 +26,6 @@ from corfu.messages import (
     ArchiverInfo,
     ArchiveRun,
     ArchiveStatus,
-    CheckArchiveStore,
     CreateGatewayStream,
     GetAges,
     GetArchive,
@@ -61,6 +61,9 @@ _FIRST_BUDGET_S_MAX, _BUDGET_DECAY = 4.0, 0.9
 
 _POLL_S = 0.1
 
+_HEARTBEAT_WAIT_S = 2.5
+"""A new leader has heard from every archiver after this time."""
+
 NO_ARCHIVER = "no archiver is running: start one with `corfu archive serve`"
 
 _Result = TypeVar("_Result", bound=ArchiveResult)
@@ -84,8 +87,8 @@ class ArchiveClient:
         self.connection = ArchiverConnection(cluster.endpoint, burst_bytes_max, settings.part_gap_s)
         self._preferred: Address | None = None
         self._first_budget_s = _QUERY_BUDGET_S
-        self._is_on = False
-        self._off_in_epoch = 0
+        self._is_on = self._was_idle = False
+        self._epoch = self._off_in_epoch = 0
         self._silent = 0, 0.0
         """The epoch in which no replica has answered a survey, and until when that is valid."""
 
@@ -142,7 +145,10 @@ class ArchiveClient:
         """Send the leader a request whose reply is an `ArchiveIs`, and learn from that."""
         reply = await self._directory.expect(ArchiveIs, message, deadline, doing)
         self.archivers = reply.archivers
-        if (status := reply.status) is not None:
+        self._epoch = reply.epoch
+        if (status := reply.status) is not None and not status.config.revision:
+            self._was_idle = True
+        elif status is not None:
             cluster, self._is_on = self._cluster, True
             cluster.trim_mark = max(cluster.trim_mark, status.log_start)
             self.prefer_archive_below(status.trim_mark)
@@ -161,6 +167,58 @@ class ArchiveClient:
         if (status := (await self.report(deadline)).status) is None:
             raise UsageError(ARCHIVE_IS_OFF)
         return status
+
+    async def idle_status(self, deadline: float) -> ArchiveStatus | None:
+        """Return the state that an idle archive would begin with; None if it is on or off."""
+        version, doing = ClusterFeature.CHAINS.version, "get the archive's state"
+        try:
+            if self._is_on or not await self._directory.leader_supports(version, deadline, doing):
+                return None
+        except OldReplicaError:
+            return None
+        status = (await self.report(deadline, INCLUDE_IDLE)).status
+        return None if self._is_on else status
+
+    async def is_idle(self) -> bool:
+        """Return True if the archive is off, and the leader turns it on when it is needed."""
+        deadline = self._endpoint.now() + self._cluster.settings.timeout_s
+        return await self.idle_status(deadline) is not None
+
+    async def has_policies(self) -> bool:
+        """Return True if the archive is on or idle, so that gateways must store their policies."""
+        return self._was_idle or await self.is_on() or await self.is_idle() or self._is_on
+
+    async def planned_status(self, deadline: float) -> ArchiveStatus:
+        """Like `status`, but also for an idle archive that has an archiver. It stays idle."""
+        wait_until = min(deadline - 1.0, self._endpoint.now() + _HEARTBEAT_WAIT_S)
+        while (status := await self.idle_status(deadline)) is not None:
+            if self.archivers:
+                return status
+            # In the first epoch there was no failover, so the leader knows all archivers.
+            if self._endpoint.now() >= wait_until or self._epoch <= 1:
+                raise UsageError(self.no_archiver_text(status))
+            await self._endpoint.sleep(_POLL_S)
+        return await self.status(deadline)
+
+    def no_archiver_text(self, status: ArchiveStatus) -> str:
+        """Return the refusal of an idle archive without an archiver."""
+        replicas = (each.address for each in self._cluster.layout.replicas)
+        return no_archiver_text(replicas, has_keys=bool(status.keys_revision))
+
+    async def can_activate(self, deadline: float) -> bool:
+        """Return True if the archive is idle, and an archiver runs."""
+        return await self.idle_status(deadline) is not None and bool(self.archivers)
+
+    async def activate(self, deadline: float, *, as_admin: bool = True) -> ArchiveStatus:
+        """Like `status`, but first turn an idle archive on. Gateways need only their mark."""
+        if await self.idle_status(deadline) is not None:
+            request = self._endpoint.new_request()
+            message = (
+                RunArchive(request, ArchiveRun()) if as_admin else SetTopicPolicies(request, ())
+            )
+            await self._directory.ask(message, deadline, "activate the archive", 5.0)
+            self._is_on = True
+        return await self.status(deadline)
 
     async def learn_layout(self, deadline: float) -> None:
         """Return once this client has the leader's layout. Raises UnavailableError."""
@@ -186,7 +244,7 @@ class ArchiveClient:
         self, deadline: float, *, purges: bool = False, stream: StreamId | None = None
     ) -> ArchiveRun:
         """Ask the worker for an `ArchiveRun` up to the tail. It is done at that `finished_run`."""
-        status = await self.status(deadline)
+        status = await self.activate(deadline)
         tail = (await self._cluster.confirmed_tail(deadline)).tail
         run = ArchiveRun(status.run.number + 1, tail, purges, stream)
         await self.expect_report(RunArchive(self._endpoint.new_request(), run), deadline, "run")
@@ -291,15 +349,7 @@ class ArchiveClient:
 
     async def check_store(self, archiver: Address, url: str, budget_s: float) -> str | None:
         """Return why an archiver cannot use the store at `url`; None if it can."""
-        try:
-            result = await self.connection.query(
-                archiver, lambda request, burst: CheckArchiveStore(request, burst, url), budget_s
-            )
-        except UnansweredError as error:
-            return str(error) or f"it did not answer within {budget_s:g} s"
-        if isinstance(result, ArchiveProblem):
-            return result.text
-        return None if isinstance(result, Completed) else "it sent an unexpected result"
+        return await self.connection.check_store(archiver, url, budget_s)
 
     async def expect(
         self, kind: type[_Result], make: MakeQuery, deadline: float, doing: str

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import WireError
-from corfu.formats.archive_results import RESULT_BYTES_MAX, ArchiveResult, decode_result
-from corfu.messages import ArchivePart, ArchiveQuery, GetArchiveParts, Message
+from corfu.formats.archive_results import (
+    RESULT_BYTES_MAX,
+    ArchiveProblem,
+    ArchiveResult,
+    Completed,
+    decode_result,
+)
+from corfu.messages import ArchivePart, ArchiveQuery, CheckArchiveStore, GetArchiveParts, Message
 from corfu.ports import Network, UnansweredError
 from corfu.types import Address, RequestId
 
@@ -16,6 +22,15 @@ MakeQuery = Callable[[RequestId, int], ArchiveQuery]
 
 _PARTS_BUDGET_S = 1.0
 _STALLS_MAX = 5
+
+
+def no_archiver_text(replicas: Iterable[Address], *, has_keys: bool) -> str:
+    """Return why an idle archive cannot be activated, with the command that starts an archiver."""
+    options = f"--cluster {','.join(map(str, replicas))}{' --key cluster.key' * has_keys}"
+    return (
+        "the archive is off, because no archiver is running: start one with `corfu archive serve "
+        f"--data corfu-archive {options}`. This cluster needs no corfu archive on"
+    )
 
 
 class _Assembly:
@@ -79,6 +94,18 @@ class ArchiverConnection:
             return decode_result(b"".join([assembly.parts[at] for at in sorted(assembly.parts)]))
         except WireError as error:
             raise UnansweredError(str(error)) from error
+
+    async def check_store(self, archiver: Address, url: str, budget_s: float) -> str | None:
+        """Return why an archiver cannot use the store at `url`; None if it can."""
+        try:
+            result = await self.query(
+                archiver, lambda request, burst: CheckArchiveStore(request, burst, url), budget_s
+            )
+        except UnansweredError as error:
+            return str(error) or f"it did not answer within {budget_s:g} s"
+        if isinstance(result, ArchiveProblem):
+            return result.text
+        return None if isinstance(result, Completed) else "it sent an unexpected result"
 
     async def _receive(
         self, to: Address, message: Message, wanted: int, assembly: _Assembly, budget_s: float

@@ -441,10 +441,17 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         return await self._run(backlog_queries.deletions(self.archive, streams, deadline))
 
+    async def _prepare_change(self, stream: str, deadline: float) -> StreamId:
+        """Return a stream's id once the archive is on. An unknown name leaves it idle."""
+        status = await self._run(self.archive.planned_status(deadline))
+        (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        if not status.config.revision:
+            await self._run(self.archive.activate(deadline))
+        return id_
+
     async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
         """See `Backend`."""
-        await self._run(self.archive.status(deadline))
-        (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        id_ = await self._prepare_change(stream, deadline)
         await self._wait_for_cancelled_writes(deadline)
         await self._run_change(stream_policies.set_policy(self.archive, id_, policy, deadline))
 
@@ -452,8 +459,7 @@ class ClusterBackend(Backend):
         self, stream: str, start: Offset, deadline: float, *, hides: bool
     ) -> Offset:
         """See `Backend`."""
-        await self._run(self.archive.status(deadline))
-        (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        id_ = await self._prepare_change(stream, deadline)
         await self._wait_for_cancelled_writes(deadline)
         if hides:
             self.directory.deleted.add(stream)

@@ -42,6 +42,9 @@ UNKNOWN_STREAM = StreamId(2**32 - 1)
 EVERY_START = 2**63
 """In `ReadArchive.accepted`: the reader accepts the present start of every stream."""
 
+INCLUDE_IDLE = "\0idle"
+"""As `GetArchive.group`: also report the status of an idle archive, instead of None."""
+
 ARCHIVE_IS_OFF = (
     "the archive is off, and streams have no policies without it: see `corfu archive on`"
 )
@@ -52,7 +55,7 @@ class ArchiveConfig(Struct, frozen=True):
     """The settings of the archive.
 
     Attributes:
-        revision: Counts how often the settings were set.
+        revision: Counts how often the settings were set. It is 0 while the archive is idle.
         store: The URL of the object store, or "" for the archivers' folders. It never changes.
         hot_s: Units drop archived entries that are this old.
         hot_bytes: Units also drop archived entries beyond the newest this many bytes; 0 for none.
@@ -66,6 +69,10 @@ class ArchiveConfig(Struct, frozen=True):
     hot_bytes: int
     copies: int
     is_paused: bool = False
+
+
+DEFAULT_ARCHIVE = ArchiveConfig(revision=0, store="", hot_s=3600, hot_bytes=4 * 10**9, copies=1)
+"""The settings of a new cluster's idle archive."""
 
 
 class StoredFile(Struct, frozen=True):
@@ -343,7 +350,10 @@ class TopicPolicy(Struct, frozen=True):
 
 @numbered(216, Role.WRITER)
 class SetTopicPolicies(SequencerMessage, frozen=True):
-    """Gateway to leader: store the policies of topics. The reply is a `StreamStatesAre`."""
+    """Gateway to leader: store the policies of topics. The reply is a `StreamStatesAre`.
+
+    Without topics, it activates an idle archive.
+    """
 
     topics: tuple[TopicPolicy, ...]
 
@@ -495,6 +505,7 @@ class RunArchive(SequencerMessage, frozen=True):
 
     With the number 0, it only asks to archive and evict the offsets below `run.until`. The leader
     does not store that, so the sender repeats it until the trim mark is there.
+    With any number, it first activates an idle archive.
     """
 
     run: ArchiveRun

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
+from msgspec.structs import replace
+
 from corfu.client.deleted_streams import DeletedStreamList, remove_deleted_streams
 from corfu.client.log_client import LogClient
 from corfu.client.stream_policies import set_gateway_policy, store_deletion
@@ -17,7 +19,14 @@ from corfu.table_reader import Rows
 from corfu.types import Offset, StreamId
 
 from .catalog_entries import CATALOGS, Interface, catalog_entry
-from .ownership import Actor, Limits, RetentionRight, StreamOwnership, limits_in_force
+from .ownership import (
+    Actor,
+    Limits,
+    RetentionRefusedError,
+    RetentionRight,
+    StreamOwnership,
+    limits_in_force,
+)
 from .tasks import LOG, run_periodically, run_until_first
 
 _FOLLOW_S = 10.0
@@ -109,6 +118,8 @@ class StreamRegistry:
         elif await self._leader_records_deletions(deadline):
             with _if_permitted(name):
                 await log.archive.create_gateway_stream(name, deadline)
+                if stream := await self._owned_while_idle(name, deadline):
+                    await self._start_policy(stream, policy, deadline)
         log.directory.deleted.add(name)
         (id_,) = await log.internals.backend.stream_ids((name,), deadline, create=True)
         return id_
@@ -117,10 +128,34 @@ class StreamRegistry:
         self, stream: StreamOwnership, actor: Actor, policy: StreamPolicy, deadline: float
     ) -> None:
         """Store a Kinesis or Pulsar client's retention, or raise RetentionRefusedError."""
+        if stream.state is None and await self._owned_while_idle(stream.name, deadline):
+            try:
+                await self.log.archive.activate(deadline, as_admin=False)
+            except UsageError as error:
+                raise RetentionRefusedError(
+                    f"the retention of stream {stream.name} needs the archive: {error}"
+                ) from error
+            stream = await self.ownership(stream.name, deadline)
         if stream.state is None or stream.retention_right(actor) is not RetentionRight.ENFORCED:
             raise stream.retention_refusal(actor)
         with _conflict_as_unavailable():
             await set_gateway_policy(self.log.archive, stream.state, policy, deadline)
+
+    async def set_idle_policy(self, name: str, policy: StreamPolicy, deadline: float) -> None:
+        """Store a retention in an idle archive, which applies it once it is due."""
+        if (stream := await self._owned_while_idle(name, deadline)) and stream.state is not None:
+            with _conflict_as_unavailable():
+                await set_gateway_policy(self.log.archive, stream.state, policy, deadline)
+
+    async def _owned_while_idle(self, name: str, deadline: float) -> StreamOwnership | None:
+        """Return a stream with its stored state, if this interface sets its policy."""
+        if not await self.log.archive.has_policies():
+            return None
+        stream = await self.ownership(name, deadline)
+        if stream.id is None or stream.owner is not self.interface:
+            return None
+        state = await self.log.archive.state_of(stream.id, deadline)
+        return replace(stream, state=state) if state.owner is PolicyOwner.GATEWAY else None
 
     async def delete_records(self, name: str, actor: Actor, end: Offset, deadline: float) -> None:
         """Delete a stream with its records below `end`, if the actor's deletion includes them.

@@ -16,6 +16,7 @@ from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
     ARCHIVERS_MAX,
+    INCLUDE_IDLE,
     NAMES_PER_MESSAGE_MAX,
     STATES_PER_MESSAGE_MAX,
     WITH_MEMBERS,
@@ -59,8 +60,9 @@ from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.deleted_streams import PurgeStreams
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
 from corfu.sequencer.state.groups import accepted_revision
+from corfu.sequencer.state.idle_archive import idle_config_of
 from corfu.sequencer.state.machine import losses_of
-from corfu.sequencer.state.marks import ARCHIVED, LOG_START, UNCOUNTED_UNTIL, mark_of
+from corfu.sequencer.state.marks import ARCHIVED, UNCOUNTED_UNTIL, log_start_of, mark_of
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import (
     AddGatewayStream,
@@ -86,6 +88,11 @@ _NEEDS_UPGRADE = "the names of deleted streams are kept until you run `corfu seq
 
 _WITHOUT_ARCHIVE = (AddGatewayStream, ChangeGatewayStream, PurgeStreams)
 """The commands that an upgraded cluster also accepts while the archive is off."""
+
+
+def _activates(command: DirectoryCommand) -> bool:
+    """Return True if the request for a command activates an idle archive."""
+    return isinstance(command, ChangeStream | RequestRun) or command == ChangeTopicPolicies(())
 
 
 class ArchiveContext(HandlerContext, Protocol):
@@ -153,19 +160,21 @@ class ArchiveHandler:
         core = self._core
         archivers = self.archivers(now) if core.leads else ()
         accepted = accepted_revision(core.directory, group) if group else 0
-        epoch, status = core.state.active.epoch, self._status(now)
+        epoch, status = core.state.active.epoch, self._status(now, group)
         members = (self.membership(now),) if group == WITH_MEMBERS else ()
         return ArchiveIs(request, epoch, status, archivers, accepted, core.leads, members)
 
-    def _status(self, now: float) -> ArchiveStatus | None:
+    def _status(self, now: float, group: str) -> ArchiveStatus | None:
         state, directory = self._core.state, self._core.directory
-        if (config := config_of(directory)) is None:
+        idle = idle_config_of(directory) if group == INCLUDE_IDLE else None
+        if (config := idle or config_of(directory)) is None:
             return None
-        progress, archived = progress_of(directory), mark_of(directory, ARCHIVED)
+        progress = progress_of(directory)
+        archived = state.trim_mark if idle else mark_of(directory, ARCHIVED)
         is_behind = archived < state.closed_until
         return ArchiveStatus(
             config=config,
-            log_start=mark_of(directory, LOG_START),
+            log_start=log_start_of(directory, state.trim_mark),
             trim_mark=state.trim_mark,
             archived=archived,
             closed_until=state.closed_until,
@@ -181,7 +190,7 @@ class ArchiveHandler:
             run=progress.run,
             finished_run=progress.finished_run,
             abandoned=progress.abandoned,
-            copies_min=copies_min(directory, state.active.min_replicas),
+            copies_min=1 if idle else copies_min(directory, state.active.min_replicas),
             keys_revision=revision_of(directory),
             has_gateways=directory.has_gateways,
             losses=losses_of(state),
@@ -347,7 +356,7 @@ class ArchiveHandler:
     def _on_run(self, message: RunArchive, sender: Address, now: float) -> None:
         if not self._is_granted(message, sender, message.run.until):
             return
-        if message.run.number:
+        if message.run.number or self._core.directory.has_idle_archive:
             self._change(RequestRun(message.run), message, sender, now)
         elif self._directory.admits(message, sender, changes=False):
             self.requested_eviction = max(self.requested_eviction, message.run.until)
@@ -393,7 +402,11 @@ class ArchiveHandler:
             return
         directory = self._core.directory
         is_upgraded = directory.is_enabled(ClusterFeature.CHAINS)
-        if not (directory.has_archive or (is_upgraded and isinstance(command, _WITHOUT_ARCHIVE))):
+        is_topics = isinstance(command, ChangeTopicPolicies) and directory.has_policies
+        is_allowed = is_topics or (is_upgraded and isinstance(command, _WITHOUT_ARCHIVE))
+        if directory.has_idle_archive and _activates(command):
+            self._directory.activate_archive(message, sender)
+        elif not (directory.has_archive or is_allowed):
             self._directory.refuse(message, sender, ARCHIVE_IS_OFF)
         elif message.request not in self._changing:
             self._changing.add(message.request)

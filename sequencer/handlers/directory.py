@@ -48,7 +48,12 @@ from corfu.messages import (
     StreamsAre,
     name_problem,
 )
-from corfu.sequencer.events import KeysRequested, PendingEffects, RetentionRequested
+from corfu.sequencer.events import (
+    ArchiveRequested,
+    KeysRequested,
+    PendingEffects,
+    RetentionRequested,
+)
 from corfu.sequencer.paxos.proposer import ProposalCallback
 from corfu.sequencer.state.directory import CreateStreams, DirectoryCommand, Kind
 from corfu.sequencer.state.gateways import (
@@ -62,7 +67,6 @@ from corfu.sequencer.state.gateways import (
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import is_hidden
 from corfu.sequencer.state.removal import DeleteStreams, KeepStreams, StartRemoval
-from corfu.sequencer.state.retention import retention_problem
 from corfu.types import Address, RequestId
 
 from .context import Handler, HandlerContext
@@ -134,6 +138,11 @@ class DirectoryHandler:
         why = _POLLING if is_polling else f"it is enabling {feature.title}"
         core.reject(message.request, sender, Rejection.BUSY, why)
         return False
+
+    def activate_archive(self, message: Message, sender: Address) -> None:
+        """Have the idle archive activated for a request, whose sender is then told to retry."""
+        if self.admits(message, sender):
+            self._out.notify(ArchiveRequested(message, sender))
 
     def propose(self, command: DirectoryCommand, done: ProposalCallback, now: float) -> None:
         """Propose a command. `done` gets its result, or None if the result is unknown."""
@@ -210,11 +219,8 @@ class DirectoryHandler:
         self, message: GetRetention | SetRetention, sender: Address, now: float
     ) -> None:
         def proceed(leads: bool) -> None:
-            trial = message.trial if isinstance(message, GetRetention) else None
             if not leads:
                 self.ask_to_retry(message, sender)
-            elif trial and (problem := retention_problem(self._core.directory, trial)):
-                self.refuse(message, sender, problem)
             else:
                 self._out.notify(RetentionRequested(message, sender))
 
@@ -382,7 +388,8 @@ class DirectoryHandler:
         return ShapesAre(message.request, streams, shapes, reshaped(directory))
 
     def _on_raise_cell(self, message: RaiseCell, sender: Address, now: float) -> None:
-        command, names = ChangeCell(message.cell), [message.cell.name]
+        command = ChangeCell(message.cell)
+        names = [command.stored_name(self._core.directory)]
         directory, leads = self._core.directory, self._core.leads
         if leads and names == [COUNTS_CELL] and not directory.is_enabled(ClusterFeature.CHAINS):
             self.refuse(message, sender, "counting Kafka offsets needs `corfu sequencer upgrade`")

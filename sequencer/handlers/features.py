@@ -12,7 +12,8 @@ from typing import NamedTuple
 from corfu.cluster_features import NEWEST_VERSION, ClusterFeature
 from corfu.messages import DirectoryIs, GetDirectory, Message
 from corfu.sequencer.events import PendingEffects
-from corfu.sequencer.state.directory import required_version
+from corfu.sequencer.state.directory import OpenDirectory, required_version
+from corfu.sequencer.state.idle_archive import OpenIdleArchive
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import ApplyResult, enabling_command
 from corfu.types import Address, Incarnation, RequestId
@@ -43,7 +44,9 @@ class _VersionPoll(NamedTuple):
 class FeatureHandler:
     """Reports this replica's version, polls the others, and proposes the enabling commands."""
 
-    def __init__(self, core: HandlerContext, outbox: PendingEffects, *, enables_all: bool) -> None:
+    def __init__(
+        self, core: HandlerContext, outbox: PendingEffects, *, enables_all: bool, idle_archive: bool
+    ) -> None:
         """`enables_all` must be False for a replica that has voted before.
 
         After a restart, its applied state may predate the first epoch of an existing cluster.
@@ -53,6 +56,7 @@ class FeatureHandler:
         self._polls: dict[tuple[ClusterFeature, ...], _VersionPoll] = {}
         self._proposed: set[ClusterFeature] = set()
         self._enables_all = enables_all
+        self._idle_archive = idle_archive
         self._is_new_cluster = False
         self._poll_at = 0.0
         self._polled_as_leader = False
@@ -81,6 +85,8 @@ class FeatureHandler:
         if not core.state.active.epoch:
             # A blank replica of an existing cluster learns of its epochs before it votes.
             self._is_new_cluster = core.paxos.votes
+            # A restored cluster keeps the mode of its backup.
+            self._idle_archive &= not core.state.reserved_until
         elif not self._is_new_cluster or all(map(core.directory.is_enabled, INITIAL_FEATURES)):
             self._enables_all = False
             return
@@ -145,9 +151,15 @@ class FeatureHandler:
             if is_needed and core.leads and not core.paxos.is_nearly_full:
                 self._proposed.add(feature)
                 core.paxos.propose(
-                    enabling_command(feature), partial(self._on_result, feature), now
+                    self._command_for(feature), partial(self._on_result, feature), now
                 )
                 core.paxos_changed()
+
+    def _command_for(self, feature: ClusterFeature) -> OpenDirectory:
+        is_new = self._enables_all and self._is_new_cluster
+        if is_new and self._idle_archive and feature is OpenIdleArchive.feature:
+            return OpenIdleArchive(feature.version)
+        return enabling_command(feature)
 
     def _on_result(self, feature: ClusterFeature, _result: ApplyResult | None) -> None:
         # Callers retry, whatever the result is.

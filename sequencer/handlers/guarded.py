@@ -20,7 +20,7 @@ from corfu.messages import (
     is_removable,
 )
 from corfu.sequencer.state.dropped_tables import RemoveTable
-from corfu.sequencer.state.guarded import AddGuarded, group_of_done_table
+from corfu.sequencer.state.guarded import AddGuarded, group_of_done_table, retention_refusal
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import ChangeStarts, state_of
@@ -106,6 +106,10 @@ class GuardedHandler:
                 self._directory.ask_to_retry(message, sender)
             elif outcome.accepted:
                 self._directory.send(sender, self._named(message, (message.name,)))
+            elif self._core.directory.has_policies and outcome.reason == retention_refusal(
+                message.name
+            ):
+                self._directory.activate_archive(message, sender)
             else:
                 self._directory.refuse(message, sender, outcome.reason)
 

@@ -61,7 +61,8 @@ def needs_mark(directory: Directory, message: Message) -> bool:
     if isinstance(message, RemoveStreams):
         return bool(message.streams)
     if isinstance(message, SetTopicPolicies):
-        return not all(_is_within_retention(directory, topic) for topic in message.topics)
+        topics = message.topics
+        return not (topics and all(_is_within_retention(directory, each) for each in topics))
     return True
 
 

@@ -14,6 +14,7 @@ from corfu.layout import Unit
 from corfu.messages import (
     ArchiveConfig,
     ArchiveUsed,
+    CreateGuarded,
     Message,
     Rejected,
     Rejection,
@@ -21,10 +22,13 @@ from corfu.messages import (
     UseArchive,
 )
 from corfu.sequencer.state.archive import ConfigureArchive, config_of, eviction_target, progress_of
+from corfu.sequencer.state.guarded import retention_refusal
+from corfu.sequencer.state.idle_archive import ConfigureIdleArchive
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, LOG_START, mark_of
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.types import Address, Incarnation, Offset, Range, RequestId
 
+from .archive_activation import ArchiveActivator
 from .archive_members import ArchiveMembers
 from .compaction_lags import CompactionLags
 from .context import TermContext
@@ -34,6 +38,7 @@ from .trim_limit import current_holds, request_limit
 
 _POLL_S = 1.0
 _CHECK_TRIES = 3
+_REQUESTS_MAX = 16
 
 _FREE_BYTES_MIN = 1 << 30
 """If a unit has less free space, all archived offsets are evicted from the units."""
@@ -63,12 +68,16 @@ class ArchiveManager:
         self._capable: set[Incarnation] = set()
         """The spares that are known to support the archive."""
         self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
+        self.activator = ArchiveActivator(context, self._units_problem, self._lacks_space)
+        self._watching: asyncio.Task[None] | None = None
         self.may_evict: Callable[[], bool] = lambda: False
         """Returns True if every unit of the layout answers Reads with stop entries."""
 
     def on_state_changed(self) -> None:
-        """Start or wake the background task, if the archive is on."""
+        """Start or wake the background tasks, if the archive is on or idle."""
         directory = self._context.core.directory
+        if directory.has_idle_archive and self._watching is None:
+            self._watching = self._context.spawn(self.activator.run(), "activate the archive")
         if not directory.has_archive:
             return
         if None not in self._tasks:
@@ -85,22 +94,46 @@ class ArchiveManager:
 
     def close(self) -> None:
         """Cancel all tasks, at the end of the term."""
-        for task in self._tasks.values():
+        for task in filter(None, (self._watching, *self._tasks.values())):
             task.cancel()
 
     def may_join(self, spare: Unit) -> bool:
         """Return False if a spare may be too old to serve a cluster with an archive."""
         return not self._context.core.directory.has_archive or spare.incarnation in self._capable
 
-    def handle(self, request: SetArchive, sender: Address) -> None:
-        """Handle a request in the background. While another is in progress, the client retries."""
+    def handle(self, request: Message, sender: Address) -> None:
+        """Handle a request in the background. If too many are in progress, the client retries."""
 
         async def answer() -> None:
-            self._context.driver.send(sender, await self._answer(request))
+            if not isinstance(request, SetArchive):
+                reply = await self._activate_for(request)
+            elif not request.config.revision and self._context.core.directory.has_idle_archive:
+                reply = await self._configure_idle(request)
+            else:
+                reply = await self._answer(request)
+            self._context.driver.send(sender, reply)
             del self._tasks[request.request]
 
-        if self._tasks.keys() <= {None}:
+        if request.request not in self._tasks and len(self._tasks) <= _REQUESTS_MAX:
             self._tasks[request.request] = self._context.spawn(answer(), "set the archive")
+
+    async def _activate_for(self, request: Message) -> Message:
+        table = request.name if isinstance(request, CreateGuarded) else None
+        reason = f"the table {table} under the log's retention" if table else "a policy or deletion"
+        problem = await self.activator.activate(reason)
+        epoch = self._context.state.active.epoch
+        if problem is None:
+            return Rejected(request.request, epoch, Rejection.BUSY, "it has activated the archive")
+        refusal = retention_refusal(table, problem) if table else problem
+        return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
+
+    async def _configure_idle(self, request: SetArchive) -> Message:
+        context = self._context
+        if not (outcome := await context.decide(ConfigureIdleArchive(request.config))).accepted:
+            epoch = context.state.active.epoch
+            return Rejected(request.request, epoch, Rejection.MALFORMED, outcome.reason)
+        context.log("an operator has configured the archive")
+        return context.core.archive_handler.report(request.request, context.now())
 
     async def _answer(self, request: SetArchive) -> Message:
         context, command = self._context, ConfigureArchive(request.config)

@@ -372,7 +372,7 @@ def _archive_order_text(
         case SetStreamPolicy(change=change):
             return f"set the policy of stream {change.stream}"
         case RunArchive(run=run) if not run.number:
-            return None
+            return None if run.until else "activate the archive"
         case RunArchive(run=run):
             return "purge the archive" if run.purges else "apply the archive's policies"
         case AbandonArchiveFile():
@@ -390,7 +390,7 @@ def _rights_warnings(directory: Directory, order: KeyOrder, plan: KeyPlan) -> li
     is_requiring = isinstance(order, RequireKeys) and not order.undo and bool(plan.steps)
     if (
         is_requiring
-        and directory.has_archive
+        and directory.has_policies
         and directory.has_gateways
         and not has_marks(directory)
     ):

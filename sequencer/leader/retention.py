@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -28,7 +29,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.model import RaiseTrimMark
-from corfu.sequencer.state.retention import ChangeRetention, retention_of
+from corfu.sequencer.state.retention import ChangeRetention, retention_of, retention_problem
 from corfu.types import Address, Offset, Range, RequestId, UnitId
 
 from .context import TermContext
@@ -54,11 +55,20 @@ _POLICY_SAMPLE_S = 20.0
 """The longest interval between samples while streams have policies, which act that much later."""
 
 
+class Activator(Protocol):
+    """The part of `ArchiveActivator` that a change of the retention needs."""
+
+    async def activate(self, reason: str, *, dry_run: bool = False) -> str | None:
+        """Turn an idle archive on. Return why that is impossible, or None."""
+        ...
+
+
 class RetentionManager:
     """Enforces the retention policy and handles requests about it, for one leader term."""
 
-    def __init__(self, context: TermContext) -> None:
+    def __init__(self, context: TermContext, activator: Activator) -> None:
         self._context = context
+        self._activator = activator
         self._sizes: dict[Range, int] = {}
         self._wake = asyncio.Event()
         self._deciding = asyncio.Lock()
@@ -129,6 +139,10 @@ class RetentionManager:
 
     async def _trim(self) -> None:
         context, retention = self._context, self._enforced
+        directory = context.core.directory
+        if directory.has_idle_archive and retention_problem(directory, retention):
+            # A restore has added the table whose creation activated the original's archive.
+            return
         by_size, checked = Offset(0), (retention, context.state.closed_until)
         if retention.size_bytes and checked != self._settled:
             measurement = SizeMeasurement(context, self._sizes)
@@ -160,6 +174,9 @@ class RetentionManager:
         context = self._context
         if isinstance(request, GetRetention):
             if request.trial is not None:
+                if refusal := await self._prepare(request.trial, dry_run=True):
+                    epoch = context.state.active.epoch
+                    return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
                 return await self._plan(request.request, request.trial, measure=request.measure)
             retention = self._retention
             plan = await self._plan(request.request, self._enforced, measure=request.measure)
@@ -177,10 +194,27 @@ class RetentionManager:
     async def _change(self, wanted: Retention) -> str | None:
         """Set the policy, or return why it is refused."""
         async with self._deciding:
-            if refusal := current_holds(self._context).topics.refusal(wanted):
+            if refusal := await self._prepare(wanted, dry_run=False):
                 return refusal
             outcome = await self._context.decide(ChangeRetention(wanted))
         return None if outcome.accepted else outcome.reason
+
+    async def _prepare(self, wanted: Retention, *, dry_run: bool) -> str | None:
+        """Activate an idle archive if a policy needs that. Return why it is refused, or None."""
+        context = self._context
+
+        def refusal(remedy: str = "") -> str | None:
+            directory, topics = context.core.directory, current_holds(context).topics
+            # With the archive, topics hold the retention back until they have their own policies.
+            if directory.has_archive:
+                return None
+            return topics.refusal(wanted, remedy) or retention_problem(directory, wanted, remedy)
+
+        if (text := refusal()) is None or not context.core.directory.has_idle_archive:
+            return text
+        reason = "a retention beside tables or topics"
+        problem = await self._activator.activate(reason, dry_run=dry_run)
+        return problem and refusal(problem)
 
     async def _plan(
         self, request: RequestId, retention: Retention, *, measure: bool

@@ -355,8 +355,8 @@ class LeaderTerm:
         self._trims: dict[RequestId, asyncio.Task[None]] = {}
         self._trimmed: OrderedDict[RequestId, TrimReached] = OrderedDict()
         placement = PlacementRepair(context, self._wakeup.set)
-        self._retention_manager = RetentionManager(context)
-        archive = self._archive = ArchiveManager(context, self._retention_manager.wake)
+        archive = self._archive = ArchiveManager(context, self._wake_retention)
+        self._retention_manager = RetentionManager(context, archive.activator)
         archive.may_evict = self._may_evict
         self._network = NetworkMonitor(context, self._on_network_sample)
         self._transfer = LeadershipTransfer(context, lambda: self._network.shared_faults)
@@ -464,6 +464,9 @@ class LeaderTerm:
                 self._archive.handle(request, sender)
             case GroupScanRequested(groups, tail):
                 self._group_scanner.scan_for_report(groups, tail)
+
+    def _wake_retention(self) -> None:
+        self._retention_manager.wake()
 
     def _on_network_sample(self) -> None:
         self._transfer.wake()

@@ -26,6 +26,7 @@ from corfu.types import Offset
 
 from .directory import (
     ARCHIVE_CONFIG,
+    IDLE_CONFIG,
     Directory,
     DirectoryCommand,
     Kind,
@@ -34,7 +35,13 @@ from .directory import (
 from .gateways import OLD_GATEWAYS, ChangeCell, cell_of, is_old_pointer
 from .guarded_rows import all_guarded
 from .marks import ARCHIVED, EVICT_UNTIL, LOG_START, UNCOUNTED_UNTIL, mark_of, raise_mark
-from .policies import protect_compacted, restore_gateway_streams, set_guarded_policies, stale_policy
+from .policies import (
+    disown_topics,
+    protect_compacted,
+    restore_gateway_streams,
+    set_guarded_policies,
+    stale_policy,
+)
 from .retention import OffsetAges, retention_of
 from .trim_holds import has_running_gateway
 
@@ -80,6 +87,13 @@ def eviction_target(directory: Directory, ages: OffsetAges) -> Offset:
     return max(mark_of(directory, EVICT_UNTIL), expired)
 
 
+def limits_problem(config: ArchiveConfig) -> str | None:
+    """Return which limit the settings exceed; None if they are valid."""
+    if not 1 <= config.copies <= ARCHIVERS_MAX or len(config.store) > ARCHIVE_TEXT_MAX:
+        return f"an archive has 1 to {ARCHIVERS_MAX} archivers, and a store with a shorter URL"
+    return None
+
+
 class OpenArchive(OpenFeature, frozen=True):
     """Command that enables the archive's commands, once every replica supports them."""
 
@@ -95,8 +109,8 @@ class ConfigureArchive(DirectoryCommand, frozen=True):
     def problem(self, directory: Directory) -> str | None:
         """Return why the settings cannot be stored; None if they can."""
         new, old = self.config, config_of(directory)
-        if not 1 <= new.copies <= ARCHIVERS_MAX or len(new.store) > ARCHIVE_TEXT_MAX:
-            return f"an archive has 1 to {ARCHIVERS_MAX} archivers, and a store with a shorter URL"
+        if problem := limits_problem(new):
+            return problem
         if new != old and new.revision != (0 if old is None else old.revision) + 1:
             return "somebody else has just changed the archive's settings: see corfu archive show"
         if old is not None and old.store != new.store:
@@ -112,12 +126,18 @@ class ConfigureArchive(DirectoryCommand, frozen=True):
         was_on = directory.has_archive
         directory.put(Kind.ARCHIVE, ARCHIVE_CONFIG, schema.pack(self.config))
         if not was_on:
-            restore_gateway_streams(directory)
+            self.prepare_streams(directory)
+            directory.remove(Kind.ARCHIVE, IDLE_CONFIG)
             raise_mark(directory, LOG_START, self.trim_mark)
             raise_mark(directory, ARCHIVED, self.trim_mark)
             protect_compacted(directory, list(directory.entries(Kind.COMPACTED)))
             set_guarded_policies(directory, all_guarded(directory))
         return None
+
+    def prepare_streams(self, directory: Directory) -> None:
+        """Discard what gateways have stored, so that turning the archive on deletes nothing."""
+        disown_topics(directory)
+        restore_gateway_streams(directory)
 
 
 class RaiseLogStart(DirectoryCommand, frozen=True):

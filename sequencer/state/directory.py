@@ -57,6 +57,7 @@ class Kind(enum.IntEnum):
     DROPPED = 19
     GATEWAY_STREAM = 20
     HIDDEN_GUARDED = 21
+    NEW_TOPIC = 25
 
 
 _LIMITS = {
@@ -80,7 +81,7 @@ EXEMPT_STREAMS = b"exempt"
 RESTORED_STREAMS = b"restored"
 """The row with the number of further such streams; see `restore_gateway_streams`."""
 
-ARCHIVE_CONFIG = b"config"
+ARCHIVE_CONFIG, IDLE_CONFIG = b"config", b"idle"
 STREAMS_REVISION, HIDDEN_STREAMS = b"revision", b"hidden"
 """Rows of `Kind.ARCHIVE`: the revision of the streams' states, and the count of hidden streams."""
 
@@ -218,6 +219,16 @@ class Directory:
     def has_archive(self) -> bool:
         """Whether the archive is on. It is never turned off."""
         return self.get(Kind.ARCHIVE, ARCHIVE_CONFIG) is not None
+
+    @property
+    def has_idle_archive(self) -> bool:
+        """Whether the archive is off, and the leader turns it on when it is needed."""
+        return self.get(Kind.ARCHIVE, IDLE_CONFIG) is not None
+
+    @property
+    def has_policies(self) -> bool:
+        """Whether gateways store the policies of their streams: the archive is on or idle."""
+        return self.has_archive or self.has_idle_archive
 
     @property
     def is_removing(self) -> bool:

@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import struct
 
+from msgspec.structs import replace
+
 from corfu.archive_counts import COUNTS_CELL, FIRST_POINTER_NUMBER
+from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
 from corfu.messages import (
     CELL_BYTES_MAX,
@@ -24,12 +27,12 @@ from corfu.messages import (
     ShapedStream,
     name_problem,
 )
-from corfu.trim_holds import POINTER_CELL
+from corfu.trim_holds import IDLE_TOPICS_CELL, POINTER_CELL, TOPICS_CELL
 from corfu.types import Offset, Position, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenDirectory
 from .groups import add_group
-from .policies import manage_topics, protect_compacted
+from .policies import disown_topics, manage_topics, protect_compacted
 from .retention import retention_of
 
 _SHAPE = struct.Struct("<HBQ")
@@ -116,8 +119,9 @@ class ChangeShapes(DirectoryCommand, frozen=True):
             else:
                 directory.remove(Kind.COMPACTED, name.encode())
         count_reshapes(directory, changes)
-        if directory.has_archive:
+        if directory.has_policies:
             manage_topics(directory, created)
+        if directory.has_archive:
             protect_compacted(directory, compacted)
         return None
 
@@ -157,6 +161,15 @@ class ChangeCell(DirectoryCommand, frozen=True):
 
     cell: Cell
 
+    def stored_name(self, directory: Directory) -> str:
+        """Return the name under which the cell is stored."""
+        is_alias = self.cell.name == IDLE_TOPICS_CELL
+        return (
+            TOPICS_CELL
+            if is_alias and directory.is_enabled(ClusterFeature.CHAINS)
+            else self.cell.name
+        )
+
     def problem(self) -> str | None:
         """Return why the command is invalid regardless of the directory; None if it is valid."""
         if len(self.cell.value) > CELL_BYTES_MAX:
@@ -165,7 +178,8 @@ class ChangeCell(DirectoryCommand, frozen=True):
 
     def apply(self, directory: Directory) -> str | None:
         """Store the cell, unless the stored one has the same or a higher number."""
-        old, new = cell_of(directory, self.cell.name), self.cell
+        new = replace(self.cell, name=self.stored_name(directory))
+        old = cell_of(directory, new.name)
         if refusal := self.problem() or directory.full(Kind.CELL, int(old is None)):
             return refusal
         if directory.has_archive and is_old_pointer(new):
@@ -173,6 +187,9 @@ class ChangeCell(DirectoryCommand, frozen=True):
         roles = (name[4] for name in directory.entries(Kind.KEY))
         if is_old_pointer(new, TENANTS_LEVEL) and Role.TENANT in roles:
             return GATEWAYS_WITHOUT_TENANTS
+        if self.cell.name == TOPICS_CELL:
+            # An older gateway has changed a retention, so an idle archive's policies may be wrong.
+            disown_topics(directory)
         if old is None or old.number < new.number:
             row = new.number.to_bytes(8, "little") + new.value
             directory.put(Kind.CELL, new.name.encode(), row)

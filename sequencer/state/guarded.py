@@ -23,10 +23,13 @@ from .guarded_rows import find_guarded, store_guarded
 from .policies import set_guarded_policies
 from .retention import retention_of, table_title
 
-_RETENTION_IS_SET = (
-    "the log's retention would delete rows of a table ({}): turn the archive on "
-    "(corfu archive on), or the retention off (corfu retention off)"
-)
+_REMEDY = "turn the archive on (corfu archive on), or the retention off (corfu retention off)"
+
+
+def retention_refusal(table: str, remedy: str = _REMEDY) -> str:
+    """Return the refusal of a table that the log's retention would cut."""
+    text = f"the log's retention would delete rows of a table ({table_title(table)}): {remedy}"
+    return with_code(RetentionSetError, text)
 
 
 class OpenGuarded(OpenFeature, frozen=True):
@@ -65,7 +68,7 @@ class AddGuarded(DirectoryCommand, frozen=True):
         # Rule `compacted-or-retention`.
         needs_all_rows = is_table and not name.startswith(QUEUE_PREFIX)
         if needs_all_rows and retention_of(directory).trims and not directory.has_archive:
-            return with_code(RetentionSetError, _RETENTION_IS_SET.format(table_title(name)))
+            return retention_refusal(name)
         stream = GuardedInfo(name, StreamId(directory.new_id()), self.kind, self.start)
         store_guarded(directory, stream)
         if name == PULSAR_CATALOG:

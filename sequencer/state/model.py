@@ -62,6 +62,7 @@ from .dropped_tables import OpenDrops, RemoveTable
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
 from .guarded import AddGuarded, OpenGuarded
+from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive
 from .policies import (
     AddGatewayStream,
     ChangeGatewayStream,
@@ -546,6 +547,9 @@ KINDS: dict[int, type[Command]] = {
     75: RemoveReplica,
     76: LowerCopies,
     78: PurgeStreams,
+    80: OpenIdleArchive,
+    81: ConfigureIdleArchive,
+    82: ActivateArchive,
     86: ReplacePlacement,
     90: LoseOffsets,
 }
@@ -554,7 +558,7 @@ KIND_OF: dict[type[Command], int] = {command: number for number, command in KIND
 _OF_MEMBERS = frozenset(
     KIND_OF[each] for each in (AddReplica, RemoveReplica, ReplaceReplica, MoveReplica)
 )
-_OPENINGS = frozenset(feature.command for feature in ClusterFeature)
+_OPENINGS = frozenset(number for number, kind in KINDS.items() if issubclass(kind, OpenDirectory))
 
 
 def enabling_command(feature: ClusterFeature) -> OpenDirectory:

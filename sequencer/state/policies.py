@@ -1,4 +1,4 @@
-"""The policies and starts of streams, which exist while the archive is on.
+"""The policies and starts of streams, which exist while the archive is on or idle.
 
 No I/O. Every command tolerates being applied late or twice. Each change gives a stream's state the
 next revision and moves its row to the end, so the rows are sorted by revision.
@@ -48,6 +48,9 @@ _COMPACTED = replace(KEEP_FOREVER, compacts=True, tombstones_s=24 * 3600)
 
 _MIRROR_POSITIONS = replace(KEEP_FOREVER, time_s=30 * 24 * 3600)
 """A promotion can translate the cursors of groups that are up to this far behind."""
+
+_REMOVED_STATES_KEPT = 10_000
+"""An idle archive remembers at least this many removed streams, to delete their records later."""
 
 _REVISION_BYTES = 8
 """A row starts with its revision, so that finding the changed rows decodes no others."""
@@ -136,6 +139,25 @@ def restore_gateway_streams(directory: Directory) -> None:
         directory.put(Kind.HIDDEN_GUARDED, key, b"")
 
 
+def disown_topics(directory: Directory) -> None:
+    """Discard the policies and deletions that Kafka gateways have stored in an idle archive."""
+    if not directory.has_idle_archive:
+        return
+    for key in list(directory.entries(Kind.NEW_TOPIC)):
+        directory.remove(Kind.NEW_TOPIC, key)
+    for state in list(map(_decode, directory.entries(Kind.POLICY).values())):
+        if state.owner is PolicyOwner.TOPIC:
+            _forget(directory, state)
+
+
+def enforce_gateway_policies(directory: Directory) -> None:
+    """Have the units drop the records that gateways have deleted while the archive was idle."""
+    for key in list(directory.entries(Kind.GATEWAY_STREAM)):
+        directory.remove(Kind.GATEWAY_STREAM, key)
+    for state in map(_decode, directory.entries(Kind.POLICY).values()):
+        raise_mark(directory, EVICT_UNTIL, state.start)
+
+
 def _count_hidden(directory: Directory, change: int) -> None:
     if change:
         count = directory.number(Kind.ARCHIVE, HIDDEN_STREAMS)
@@ -153,10 +175,19 @@ def stale_policy(directory: Directory, based_on: PolicyVersions) -> str | None:
 
 
 def manage_topics(directory: Directory, names: Iterable[bytes]) -> None:
-    """Let the configs of new topics decide. Until a gateway stores them, everything is kept."""
+    """Let the configs of new topics decide. Until a gateway stores them, everything is kept.
+
+    While the archive is idle, older gateways and those without the mark never store them. A topic
+    then follows the log's retention until its first `ChangeTopicPolicies`.
+    """
     for name in names:
         stream = StreamId(directory.number(Kind.STREAM, name))
-        store_state(directory, StreamState(stream, owner=PolicyOwner.TOPIC, policy=KEEP_FOREVER))
+        if directory.has_idle_archive:
+            directory.put(Kind.NEW_TOPIC, _key(stream), b"")
+        else:
+            store_state(
+                directory, StreamState(stream, owner=PolicyOwner.TOPIC, policy=KEEP_FOREVER)
+            )
 
 
 def protect_compacted(directory: Directory, names: Iterable[bytes]) -> None:
@@ -179,14 +210,28 @@ def set_guarded_policies(directory: Directory, streams: Iterable[GuardedInfo]) -
 def expire_stream(directory: Directory, stream: StreamId) -> None:
     """Delete the records of a stream that has lost its name, and then forget its state."""
     state = state_of(directory, stream)
-    if directory.has_archive:
+    directory.remove(Kind.GATEWAY_STREAM, _key(stream))
+    if directory.has_policies and not _has_many_removed(directory):
         # The worker forgets a state like that of a deleted topic.
         policy = StreamPolicy(inherits=False, time_s=1)
         new = replace(state, owner=PolicyOwner.TOPIC, policy=policy, is_hidden=False)
         store_state(directory, new)
     else:
-        directory.remove(Kind.GATEWAY_STREAM, _key(stream))
         _forget(directory, state)
+
+
+def forget_removed(directory: Directory, stream: StreamId) -> None:
+    """Remove the rows of a removed stream that no worker would remove."""
+    directory.remove(Kind.NEW_TOPIC, _key(stream))
+    if _has_many_removed(directory):
+        _forget(directory, state_of(directory, stream))
+
+
+def _has_many_removed(directory: Directory) -> bool:
+    """Bound the states of a cluster that never runs an archiver."""
+    named = len(directory.entries(Kind.STREAM)) + len(directory.entries(Kind.GUARDED))
+    surplus = len(directory.entries(Kind.POLICY)) - named
+    return directory.has_idle_archive and surplus >= _REMOVED_STATES_KEPT
 
 
 def is_hidden(directory: Directory, name: str) -> bool:
@@ -243,7 +288,7 @@ class ChangeStream(DirectoryCommand, frozen=True):
     def apply(self, directory: Directory) -> str | None:
         """Change the stream, and have the units drop the records that this deletes."""
         change, old = self.change, state_of(directory, self.change.stream)
-        if not directory.has_archive:
+        if not directory.has_policies:
             return ARCHIVE_IS_OFF
         if not directory.has_streams([change.stream]):
             return "the stream does not exist"
@@ -265,7 +310,8 @@ class ChangeStream(DirectoryCommand, frozen=True):
         is_hidden = change.hides or (old.is_hidden and change.policy == old.policy)
         start = max(old.start, change.start)
         store_state(directory, replace(new, start=start, is_hidden=is_hidden))
-        raise_mark(directory, EVICT_UNTIL, change.start)
+        if directory.has_archive:
+            raise_mark(directory, EVICT_UNTIL, change.start)
         return None
 
 
@@ -281,9 +327,9 @@ class AddGatewayStream(DirectoryCommand, frozen=True):
         if directory.stream_id(self.name) is None:
             CreateStreams((self.name,)).apply(directory)
             stream = directory.stream_id(self.name)
-            if stream is not None and directory.has_archive:
+            if stream is not None and directory.has_policies:
                 store_state(directory, StreamState(stream, owner=PolicyOwner.GATEWAY))
-            elif stream is not None:
+            if stream is not None and not directory.has_archive:
                 directory.put(Kind.GATEWAY_STREAM, _key(stream), b"")
         return None
 
@@ -296,7 +342,8 @@ class ChangeGatewayStream(DirectoryCommand, frozen=True):
     def apply(self, directory: Directory) -> str | None:
         """Change the stream only if gateways own its policy (rule `mark-is-checked`)."""
         change = self.change
-        if not directory.has_archive and directory.is_enabled(ClusterFeature.CHAINS):
+        is_stored = directory.has_archive or (directory.has_idle_archive and not change.hides)
+        if not is_stored and directory.is_enabled(ClusterFeature.CHAINS):
             return self._record_deletion(directory)
         if {state_of(directory, change.stream).owner, change.owner} != {PolicyOwner.GATEWAY}:
             return "only an admin may change the stream: gateways do not set its policy"
@@ -305,13 +352,15 @@ class ChangeGatewayStream(DirectoryCommand, frozen=True):
         return ChangeStream(change).apply(directory)
 
     def _record_deletion(self, directory: Directory) -> str | None:
-        """Exempt a gateway's stream from the limits. Without the archive, its records stay."""
+        """Exempt a gateway's stream from the limits. Its records stay while the archive is off."""
         change = self.change
         if not change.hides or directory.get(Kind.GATEWAY_STREAM, _key(change.stream)) is None:
             return ARCHIVE_IS_OFF
         old = state_of(directory, change.stream)
         if old.version == change.based_on and change.stream not in streams_of_groups(directory):
             new = replace(old, version=old.version + 1, topic_revision=change.start, is_hidden=True)
+            if old.owner is PolicyOwner.GATEWAY:
+                new = replace(new, policy=StreamPolicy(), start=max(old.start, change.start))
             store_state(directory, new)
         return None
 
@@ -323,12 +372,19 @@ class ChangeTopicPolicies(DirectoryCommand, frozen=True):
 
     def apply(self, directory: Directory) -> str | None:
         """Store each policy that is at least as new as the stored one, unless that overrides it."""
-        if not directory.has_archive:
+        if not directory.has_policies:
             return ARCHIVE_IS_OFF
         existing = set(directory.entries(Kind.STREAM).values())
         for topic in self.topics:
             old = state_of(directory, topic.stream)
+            is_new = _key(topic.stream) in directory.entries(Kind.NEW_TOPIC)
+            if is_new and not topic.protects_only:
+                directory.remove(Kind.NEW_TOPIC, _key(topic.stream))
+                if not old.overrides_topic:
+                    old = replace(old, owner=PolicyOwner.TOPIC)
             is_managed = old.owner is PolicyOwner.TOPIC
+            if not (is_managed or directory.has_archive):
+                continue
             if old.overrides_topic or (is_managed and topic.protects_only):
                 continue
             if old.owner is PolicyOwner.GATEWAY and topic.policy == StreamPolicy():

@@ -18,13 +18,14 @@ from .directory import EXEMPT_STREAMS, Directory, DirectoryCommand, Kind, OpenDi
 from .gateways import count_reshapes
 from .groups import find_group
 from .guarded_rows import find_guarded
-from .policies import expire_stream
+from .policies import expire_stream, forget_removed
 
 
 def remove_stream(directory: Directory, name: str, stream: StreamId) -> None:
     """Remove the name and shape of a plain stream, and the table of its Pulsar topic."""
     for kind in (Kind.STREAM, Kind.SHAPE, Kind.COMPACTED, Kind.PERMANENT):
         directory.remove(kind, name.encode())
+    forget_removed(directory, stream)
     table = find_guarded(directory, pulsar_state_table(stream))
     if table is not None and directory.is_enabled(ClusterFeature.CHAINS):
         directory.remove(Kind.GUARDED, table.name.encode())

@@ -86,22 +86,20 @@ def table_title(name: str) -> str:
     return ", which holds ".join((name, *purposes))
 
 
-def retention_problem(directory: Directory, retention: Retention) -> str | None:
+def retention_problem(directory: Directory, retention: Retention, remedy: str = "") -> str | None:
     """Return why this policy is not allowed (rule `compacted-or-retention`); else None."""
     compacted = directory.entries(Kind.COMPACTED)
     if directory.has_archive or not retention.trims:
         return None
     if tables := [each for each in all_tables(directory) if not each.name.startswith(QUEUE_PREFIX)]:
-        return (
-            f"a retention would delete rows of tables ({table_title(tables[0].name)}): turn the "
-            "archive on first, which keeps them (corfu archive on)"
-        )
+        remedy = remedy or "turn the archive on first, which keeps them (corfu archive on)"
+        return f"a retention would delete rows of tables ({table_title(tables[0].name)}): {remedy}"
     if not compacted:
         return None
     more = f" and {len(compacted) - 1:,} more" if len(compacted) > 1 else ""
     return (
-        f"a retention would cut compacted Kafka topics ({next(iter(compacted)).decode()}{more}). "
-        f"{STATE_TOPIC_REMEDY}"
+        f"a retention would cut compacted Kafka topics ({next(iter(compacted)).decode()}{more})"
+        + (f": {remedy}" if remedy else f". {STATE_TOPIC_REMEDY}")
     )
 
 

@@ -256,10 +256,10 @@ class Site:
         }
 
 
-def site_test(*, has_archive=True, gateway_role=Role.WRITER):
+def site_test(*, has_archive=True, gateway_role=Role.WRITER, **options):
     """Turn `async def test_x(site, ...)` into a test that runs in a new `Site`."""
     return as_test(
-        lambda test_body: KinesisScenario(1, archivers=1, keys="on").play(
+        lambda test_body: KinesisScenario(1, archivers=1, keys="on", **options).play(
             lambda scenario: Site(scenario).play(test_body, has_archive, gateway_role)
         )
     )

@@ -17,6 +17,7 @@ from corfu.messages import (
     ArchiveRun,
     GuardedInfo,
     NamedStream,
+    PolicyOwner,
     StoredFile,
     StreamState,
     is_removable,
@@ -45,6 +46,12 @@ from corfu.sequencer.state.groups import (
 )
 from corfu.sequencer.state.guarded import group_of_done_table
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readable_id, store_guarded
+from corfu.sequencer.state.idle_archive import (
+    ActivateArchive,
+    ConfigureIdleArchive,
+    pause_idle_archive,
+    was_activated,
+)
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, UNCOUNTED_UNTIL, mark_of
 from corfu.sequencer.state.model import RESTORED_SLOT
 from corfu.sequencer.state.policies import (
@@ -98,7 +105,11 @@ def turn_archive_on(directory: Directory, later: Directory, trim_mark: Offset) -
     """Turn the archive on with the settings of a later directory, unless it is on."""
     if not directory.has_archive and (config := config_of(later)) is not None:
         directory.enable(ClusterFeature.ARCHIVE)
-        problem = ConfigureArchive(replace(config, revision=1), trim_mark).apply(directory)
+        kind = ConfigureArchive
+        if directory.has_idle_archive and was_activated(later):
+            ConfigureIdleArchive(replace(config, revision=0)).apply(directory)
+            kind = ActivateArchive
+        problem = kind(replace(config, revision=1), trim_mark).apply(directory)
         assert problem is None, problem
 
 
@@ -236,9 +247,12 @@ def _merge_features(directory: Directory, later: Directory) -> None:
 
 def _copy_policy(directory: Directory, later: Directory, stream: StreamId) -> None:
     """Without its policy, the log's retention would apply to a stream."""
-    if directory.has_archive:
-        state = state_of(later, stream)
+    state = state_of(later, stream)
+    is_of_gateway = state.owner in (PolicyOwner.TOPIC, PolicyOwner.GATEWAY)
+    if directory.has_archive or (directory.has_idle_archive and is_of_gateway):
         store_state(directory, StreamState(stream, owner=state.owner, policy=state.policy))
+    if directory.has_idle_archive and state.owner is PolicyOwner.GATEWAY:
+        directory.put(Kind.GATEWAY_STREAM, stream.to_bytes(8, "little"), b"")
 
 
 def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
@@ -248,15 +262,14 @@ def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
     directory.put_number(Kind.OWN, b"opened", RESTORED_SLOT)
     restart_groups(directory, Position(end, 0), highest_fence(directory) + _FENCE_STEP)
     limit_samples(directory, end)
+    pause_idle_archive(directory)
     # Those ranges may reach above the end, where offsets are used again.
     directory.remove(Kind.CELL, EMPTY_RANGES_CELL.encode())
     for stream in list(all_guarded(directory)):
         store_guarded(directory, replace(stream, start=min(stream.start, end)))
     for state in states_after(directory, 0, len(directory.entries(Kind.POLICY))):
-        if state.start > end:
-            store_state(directory, replace(state, start=end))
-        elif state.topic_revision > end and not directory.has_archive:
-            store_state(directory, replace(state, topic_revision=end))
+        revision = state.topic_revision if directory.has_archive else min(state.topic_revision, end)
+        store_state(directory, replace(state, start=min(state.start, end), topic_revision=revision))
     for mark in (EVICT_UNTIL, UNCOUNTED_UNTIL):
         if mark_of(directory, mark) > end:
             directory.put_number(Kind.ARCHIVE, mark, end)

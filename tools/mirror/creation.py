@@ -140,6 +140,8 @@ class MirrorCreator:
         await self._refuse_copies(spec)
         for name in sorted(set(spec.groups) - (await read_groups(source, spec)).keys()):
             self._warn(f"the source has no group {name}: it is copied once it exists")
+        if options.deletions and self._is_admin and await target.archive.is_idle():
+            await target.archive.activate(request_deadline(target))
         if options.deletions and not (self._is_admin and await target.archive.is_on()):
             raise UsageError(
                 "copying deletions needs an admin key, and the archive in this cluster: provide "

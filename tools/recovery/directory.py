@@ -54,6 +54,7 @@ from corfu.sequencer.state.directory import (
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, cell_of
 from corfu.sequencer.state.groups import add_group, highest_fence, restart_groups
 from corfu.sequencer.state.guarded_rows import all_guarded, readable_id, store_guarded
+from corfu.sequencer.state.idle_archive import pause_idle_archive
 from corfu.sequencer.state.marks import ARCHIVED, LOG_START, log_start_of, mark_of, raise_mark
 from corfu.sequencer.state.model import enabling_command
 from corfu.sequencer.state.policies import (
@@ -153,6 +154,11 @@ class DirectoryUpdate:
                 self._execute(ChangeCell(replace(cell, number=cell.number + count)))
 
     def _stop_retention(self) -> None:
+        if pause_idle_archive(self._directory):
+            self.notes.append(
+                "the retention of topics is paused: check it, and then run corfu archive on "
+                "--when-needed"
+            )
         if (old := retention_of(self._directory)).trims:
             self._execute(ChangeRetention(Retention(old.revision + 1, 0, 0)))
             self.notes.append(

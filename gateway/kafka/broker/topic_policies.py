@@ -1,4 +1,4 @@
-"""With the archive on, turns the configs of topics into the policies of their streams.
+"""With the archive on or idle, turns the configs of topics into the policies of their streams.
 
 Only the sequencer's directory deletes, never a command in the log: a state rebuild can lose one. A
 policy is therefore stored while a client's request is served. It is raised to "keep everything"

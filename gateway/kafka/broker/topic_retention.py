@@ -16,10 +16,18 @@ from msgspec.structs import replace
 from corfu import schema
 from corfu.client.log_client import LogClient
 from corfu.display import retention_text
+from corfu.errors import UsageError
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import RETENTION_IS_SET, Cell
-from corfu.trim_holds import LISTED_MAX, TOPICS_CELL, UNLIMITED, TopicRetention, TopicRetentions
+from corfu.trim_holds import (
+    IDLE_TOPICS_CELL,
+    LISTED_MAX,
+    TOPICS_CELL,
+    UNLIMITED,
+    TopicRetention,
+    TopicRetentions,
+)
 
 from .checkpoints import request_deadline
 from .topic_policies import protect_topics
@@ -49,11 +57,12 @@ def _amount(value: str | None) -> int:
 
 
 async def check_retention(
-    log: LogClient, name: str, before: Mapping[str, str], after: Mapping[str, str]
+    log: LogClient, name: str, before: Mapping[str, str], after: Mapping[str, str], *, dry_run: bool
 ) -> None:
     """Raise RefusedError if a change makes a topic keep more than the log does.
 
-    A value that the change does not increase is accepted. May raise UnavailableError.
+    An idle archive is activated instead, unless `dry_run` is set. A value that the change does not
+    increase is accepted. May raise UnavailableError.
     """
     old, new = topic_retention(name, before), topic_retention(name, after)
     increased = TopicRetention(
@@ -65,6 +74,18 @@ async def check_retention(
         return
     retention = (await log.directory.retention(request_deadline(log))).retention
     if not increased.exceeds(retention):
+        return
+    if await log.archive.has_policies():
+        try:
+            await log.archive.planned_status(request_deadline(log))
+            if not dry_run:
+                await log.archive.activate(request_deadline(log), as_admin=False)
+        except UsageError as error:
+            raise RefusedError(
+                Code.POLICY_VIOLATION,
+                f"topic {new if new.compacted else increased} would keep more than the log, which "
+                f"needs the archive or `corfu retention off`: {error}",
+            ) from error
         return
     if new.compacted:
         raise RefusedError(Code.POLICY_VIOLATION, RETENTION_IS_SET)
@@ -100,12 +121,13 @@ async def publish_retention(log: LogClient, state: GatewayState) -> None:
 
     With an archive, each topic's stream gets its own policy, and the log's retention is set free.
     """
-    number: int = state.at
+    name, number = TOPICS_CELL, int(state.at)
     if await log.archive.is_on(fresh=False):
         await protect_topics(log, state)
         published = (await log.directory.cells(request_deadline(log))).get(TOPICS_CELL)
         number, summary = 1 + (0 if published is None else published.number), TopicRetentions()
     else:
         summary = topic_retentions(state)
-    cell = Cell(TOPICS_CELL, number, schema.pack(summary))
+        name = IDLE_TOPICS_CELL if await log.archive.has_policies() else name
+    cell = Cell(name, number, schema.pack(summary))
     await log.directory.raise_cell(cell, request_deadline(log))

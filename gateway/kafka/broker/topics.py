@@ -190,10 +190,15 @@ async def create_topic(
 
 
 async def check_new_configs(
-    broker: StateWriter, name: str, partitions: int, configs: Mapping[str, str]
+    broker: StateWriter,
+    name: str,
+    partitions: int,
+    configs: Mapping[str, str],
+    *,
+    dry_run: bool = False,
 ) -> Mapping[str, str]:
     """Return the configs to store for a new topic, or raise RefusedError."""
-    await check_retention(broker.log, name, {}, configs)
+    await check_retention(broker.log, name, {}, configs, dry_run=dry_run)
     if name in broker.log.directory.known and not POLICY_CONFIGS.isdisjoint(configs):
         stream = await broker.registry.ownership(name, request_deadline(broker.log))
         if stream.owner in (Interface.KINESIS, Interface.PULSAR):
@@ -216,9 +221,9 @@ async def _try_create(
         await remove_streams(broker, 1)
         return None
     stream = broker.log.directory.known[name]
-    has_archive = await broker.log.archive.is_on()
+    has_policies = await broker.log.archive.has_policies()
     is_default = policy_of(configs, shape.partitions) == StreamPolicy()
-    if has_archive and not is_default and name not in broker.state.names:
+    if has_policies and not is_default and name not in broker.state.names:
         await hold_records(broker.log, broker.state, stream)
     generation = broker.state.next_generation(stream)
     create = CreateTopic(name, generation, shape.partitions, shape.hash, dict(configs))
@@ -243,7 +248,7 @@ async def delete_topic(broker: StateWriter, topic: Topic) -> None:
     Its records are deleted too if its configs decide its stream's policy.
     """
     check_writable(topic)
-    if await broker.log.archive.is_on():
+    if await broker.log.archive.has_policies():
         await check_deletion(broker.registry, topic)
         await broker.catch_up()
     # If the command succeeds, no record below this offset belongs to a later topic of that name.
@@ -266,7 +271,7 @@ async def add_partitions(broker: StateWriter, topic: Topic, partitions: int) -> 
             raise _deleted_error(topic.name)
         _check_partition_limit(broker, partitions - len(topic.partitions))
         raise RefusedError(Code.INVALID_PARTITIONS, f"Topic already has {partitions} partitions.")
-    if "retention.bytes" in topic.configs and await broker.log.archive.is_on():
+    if "retention.bytes" in topic.configs and await broker.log.archive.has_policies():
         await store_policy(broker.log, broker.state, topic.stream)
     await repair_shapes(broker, [topic.name])
 
@@ -286,8 +291,8 @@ async def configure_topic(
         await _set_shape(broker, topic.name, shape)
     exists_now = await broker.write(command)
     # Other requests must not store the policy, because a state rebuild may have lost its configs.
-    has_archive = await broker.log.archive.is_on(fresh=False)
-    if not has_archive or is_new_policy or not POLICY_CONFIGS.isdisjoint(changes):
+    is_changed = any(before.get(name) != after.get(name) for name in POLICY_CONFIGS)
+    if is_changed or not POLICY_CONFIGS.isdisjoint(changes):
         await _publish(broker, topic.stream, before, after)
     await repair_shapes(broker, [topic.name])
     if not exists_now:
@@ -295,7 +300,7 @@ async def configure_topic(
 
 
 async def check_configs(
-    broker: StateWriter, topic: Topic, wanted: Mapping[str, str]
+    broker: StateWriter, topic: Topic, wanted: Mapping[str, str], *, dry_run: bool = False
 ) -> tuple[Mapping[str, str], bool]:
     """Return the configs to store, and whether they change the policy. May raise RefusedError."""
     check_writable(topic)
@@ -309,11 +314,11 @@ async def check_configs(
         return wanted, False
     stream = await registry.ownership(topic.name, request_deadline(log))
     after = await accepted_configs(registry, stream, partitions, before, wanted)
-    if not has_archive:
-        await check_retention(log, topic.name, before, after)
-        return after, False
-    right = stream.retention_right(registry.actor())
     is_new = policy_of(after, partitions) != policy_of(before, partitions)
+    if not has_archive:
+        await check_retention(log, topic.name, before, after, dry_run=dry_run)
+        return after, is_new and await log.archive.has_policies()
+    right = stream.retention_right(registry.actor())
     if is_new and right is RetentionRight.ENFORCED:
         await require_mark(log, f"change what the topic {topic.name} keeps")
     return after, is_new and right is not RetentionRight.NONE
@@ -379,9 +384,10 @@ async def _publish(
     deleted_at: int = 0,
 ) -> None:
     """Tell the sequencer of a change in a topic's retention, before the client learns of it."""
-    if await broker.log.archive.is_on(fresh=False):
+    if await broker.log.archive.has_policies():
         await store_policy(broker.log, broker.state, stream, deleted_at)
-    elif topic_retention("", before) != topic_retention("", after):
+    is_changed = topic_retention("", before) != topic_retention("", after)
+    if is_changed and not await broker.log.archive.is_on(fresh=False):
         # The summary visits every topic, and many changes may get here in the same turn.
         await WorkBudget(broker.scheduler).spend(len(broker.state.topics))
         await publish_retention(broker.log, broker.state)

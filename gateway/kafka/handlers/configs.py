@@ -303,7 +303,7 @@ class ConfigHandler:
                 if validate_only:
                     command = ConfigureTopic(topic.generation, values, replace)
                     after = command.apply_to(topic.configs)
-                    await check_configs(broker, topic, after)
+                    await check_configs(broker, topic, after, dry_run=True)
                 else:
                     await configure_topic(broker, topic, values, replace=replace)
             case ConfigResourceType.GROUP if name:

@@ -365,7 +365,9 @@ class MetadataHandler:
                 configs, hash_ = new_topic_configs(given, self._defaults, retention)
                 take_partitions(allowance, requested.name, partitions)
                 if request.validate_only:
-                    await check_new_configs(self._broker, requested.name, partitions, configs)
+                    await check_new_configs(
+                        self._broker, requested.name, partitions, configs, dry_run=True
+                    )
                 else:
                     topic = await self._create(requested.name, partitions, configs, hash_)
                     reply.topic_id = topic.id

@@ -72,9 +72,11 @@ async def _change(
         )
     # An increase to the reported maximum must not shorten a longer retention.
     elif not is_satisfied or hours == old:
+        policy = StreamPolicy(inherits=False, time_s=hours * HOUR_S)
         if right is RetentionRight.ENFORCED:
-            policy = StreamPolicy(inherits=False, time_s=hours * HOUR_S)
             await registry.set_policy(ownership, actor, policy, call.deadline)
+        else:
+            await registry.set_idle_policy(name, policy, call.deadline)
         await service.update(stream, lambda row: replace(row, retention_hours=hours), call.deadline)
     return {}
 

@@ -65,7 +65,7 @@ async def read_states(log: LogClient) -> dict[StreamId, StreamState]:
 
 async def read_state(log: LogClient, name: str) -> StreamState:
     """Return a stream's state. Raises UsageError if the archive is off, or the name is unknown."""
-    await log.archive.status(request_deadline(log))
+    await log.archive.planned_status(request_deadline(log))
     (id_,) = await log.directory.stream_ids([name], request_deadline(log), create=False)
     return await log.archive.state_of(id_, request_deadline(log))
 
@@ -73,9 +73,15 @@ async def read_state(log: LogClient, name: str) -> StreamState:
 async def measure(
     log: LogClient, trial: StreamState | None = None, retention: Retention | None = None
 ) -> ArchiveUsage | None:
-    """Return `ArchiveClient.usage`. If no archiver reports it, print a warning and return None."""
+    """Return `ArchiveClient.usage`. If no archiver reports it, print a warning and return None.
+
+    An idle archive knows no sizes either, but needs no warning.
+    """
     try:
-        if (await log.archive.report(request_deadline(log))).archivers:
+        report = await log.archive.report(request_deadline(log))
+        if report.status is None:
+            return None
+        if report.archivers:
             return await log.archive.usage(request_deadline(log), trial, retention)
         why = NO_ARCHIVER
     except UnavailableError as error:

@@ -78,6 +78,11 @@ Examples:
   corfu archive on --hot 1h,4G
   corfu archive on --store s3://bucket/shop
   corfu archive on --hot 10m --copies 2       change an archive that is on
+  corfu archive on --when-needed --store s3://bucket/shop
+
+A new cluster turns its archive on when that is first needed, and then applies the retention of
+existing topics. After this command without --when-needed, they keep their records instead: see
+`corfu archive adopt`.
 
 Upgrade every server and gateway, and start the archivers, before you turn the archive on. Each
 archiver first writes, reads and deletes a file in the store. Nothing changes if that fails.
@@ -93,13 +98,24 @@ option keeps its value, and retention and compaction resume if a restore has pau
     metavar="N",
     help="Expect N archivers to be running.  [default: the number that is running now]",
 )
+@click.option(
+    "--when-needed",
+    is_flag=True,
+    help="Only store the settings, and leave a new cluster's archive idle until it is needed.",
+)
 @click.option("--dry-run", is_flag=True, help="Run the checks, and change nothing.")
 @yes_option
 @common_options
-def on(hot: HotLimits | None, store: str | None, copies: int | None, opts: CommonOptions) -> None:
+def on(
+    hot: HotLimits | None,
+    store: str | None,
+    copies: int | None,
+    when_needed: bool,
+    opts: CommonOptions,
+) -> None:
     """Turn the archive on, or change its settings."""
     require_role(Role.ADMIN, "configuring the archive")
-    change = ArchiveChange(hot, store, copies, resumes=True)
+    change = ArchiveChange(hot, store, copies, resumes=True, when_needed=when_needed)
     plan = opts.run(lambda log: plan_change(log, change, opts.timeout))
     for warning in _warnings(plan):
         warn(warning)
@@ -109,12 +125,16 @@ def on(hot: HotLimits | None, store: str | None, copies: int | None, opts: Commo
     if not opts.dry_run:
         opts.run(lambda log: apply_plan(log, plan, opts.timeout))
     if opts.as_json:
-        report = {"dry_run": opts.dry_run, "was_on": plan.old is not None, **config_json(plan.new)}
+        was_on = plan.old is not None and plan.old.revision > 0
+        report = {"dry_run": opts.dry_run, "was_on": was_on, **config_json(plan.new)}
         click.echo(json.dumps(report))
         return
     is_, keep = ("would be", "would keep") if opts.dry_run else ("is", "keep")
     copies_text = counted(plan.new.copies, "archiver")
-    click.echo(f"the archive {is_} on, in {store_text(plan.new)}, with {copies_text}")
+    if plan.new.revision:
+        click.echo(f"the archive {is_} on, in {store_text(plan.new)}, with {copies_text}")
+    else:
+        click.echo(f"the archive is idle; once it is needed, it {is_} in {store_text(plan.new)}")
     click.echo(f"the storage units {keep} {hot_text(plan.new)}")
 
 

@@ -31,7 +31,8 @@ Examples:
   corfu archive serve --data /data/archive --key cluster.key
   corfu archive serve --data /data/archive --listen 0.0.0.0:9900 --advertise archiver1:9900
 
-An archiver waits until `corfu archive on`. It then keeps its share of the archive in its
+An archiver waits until the archive is first needed or, in a cluster that an earlier version has
+created, until `corfu archive on`. It then keeps its share of the archive in its
 folder, unless the archive is in S3; it takes the credentials for S3 from the AWS_* environment
 variables. Clients and the other archivers must be able to reach its UDP port.
 

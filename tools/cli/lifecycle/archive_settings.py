@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from corfu.client.archive import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.display import retention_text
-from corfu.messages import ARCHIVE_TEXT_MAX, ArchiveConfig, ArchiverInfo
+from corfu.messages import ARCHIVE_TEXT_MAX, DEFAULT_ARCHIVE, ArchiveConfig, ArchiverInfo
 from corfu.tools.cli.common.arguments import SIZE, TIME, ParsedType
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import Command
@@ -34,7 +34,7 @@ class HotLimits(NamedTuple):
     size_bytes: int
 
 
-HOT_DEFAULT = HotLimits(3600, 4 * 10**9)
+HOT_DEFAULT = HotLimits(DEFAULT_ARCHIVE.hot_s, DEFAULT_ARCHIVE.hot_bytes)
 
 
 def parse_hot(text: str) -> HotLimits:
@@ -84,13 +84,15 @@ def archive_options(remark: str = "") -> Callable[[Command], Command]:
 class ArchiveChange:
     """Requested settings. None keeps the current value, or selects the default.
 
-    With `resumes`, retention and compaction continue if they were paused.
+    With `resumes`, retention and compaction continue if they were paused. With `when_needed`, an
+    idle archive stays idle.
     """
 
     hot: HotLimits | None = None
     store: str | None = None
     copies: int | None = None
     resumes: bool = False
+    when_needed: bool = False
 
 
 class ArchivePlan(NamedTuple):
@@ -113,6 +115,18 @@ async def plan_change(log: LogClient, change: ArchiveChange, timeout_s: float) -
     if report.status is not None:
         old = report.status.config
         return ArchivePlan(old, _changed(old, change), report.archivers)
+    idle = await log.archive.idle_status(log.endpoint.now() + timeout_s)
+    chosen = DEFAULT_ARCHIVE if idle is None else idle.config
+    store = chosen.store if change.store is None else change.store
+    if change.when_needed:
+        if idle is None:
+            raise CommandError(
+                "the archive of this cluster is off, not idle: omit --when-needed", Status.USAGE
+            )
+        if store:
+            await _check_store(log, report.archivers, store, max(timeout_s, _CHECK_STORE_S_MIN))
+        new = replace(_changed(replace(chosen, store=store), change), revision=0)
+        return ArchivePlan(chosen, new, report.archivers)
     wait_until = log.endpoint.now() + _HEARTBEAT_WAIT_S
     while len(report.archivers) < (change.copies or 1) and log.endpoint.now() < wait_until:
         await log.endpoint.sleep(0.1)
@@ -126,9 +140,11 @@ async def plan_change(log: LogClient, change: ArchiveChange, timeout_s: float) -
             f"cluster has {counted(len(archivers), 'archiver')}; start more, or lower --copies",
             Status.NO,
         )
-    store = change.store or ""
     await _check_store(log, archivers, store, max(timeout_s, _CHECK_STORE_S_MIN))
-    hot, copies = change.hot or HOT_DEFAULT, change.copies or len(archivers)
+    hot, copies = (
+        change.hot or HotLimits(chosen.hot_s, chosen.hot_bytes),
+        change.copies or len(archivers),
+    )
     return ArchivePlan(None, ArchiveConfig(1, store, *hot, copies), archivers)
 
 

@@ -70,21 +70,37 @@ def show(opts: CommonOptions) -> None:
             click.echo(json.dumps(_as_json(found)))
         else:
             _print(found)
-    elif opts.as_json:
-        archivers = [{"id": each.id.hex(), "address": str(each.address)} for each in found]
-        click.echo(json.dumps({"on": False, "archivers": archivers}))
     else:
-        waiting = f"turn it on with corfu archive on ({counted(len(found), 'archiver')} running)"
-        click.echo(f"the archive is off: {waiting if found else NO_ARCHIVER}")
+        opts.report(*found)
 
 
-async def _read(log: LogClient) -> _Overview | tuple[ArchiverInfo, ...]:
-    """Return the overview, or only the live archivers if the archive is off."""
+async def _describe_off(
+    log: LogClient, archivers: tuple[ArchiverInfo, ...]
+) -> tuple[dict[str, object], str]:
+    """Return the JSON and the text for an archive that is off or idle."""
+    listed = [{"id": each.id.hex(), "address": str(each.address)} for each in archivers]
+    fields: dict[str, object] = {"on": False, "archivers": listed}
+    running = f"{counted(len(archivers), 'archiver')} running"
+    if (idle := await log.archive.idle_status(request_deadline(log))) is None:
+        waiting = f"turn it on with corfu archive on ({running})"
+        return fields, f"the archive is off: {waiting if archivers else NO_ARCHIVER}"
+    fields |= {"idle": True, "settings": config_json(idle.config)}
+    if not archivers:
+        return fields, log.archive.no_archiver_text(idle)
+    text = (
+        f"the archive is off until a policy, a deletion or a table needs it (idle, {running})\n"
+        f"it will be in {store_text(idle.config)}: change that with corfu archive on --when-needed"
+    )
+    return fields, f"{text}\nnote: {PAUSED} --when-needed" if idle.config.is_paused else text
+
+
+async def _read(log: LogClient) -> _Overview | tuple[dict[str, object], str]:
+    """Return the overview, or the output of `_describe_off`."""
     if not await log.archive.is_on():
         await log.archive.require_support()
     reply = await log.archive.report(request_deadline(log))
     if reply.status is None:
-        return reply.archivers
+        return await _describe_off(log, reply.archivers)
     states, usage = await read_states(log), await measure(log)
     ids = await log.stream_ids(request_deadline(log))
     names = {id_: name for name, id_ in ids.items()}

@@ -43,10 +43,9 @@ Examples:
 def retention() -> None:
     """Delete old entries automatically, by age and by size.
 
-    Deletion does not wait for consumer groups. While the archive is off, one retention applies to
-    the whole log, and it may not keep less than a Kafka topic is configured to keep. With the
-    archive on (see corfu archive), each stream can have its own policy, and the log's retention
-    covers all other streams together.
+    Deletion does not wait for consumer groups. Each stream can have its own policy, and the log's
+    retention covers all other streams together. Policies need an archiver (see corfu archive), and
+    so does a retention beside tables, or beside Kafka topics that keep more.
     """
 
 
@@ -54,7 +53,7 @@ _stream_option = click.option(
     "--stream",
     metavar="NAME",
     shell_complete=complete_stream,
-    help="Apply to this stream's own policy. The archive must be on.",
+    help="Apply to this stream's own policy.",
 )
 
 
@@ -227,7 +226,8 @@ async def _measure(log: LogClient, trial: Retention | None) -> _TrimPlan | LogPl
     # come from measuring the units.
     await log.directory.retention(request_deadline(log))
     holds = await read_trim_holds(log, request_deadline(log))
-    if trial is not None and (refusal := holds.topics.refusal(trial)):
+    refusal = None if trial is None else holds.topics.refusal(trial)
+    if refusal and not await log.archive.has_policies():
         raise corfu.UsageError(refusal)
     if await log.archive.is_on():
         return await plan_log(log, trial)

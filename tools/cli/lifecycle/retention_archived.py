@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from dataclasses import dataclass
 
@@ -41,7 +42,9 @@ from corfu.tools.cli.common.tables import counted
 
 def _archive_notes(status: ArchiveStatus) -> list[str]:
     notes = [PAUSED] if status.config.is_paused else []
-    if status.archived < status.closed_until:
+    if not status.config.revision:
+        notes.append("sizes are known once the first policy or deletion has activated the archive")
+    elif status.archived < status.closed_until:
         notes.append(f"the sizes exclude the offsets from {status.archived:,} on: not archived yet")
     return notes
 
@@ -105,12 +108,18 @@ async def plan_stream(
     new = replace(old, owner=owner, policy=policy)
     size = StreamBytes.of(await measure(log, new), old.stream)
     retention = (await log.directory.retention(request_deadline(log))).retention
-    status = await log.archive.status(request_deadline(log))
+    status = await log.archive.planned_status(request_deadline(log))
     return StreamPlan(name, old, new, size, retention, status)
 
 
 async def apply_stream_plan(log: LogClient, plan: StreamPlan) -> None:
     """Store a plan's policy. Raises UsageError if the policy has changed since it was planned."""
+    if not plan.status.config.revision:
+        if (plan.new.owner, plan.new.policy) == (plan.old.owner, plan.old.policy):
+            return
+        await log.archive.activate(request_deadline(log))
+        # Activation gives tables their policies.
+        plan = dataclasses.replace(plan, old=await read_state(log, plan.name))
     # The archiver raises a topic's version whenever it applies `retention.bytes`.
     now = await log.archive.state_of(plan.old.stream, request_deadline(log))
     is_same = (now.owner, now.policy) == (plan.old.owner, plan.old.policy)

@@ -97,6 +97,7 @@ class _Deletion:
 
 def _delete(name: str, offset: Offset | None, opts: CommonOptions) -> None:
     async def apply(log: LogClient) -> None:
+        await log.archive.activate(request_deadline(log))
         deadline, start = request_deadline(log), plan.start
         await record_empty_range(log.internals.backend, log.directory, plan.state, start, deadline)
         await store_deletion(log.archive, plan.state.stream, start, deadline, hides=plan.hides)
@@ -131,7 +132,7 @@ def _delete(name: str, offset: Offset | None, opts: CommonOptions) -> None:
 async def _plan(log: LogClient, name: str, offset: Offset | None) -> _Deletion:
     """Plan a trim at `offset`, or the stream's deletion if that is None."""
     state = await read_state(log, name)
-    status, tail = await log.archive.status(request_deadline(log)), await log.tail()
+    status, tail = await log.archive.planned_status(request_deadline(log)), await log.tail()
     before = max(state.start, status.log_start)
     start = max(before, tail if offset is None else trim_end(offset, status.log_start, tail))
     for warning in await deletion_warnings(log, name, start, hides=offset is None):

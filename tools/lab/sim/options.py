@@ -417,6 +417,9 @@ class Options:
     """Whether the archive is in an object store, instead of the archivers' folders."""
 
     hot_s: int = 0
+    idle_archive: bool = False
+    """Replaces that setting of `sequencer`. With `archive_late`, its first use activates it."""
+
     archive_late: bool = False
     """Whether the archive is turned on during the faults, instead of before them."""
 

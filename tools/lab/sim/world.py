@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from types import ModuleType
 
+from msgspec import structs
 from msgspec.structs import replace
 
 from corfu.archiver.process import ArchiverProcess
@@ -448,7 +449,7 @@ class World:
     def _sequencer_settings(self) -> SequencerSettings:
         options = self.options
         return replace(
-            options.sequencer,
+            structs.replace(options.sequencer, idle_archive=options.idle_archive),
             journal=JournalSettings(file_bytes=options.replica_journal_bytes),
             link=self.link_settings(),
             window_offsets_min=options.window_offsets_min,
