@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from contextlib import aclosing, suppress
+from functools import partial
 from operator import attrgetter
 
 from msgspec.structs import replace
