@@ -35,7 +35,7 @@ from corfu.types import Address, Offset
 
 from .catalog import Caches, Catalog
 from .copies import Copies
-from .cutter import Cutter
+from .cut_pipeline import CutPipeline
 from .file_readers import BackgroundReader, QueryReader
 from .follower import StateFollower, request_deadline
 from .handover import Handover
@@ -44,6 +44,7 @@ from .kafka_offsets import CheckpointReader
 from .key_indexer import KeyIndexer
 from .key_indexes import KeyIndexCache, KeyIndexReader
 from .maintenance import Maintenance, pending_run
+from .maintenance_tasks import MaintenanceTasks
 from .manifest import number_in
 from .native_offsets import partition_ends
 from .partition_reads import PartitionReader
@@ -53,9 +54,12 @@ from .problems import Problems
 from .publisher import OutdatedError, Publisher
 from .reads import read, seek
 from .rebuild_handler import ManifestRebuildHandler
+from .scheduler import Scheduler
 from .settings import ArchiverSettings
 from .store import BadFileError, FileError, StoreError
 from .stream_index import Indexer
+from .task_runner import TaskRunner
+from .tasks import is_task_query
 from .view import ArchiveView
 
 _PLANNING_S = 20e-6
@@ -101,6 +105,13 @@ class Archive:
         self.publisher = Publisher(
             log, follower, copies, settings.inline_summary_bytes, self._key_indexer.index_new
         )
+        self.tasks = TaskRunner(
+            log, codec, follower, background, self.publisher, settings, problems.warn
+        )
+        self._scheduler = Scheduler(
+            log, self.tasks, self.publisher, self._task_peers, problems.warn
+        )
+        self._own = own
         self._rebuilds = ManifestRebuildHandler(log, follower, copies)
         self.is_worker = False
         self._usage_checkpoints = CheckpointReader(log, codec, problems.warn)
@@ -128,7 +139,8 @@ class Archive:
         if isinstance(query, ListArchiveFiles):
             return await self._rebuilds.list_files()
         if isinstance(query, WriteArchiveFile):
-            return await self._rebuilds.write(query)
+            handle = self.tasks.answer if is_task_query(query) else self._rebuilds.write
+            return await handle(query)
         if isinstance(query, LeaseArchiveFiles):
             copies.leases.renew(query)
             return Completed()
@@ -279,23 +291,36 @@ class Archive:
 
     # The worker's tasks. Cuts go on while a long rewrite or compaction is in progress.
 
+    def _task_peers(self) -> list[Address]:
+        copies = self.copies
+        return [
+            each.address
+            for each in self._log.archive.archivers
+            if each.id != copies.own_id and not copies.placement.is_retiring(each.id)
+        ]
+
+    def _holders(self, name: str) -> list[Address | None]:
+        return [None if each == self._own() else each for each in self.copies.owners(name)]
+
+    async def renew_tasks(self) -> None:
+        """Renew the open tasks and find the archivers that can run more, until cancelled."""
+        while True:
+            await self._scheduler.renew()
+            await asyncio.sleep(self._settings.heartbeat_s)
+
     async def cut(self) -> None:
-        """Copy the closed log into files, until cancelled."""
-        checkpoints = CheckpointReader(self._log, self._codec, self._problems.warn)
-        cutter = Cutter(
-            self._log,
-            self._codec,
-            self.publisher,
-            checkpoints,
-            self._settings,
-            self.indexer.catalog,
+        """Have the closed log copied into files, until cancelled."""
+        cuts = CutPipeline(
+            self._log, self._follower, self.indexer.catalog, self._scheduler, self._settings
         )
 
         async def step() -> float:
-            has_cut = await cutter.step(await self._follower.current())
-            return 0.0 if has_cut else self._settings.heartbeat_s
+            return 0.0 if await cuts.step() else self._settings.heartbeat_s
 
-        await self._repeat("cut", step)
+        try:
+            await self._repeat("cut", step)
+        finally:
+            cuts.discard()
 
     async def maintain(self, is_disk_full: Callable[[], bool]) -> None:
         """Apply the policies whenever the archive has changed, until cancelled."""
@@ -303,6 +328,7 @@ class Archive:
         checkpoints = CheckpointReader(log, self._codec, warn)
         maintenance = Maintenance(
             log, self._codec, self._follower, self.indexer, self.publisher, checkpoints, settings,
+            tasks=MaintenanceTasks(self._scheduler, self._holders, warn),
             warn=warn, is_disk_full=is_disk_full,
         )  # fmt: skip
         seen: object = None

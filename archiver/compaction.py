@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from hashlib import blake2b
@@ -35,6 +35,7 @@ from .entries import OpenEntry, RecordGroup, UnreadableError, describe
 from .inventory import Inventory, older_than
 from .manifest import CompactionProgress, DataFile, PartitionKey
 from .pacer import Pacer
+from .view import ArchiveView
 
 Scope = StreamId | PartitionKey
 """The records among which keys are compared: a stream's, or a partition's."""
@@ -73,6 +74,11 @@ async def due_streams(
     return dict(list(due.items())[:STATES_PER_MESSAGE_MAX])
 
 
+def policy_versions(view: ArchiveView, streams: Iterable[StreamId]) -> PolicyVersions:
+    """Return the versions of some streams' policies."""
+    return PolicyVersions(None, tuple((s, view.state_of(s).version) for s in streams))
+
+
 def _short_keys(group: RecordGroup) -> Sequence[bytes | None]:
     keys = group.keys
     if max(map(len, filter(None, keys)), default=0) <= _KEY_BYTES_MAX:
@@ -108,13 +114,13 @@ class Compaction:
         self,
         catalog: Catalog,
         codec: EntryCodec,
-        inventory: Inventory,
+        view: ArchiveView,
         limits: Mapping[StreamId, Offset],
         now_ms: int,
     ) -> None:
         self._catalog = catalog
         self._codec = codec
-        self._view = view = inventory.view
+        self._view = view
         self._limits = dict(limits)
         self._done = {s: view.manifest.compactions.get(s, CompactionProgress()) for s in limits}
         self._latest: defaultdict[Scope, dict[bytes | None, int]] = defaultdict(dict)
@@ -132,9 +138,12 @@ class Compaction:
     @property
     def based_on(self) -> PolicyVersions:
         """The policies that the pass applies."""
-        return PolicyVersions(
-            None, tuple((s, self._view.state_of(s).version) for s in self._limits)
-        )
+        return policy_versions(self._view, self._limits)
+
+    @property
+    def view(self) -> ArchiveView:
+        """The archive at the start of the pass."""
+        return self._view
 
     def progress(self, *, is_complete: bool) -> dict[StreamId, CompactionProgress]:
         """Return the streams' progress after some of the files, or after all."""

@@ -271,6 +271,16 @@ class Copies:
             self._staged.remove(staged)
         self._require_copies(problems, copies_min)
 
+    def on_shared_write(self, files: Sequence[StoredFile] | None) -> None:
+        """Record the files that tasks have put in an object store; None if they are unknown.
+
+        Only the worker deletes from that store, and only the files that it knows of.
+        """
+        if self.is_shared:
+            self._has_listed &= files is not None
+            for file in files or ():
+                self.local.on_stored(file.name, file.size)
+
     async def receive(self, file: StoredFile, source: Address, *, frees_space: bool) -> None:
         """Copy a new file from the archiver that has written it."""
         await self.fetch(file, [source], frees_space=frees_space)

@@ -1,4 +1,4 @@
-"""Cuts: the worker reads the closed log from the units, and turns it into data files."""
+"""Cuts: an archiver reads a range of the closed log from the units, and builds its data files."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError, WireError
+from corfu.errors import WireError
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import headers_of
@@ -22,86 +22,74 @@ from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import ArchiveStatus
 from corfu.types import Offset, State
 
-from .catalog import Catalog
 from .data_file import FileWriter, NewFile
 from .entries import describe, head_of_row
 from .follower import request_deadline
 from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
 from .large_rows import large_row
 from .manifest import PartitionKey
-from .native_offsets import count_rows, ends_for_cut
+from .native_offsets import RangeCounts, count_rows
 from .pacer import Pacer
 from .partition_sizes import measure_for
-from .publisher import ManifestEdit, OutdatedError, Publisher
+from .publisher import ManifestEdit, OutdatedError
 from .rewriter import without_deleted
 from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
+from .tasks import BuildCut, Built, RangeRead, ReadRange
 from .view import ArchiveView
 
-_ROW_COST_BYTES = 150
+ROW_COST_BYTES = 150
 """The memory of a buffered row, beyond its entry. It counts towards the size of a file."""
 
-_GATEWAY_PATIENCE_S = 120
-"""After this much lag, a wait for the gateways is reported as a problem."""
+_OVERSIZE = 1.25
+"""A cut may exceed the size of a file by this factor, because units report lower bounds."""
 
 
 class Cutter:
-    """Buffers the entries after the archive's end, and publishes them when a file is due."""
+    """One cut: `read`, and then `build` until that returns an edit."""
 
     def __init__(
         self,
         log: LogClient,
         codec: EntryCodec,
-        publisher: Publisher,
         checkpoints: CheckpointReader,
         settings: ArchiverSettings,
-        catalog: Catalog,
     ) -> None:
-        self._catalog = catalog
         self._log = log
         self._codec = codec
-        self._publisher = publisher
         self._checkpoints = checkpoints
         self._settings = settings
         self._rows: list[Row] = []
-        self._size = 0
         self._start = self._end = Offset(0)
         """The buffer has the entries of the offsets `[start, end)`."""
         self._losses = 0
         """The `ArchiveStatus.losses` under which the buffer was read."""
-        self._requested = Offset(0)
-        """The highest offset for which a checkpoint was requested."""
+        self._counts: RangeCounts | None = None
+        self._has_requested = False
+        """Whether a checkpoint was requested."""
 
-    async def step(self, view: ArchiveView) -> bool:
-        """Read what has been closed, and cut if that is due. Return True after a cut."""
-        status = view.status
-        self._drop_below(status.archived)
-        if status.losses != self._losses:
-            # The buffer may have entries that readers have skipped (rule `lost-stays-lost`).
+    async def read(self, view: ArchiveView, step: ReadRange) -> RangeRead:
+        """Buffer the first entries of a range, up to about the size of a file."""
+        if not view.status.archived <= step.start < step.end <= view.status.closed_until:
+            raise OutdatedError(f"offsets {step.start} to {step.end - 1} are archived or open")
+        self._start, self._end, self._losses = step.start, step.start, view.status.losses
+        if self._losses:
+            # An old layout may return entries that readers have skipped (rule `lost-stays-lost`).
             await self._log.archive.learn_layout(request_deadline(self._log))
-            self._rows, self._size, self._end, self._losses = [], 0, self._start, status.losses
-        await self._read(status.closed_until)
-        is_full = self._size >= self._settings.file_bytes
-        is_due = is_full or _is_awaited(status) or status.lag_s >= self._settings.cut_s
-        return is_due and self._end > self._start and await self._cut(view)
-
-    def _drop_below(self, offset: Offset) -> None:
-        if offset > self._start:
-            del self._rows[: bisect_left(self._rows, offset, key=attrgetter("offset"))]
-            self._size = sum(len(row.entry) + _ROW_COST_BYTES for row in self._rows)
-            self._start, self._end = offset, max(self._end, offset)
+        await self._read(step.end)
+        self._counts = await count_rows(self._rows, self._codec) if step.counts else None
+        return RangeRead(self._end, {} if self._counts is None else self._counts.totals)
 
     async def _read(self, end: Offset) -> None:
-        if self._end >= end or self._size >= self._settings.file_bytes:
-            return
+        room = _OVERSIZE * self._settings.file_bytes
         entries = self._log.stored_entries(self._end, end, timeout=REQUEST_TIMEOUT_S)
         async with aclosing(entries):
             async for values in entries:
                 for value in values:
                     if value.state is not State.JUNK and (row := await self._row_of(value)):
                         self._rows.append(row)
-                        self._size += len(row.entry) + _ROW_COST_BYTES
+                        room -= len(row.entry) + ROW_COST_BYTES
                     self._end = Offset(value.offset + 1)
-                    if self._size >= self._settings.file_bytes:
+                    if room <= 0:
                         return
 
     async def _row_of(self, value: Value) -> Row | None:
@@ -130,7 +118,8 @@ class Cutter:
             found = [value async for values in entries for value in values]
         return found[0] if found else Value(offset, State.JUNK)
 
-    async def _cut(self, view: ArchiveView) -> bool:
+    async def build(self, view: ArchiveView, step: BuildCut) -> Built:
+        """Build the files of the buffered entries, as far as their Kafka offsets are final."""
         status, start = view.status, self._start
         state = await self._checkpoints.refresh() if status.has_gateways else None
         counted = start if state is None else max(start, decided_until(state))
@@ -139,18 +128,18 @@ class Cutter:
         )
         end = self._end if is_uncounted else await self._counted_end(state, counted, status)
         if end <= start:
-            return False
+            why = "a Kafka checkpoint: start a gateway, or run `corfu gateway release`"
+            if state is not None and decided_until(state) < state.at:
+                why = "a Kafka transaction to end or to time out"
+            return Built(None, f"offset {start} waits for {why}")
         offsets, new_ends, missing_until = KafkaOffsets(), None, Offset(0)
         if state is not None and not is_uncounted:
             offsets = await self._checkpoints.offsets_in(state, start, end)
-        elif not status.has_gateways and (
-            ends := await ends_for_cut(self._log, self._catalog, view.manifest)
-        ):
-            counts = await count_rows(self._rows, self._codec)
-            offsets, missing_until = await counts.offsets(ends), counts.missing_until
-            new_ends = {**({} if view.manifest.partition_ends else ends), **counts.ends_after(ends)}
+        elif (counts := self._counts) is not None and not status.has_gateways:
+            offsets, missing_until = await counts.offsets(step.partition_ends), counts.missing_until
+            new_ends = counts.ends_after(step.partition_ends)
         # A trim has passed the archive's end, so no file tells where the partitions now begin.
-        starts = dict(offsets.first_offsets) if start > view.manifest.end else {}
+        starts = dict(offsets.first_offsets) if step.follows_trim else {}
         added, deleted_bytes = await self._files(view, end, state, offsets, starts)
         edit = ManifestEdit(
             added=added,
@@ -163,19 +152,9 @@ class Cutter:
             missing_until=missing_until,
             partition_starts={key: first for key, first in starts.items() if first},
             generations=None if state is None else frozenset([*state.topics, *state.unnamed]),
-            defers_index=self._has_backlog(status),
+            defers_index=step.defers_index,
         )
-        await self._publisher.publish(edit)
-        self._drop_below(end)
-        return True
-
-    def _has_backlog(self, status: ArchiveStatus) -> bool:
-        """Return True if the next file is due already, and this one is not for an operator's run.
-
-        Indexing must not delay the eviction, or the disks of the units could fill up.
-        """
-        is_behind = status.closed_until - self._end >= self._end - self._start
-        return is_behind and status.run.until <= self._start
+        return Built(edit)
 
     async def _counted_end(
         self, state: GatewayState | None, counted: Offset, status: ArchiveStatus
@@ -188,17 +167,12 @@ class Cutter:
         waiting = [row.offset for row in rows if not self._is_internal(row, state)]
         if not waiting:
             return self._end if state is not None else self._start
-        is_first_request = self._requested <= self._start
+        is_first_request = not self._has_requested
         is_stuck = state is None or waiting[0] == self._rows[0].offset
         if is_first_request or is_stuck:
             # The end of a transaction may lie beyond the buffer.
-            self._requested = status.closed_until
+            self._has_requested = True
             await self._checkpoints.request_checkpoint(status.closed_until)
-        if is_stuck and status.lag_s >= _GATEWAY_PATIENCE_S:
-            why = "a Kafka checkpoint: start a gateway, or run `corfu gateway release`"
-            if state is not None and counted < state.at:
-                why = "a Kafka transaction to end or to time out"
-            raise UnavailableError(f"offset {waiting[0]} waits for {why}")
         # After the first request, the next attempt usually finds the whole buffer counted.
         return self._start if is_first_request or is_stuck else waiting[0]
 
@@ -244,11 +218,6 @@ class Cutter:
             if pacer.is_due(len(row.entry), len(sizes)):
                 await asyncio.sleep(0)
         return await general.finish() + await compacted.finish(), deleted_bytes
-
-
-def _is_awaited(status: ArchiveStatus) -> bool:
-    """Return True if a deletion or an operator waits for offsets that are not archived."""
-    return status.archived < max(status.evict_until, status.run.until)
 
 
 def _with_counts(row: Row, offsets: KafkaOffsets) -> Row | None:

@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 
-from msgspec.structs import replace
-
 from corfu.client.log_client import LogClient
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
@@ -23,13 +21,14 @@ from corfu.messages import (
 )
 from corfu.types import Offset, StreamId
 
-from .compaction import Compaction, due_streams
+from .compaction import due_streams
 from .data_file import Contents
 from .eviction import eviction_target, request_eviction
 from .follower import StateFollower, request_deadline
 from .inventory import Cutoffs, Inventory, older_than
 from .kafka_offsets import CheckpointReader
-from .manifest import CompactionProgress, DataFile, Fingerprint, PartitionCutoff, PartitionKey
+from .maintenance_tasks import MaintenanceTasks
+from .manifest import DataFile, Fingerprint, PartitionCutoff, PartitionKey
 from .publisher import ManifestEdit, OutdatedError, Publisher
 from .rewriter import Rewriter, mergeable
 from .settings import ArchiverSettings
@@ -65,6 +64,7 @@ class Maintenance:
         checkpoints: CheckpointReader,
         settings: ArchiverSettings,
         *,
+        tasks: MaintenanceTasks,
         warn: Callable[[str], None],
         is_disk_full: Callable[[], bool],
     ) -> None:
@@ -76,6 +76,7 @@ class Maintenance:
         self._publisher = publisher
         self._checkpoints = checkpoints
         self._settings = settings
+        self._tasks = tasks
         self._warn = warn
         self._is_disk_full = is_disk_full
         self._rewriter = Rewriter(indexer.catalog, codec, settings)
@@ -250,16 +251,18 @@ class Maintenance:
             inventory = await self._inventory()
         view = inventory.view
         share = _DEAD_SHARE_IF_FULL if self._is_disk_full() else _DEAD_SHARE
+        due = []
         # The files that need the least room come first, in case the disk is full.
         for file, dead, total, _ in sorted(
             await inventory.dead_bytes(), key=lambda each: each.file.stored.size - each.dead
         ):
             try:
-                is_due = dead >= share * total or await self._must_erase(view, file, run, ages)
-                if is_due and (edit := await self._rewriter.rewrite(view, [file])) is not None:
-                    await self._publisher.publish(edit)
+                if dead >= share * total or await self._must_erase(view, file, run, ages):
+                    due.append([file])
             except FileError as error:
                 self._on_failure(view, error)
+        for failure in await self._tasks.rewrite(due, is_serial=self._is_disk_full()):
+            self._on_failure(view, failure)
 
     async def _must_erase(
         self, view: ArchiveView, file: DataFile, run: ArchiveRun | None, ages: AgesAre
@@ -294,7 +297,7 @@ class Maintenance:
                 return
             ends = limits | ends
             try:
-                progress = await self._compact_once(inventory, limits, ages.now_ms)
+                progress = await self._tasks.compact(inventory.view, limits)
             except FileError as error:
                 file = self._on_failure(inventory.view, error)
                 covered |= {s for s in limits if self._catalog.may_affect(file, s)} or set(limits)
@@ -304,41 +307,15 @@ class Maintenance:
             covered |= done
             forced |= done
 
-    async def _compact_once(
-        self, inventory: Inventory, limits: Mapping[StreamId, Offset], now_ms: int
-    ) -> dict[StreamId, CompactionProgress]:
-        log = self._log
-        compaction = Compaction(self._catalog, self._codec, inventory, limits, now_ms)
-        await compaction.find_latest(self._settings.keys_max)
-        for file in compaction.files:
-            compaction.now_ms = (await log.archive.ages(request_deadline(log))).now_ms
-            compaction.dropped = {}
-            edit = await self._rewriter.rewrite(inventory.view, [file], compaction.compact)
-            if edit is not None:
-                progress = compaction.progress(is_complete=False)
-                edit = replace(edit, dropped_tombstones=compaction.dropped)
-                await self._publisher.publish(
-                    replace(edit, compactions=progress, based_on=compaction.based_on)
-                )
-        progress = compaction.progress(is_complete=True)
-        await self._publisher.publish(ManifestEdit(compactions=progress))
-        if compaction.unreadable:
-            self._warn(compaction.unreadable)
-        return progress
-
     async def _merge(self) -> None:
         settings, view = self._settings, await self._follower.current()
         unreadable = {file.name for file in self._failures}
         while files := mergeable(
             view.manifest.files, settings.file_bytes, settings.merge_files, unreadable
         ):
-            try:
-                edit = await self._rewriter.rewrite(view, files)
-            except FileError as error:
+            for error in await self._tasks.rewrite([files]):
                 unreadable.add(self._on_failure(view, error).name)
-            else:
-                assert edit is not None
-                view = await self._publisher.publish(edit)
+            view = self._follower.latest or view
 
     async def _update_names(self, inventory: Inventory) -> None:
         """Show deleted streams that have new records, and forget removed ones that have none."""

@@ -222,6 +222,7 @@ class ArchiverProcess:
             "archive_bytes_read": 0 if archive is None else archive.caches.bytes_read,
             "archive_bytes_written": 0 if archive is None else archive.publisher.bytes_written,
             "archive_peer_bytes_read": 0 if archive is None else archive.copies.reader.peer_bytes,
+            "archive_tasks": 0 if archive is None else archive.tasks.started,
             "archive_unindexed_reads": 0 if archive is None else archive.key_cache.scanned_files,
         }
 
@@ -257,6 +258,7 @@ class ArchiverProcess:
             self._spawn(self.archive.read_outlines())
             self._spawn(self.archive.index_keys())
             self._spawn(self.archive.scrub())
+            self._spawn(self.archive.tasks.expire_tasks())
         is_worker = bool(reply.archivers) and reply.archivers[0].id == self.identity.id
         if is_worker != self.archive.is_worker:
             self.archive.is_worker = is_worker
@@ -264,6 +266,7 @@ class ArchiverProcess:
             while self._worker_tasks:
                 self._worker_tasks.pop().cancel()
             if is_worker:
+                self._worker_tasks.append(self._spawn(self.archive.renew_tasks()))
                 work = self.archive.cut(), self.archive.maintain(self._is_disk_full)
                 self._worker_tasks += map(self._spawn, work)
                 self._worker_tasks.append(self._spawn(self.archive.remove_deleted_streams()))

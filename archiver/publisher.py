@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -88,6 +89,31 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     outlines: Mapping[str, Outline] = field(default_factory=dict)
     defers_index: bool = False
 
+    def merged(self, later: ManifestEdit) -> ManifestEdit | None:
+        """Return one edit for two rewrites or two adjacent cuts; None if they do not fit together.
+
+        Their tasks still have the new files, so neither edit lists any.
+        """
+        assert not [*self.added, *later.added]
+        starts = dict(self.partition_starts)
+        starts |= {key: max(at, starts.get(key, 0)) for key, at in later.partition_starts.items()}
+        combined: dict[str, object] = {
+            "removed": [*self.removed, *later.removed],
+            "frees_space": self.frees_space or later.frees_space,
+            "partition_starts": starts,
+            "missing_until": max(self.missing_until, later.missing_until),
+            "added": (),
+            "defers_index": False,
+        }
+        if self.cut and later.cut and self.cut[1] == later.cut[0]:
+            combined["cut"] = self.cut[0], later.cut[1]
+        if self.partition_ends is not None and later.partition_ends is not None:
+            combined["partition_ends"] = {**self.partition_ends, **later.partition_ends}
+        if self.generations is not None and later.generations is not None:
+            combined["generations"] = self.generations | later.generations
+        edit = replace(self, **combined)
+        return edit if edit == replace(later, **combined) else None
+
     def check(self, view: ArchiveView) -> None:
         """Raise OutdatedError if the step no longer fits the archive."""
         removed = {file.name for file in self.removed}
@@ -146,6 +172,10 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         )
 
 
+FileSource = Callable[[int, int], Awaitable[list[DataFile]]]
+"""Stores new files, given their manifest's number and the fewest copies that they need."""
+
+
 class Publisher:
     """Commits the worker's steps, one at a time.
 
@@ -171,27 +201,23 @@ class Publisher:
         self._lock = asyncio.Lock()
         self.bytes_written = 0
 
-    async def publish(self, edit: ManifestEdit) -> ArchiveView:
-        """Commit a step, and return a view that includes it."""
+    async def publish(self, edit: ManifestEdit, source: FileSource | None = None) -> ArchiveView:
+        """Commit a step, and return a view that includes it. `source` has the files of tasks."""
         async with self._lock:
             view = await self._follower.current()
             edit.check(view)
-            added = await self.store_files(
-                edit.added, view.manifest.number + 1, view.status.copies_min,
-                frees_space=edit.frees_space, defers_index=edit.defers_index,
-            )  # fmt: skip
+            store = source or partial(self.store_files, edit)
+            try:
+                added = await store(view.manifest.number + 1, view.status.copies_min)
+            except CorfuError:
+                self._copies.on_shared_write(None)
+                raise
+            self._copies.on_shared_write([file.stored for file in added])
             return await self._commit(view, edit, added)
 
-    async def store_files(
-        self,
-        new_files: Sequence[NewFile],
-        number: int,
-        copies_min: int,
-        *,
-        frees_space: bool,
-        defers_index: bool,
-    ) -> list[DataFile]:
-        """Store new files for the manifest `number`, with their copies and key indexes."""
+    async def store_files(self, edit: ManifestEdit, number: int, copies_min: int) -> list[DataFile]:
+        """Store an edit's files for the manifest `number`, with their copies and key indexes."""
+        new_files, frees_space = edit.added, edit.frees_space
         copies = self._copies
         if not copies.is_shared and (running := 1 + len(copies.peers())) < copies_min:
             raise StoreError(f"only {running} of the {copies_min} archivers that it needs run")
@@ -199,7 +225,7 @@ class Publisher:
         for new, file in zip(new_files, added, strict=True):
             await new.check(file)
             await copies.store_new(file.stored, new.data, copies_min, frees_space=frees_space)
-        if not defers_index:
+        if not edit.defers_index:
             for new, file in zip(new_files, added, strict=True):
                 await self._index_keys(file, new.data)
         return added

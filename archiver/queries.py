@@ -22,12 +22,13 @@ from corfu.types import Address, Offset, RequestId
 
 from .entries import UnreadableError
 from .store import BadFileError, OfflineFileError, StoreError
+from .tasks import is_task_query
 
 _QUERIES_MAX = 2048
 """Further queries are dropped, and their senders retransmit them."""
 
 _READS_MAX = 16
-"""Limit on the reads that run at a time. Copies between archivers do not wait for them."""
+"""Limit on the reads that run at a time. Copies and tasks do not wait for them."""
 
 _RESULTS_MAX = 4096
 
@@ -69,7 +70,8 @@ class QueryServer:
 
     async def _run(self, query: ArchiveQuery, sender: Address) -> None:
         try:
-            if isinstance(query, CopyArchiveFiles | LeaseArchiveFiles | ReadArchiveFile):
+            is_copy = isinstance(query, CopyArchiveFiles | LeaseArchiveFiles | ReadArchiveFile)
+            if is_copy or is_task_query(query):
                 result = await self._result_of(query)
             else:
                 async with self._reads:

@@ -62,11 +62,11 @@ async def test_offset_reported_as_lost_is_not_archived_from_the_workers_buffer(
 ):
     publish, is_lost, offered = Publisher.publish, asyncio.Event(), []
 
-    async def publish_after_the_loss(self, edit):
+    async def publish_after_the_loss(self, edit, source=None):
         offered.append(edit)
-        if edit.added:
+        if edit.cut:
             await is_lost.wait()
-        return await publish(self, edit)
+        return await publish(self, edit, source)
 
     monkeypatch.setattr(Publisher, "publish", publish_after_the_loss)
     log = await scenario.archive_on()
@@ -75,7 +75,7 @@ async def test_offset_reported_as_lost_is_not_archived_from_the_workers_buffer(
     if is_committing:
         await log.archive.request_run(scenario.deadline())
     await asyncio.sleep(10)
-    assert any(edit.added for edit in offered) == is_committing
+    assert any(edit.cut for edit in offered) == is_committing
     await lose_the_chain(scenario, log)
     await asyncio.sleep(10)
     with pytest.raises(LostError):
