@@ -280,8 +280,8 @@ class Backend(abc.ABC):
         """Return the committed state of a consumer group, or None if it does not exist."""
 
     @abc.abstractmethod
-    async def trim(self, end: Offset, deadline: float) -> Offset:
-        """Delete all offsets below `end`, which is at most the tail. Return the trim mark."""
+    async def trim(self, end: Offset, deadline: float, *, force: bool = False) -> Offset:
+        """Delete the records below `end`, which is at most the tail. See `Log.trim`."""
 
     @abc.abstractmethod
     async def close(self, timeout_s: float) -> None:

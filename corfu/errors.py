@@ -218,7 +218,7 @@ class UnavailableError(CorfuError):
 
 
 class TrimHeldError(UnavailableError):
-    """A trim stopped at `trim_mark`, because the Kafka gateways need the entries from there on."""
+    """A trim stopped at `trim_mark`, because tables or Kafka gateways need the later entries."""
 
     def __init__(self, text: str, trim_mark: Offset) -> None:
         super().__init__(text, "unknown")

@@ -786,17 +786,21 @@ class Log(abc.ABC):
             raise UsageError(f"offset {place} is not below the tail, {tail}: not filled")
         return await self.internals.backend.fill(place, deadline)
 
-    async def trim(self, offset: int | Edge, *, timeout: float | None = None) -> Offset:
-        """Delete all offsets below `offset`, and return the trim mark that every unit has.
+    async def trim(
+        self, offset: int | Edge, *, force: bool = False, timeout: float | None = None
+    ) -> Offset:
+        """Delete the records below `offset`, and return the trim mark that every unit has.
 
         LATEST deletes everything that was appended before the call. The trim mark never decreases.
+        Tables keep their rows. With `force` they lose those below `offset`, and then fail to load.
 
         Raises:
             UsageError: The offset is above the confirmed tail. Nothing was trimmed.
+            TrimHeldError: No archiver can keep the tables, or the trim has not finished in time.
         """
         deadline = self.internals.deadline(timeout)
         return await self.internals.backend.trim(
-            await self.internals.trim_end(offset, deadline), deadline
+            await self.internals.trim_end(offset, deadline), deadline, force=force
         )
 
     async def close(self, *, timeout: float | None = None) -> None:

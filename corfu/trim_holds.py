@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from corfu import schema
 from corfu.display import duration_text, retention_text, size_text
 from corfu.errors import WireError
-from corfu.messages import Cell, Retention
+from corfu.messages import Cell, GuardedInfo, GuardedKind, Retention
 from corfu.types import Offset
 
 POINTER_CELL = "ledger"
@@ -206,6 +206,25 @@ def _remedy(topics: Sequence[TopicRetention]) -> str:
     return (
         f"{remedy}. Lower a topic's retention.ms or retention.bytes only if nothing needs its old "
         "records"
+    )
+
+
+def tables_below(streams: Iterable[GuardedInfo], mark: Offset) -> list[str]:
+    """Return the sorted names of the tables that may have rows below `mark`."""
+    return sorted(s.name for s in streams if s.kind is GuardedKind.TABLE and s.start < mark)
+
+
+def tables_hold_text(
+    streams: Iterable[GuardedInfo], log_start: Offset, mark: Offset, remedy: str
+) -> str | None:
+    """Return the refusal of a trim that cannot keep the tables; None if it affects none."""
+    if mark <= log_start or not (names := tables_below(streams, mark)):
+        return None
+    more = f" and {len(names) - LISTED_MAX:,} more" if len(names) > LISTED_MAX else ""
+    return (
+        f"{HELD_BACK} {log_start:,}, short of {mark:,}: it would delete rows of tables "
+        f"({', '.join(names[:LISTED_MAX])}{more}). To keep them, first {remedy}. To delete them "
+        "too, use corfu trim --force, or force=True"
     )
 
 

@@ -50,8 +50,10 @@ from corfu.client.reads.tail_estimate import estimate_tail
 from corfu.client.row_locks import RowLockClient
 from corfu.client.tenants import TenantClient
 from corfu.client.write_marks import WriteMarkClient
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import (
     AccessError,
+    OldReplicaError,
     TrimHeldError,
     UnavailableError,
     UsageError,
@@ -82,6 +84,7 @@ from corfu.messages import (
     RemoveGroup,
     StreamPolicy,
     Trim,
+    TrimOption,
     TrimReached,
     Write,
     is_droppable,
@@ -91,6 +94,7 @@ from corfu.refusals import TrimLimitError, error_of
 from corfu.runtime.event_loop import wait_until_done
 from corfu.shared_calls import SharedCalls
 from corfu.stats import AppendStats
+from corfu.trim_holds import tables_hold_text
 from corfu.types import Offset, Position, Range, State, StreamId
 
 T = TypeVar("T")
@@ -546,16 +550,24 @@ class ClusterBackend(Backend):
             return archived.state
         return state
 
-    async def trim(self, end: Offset, deadline: float) -> Offset:
+    async def trim(self, end: Offset, deadline: float, *, force: bool = False) -> Offset:
         """See `Backend`."""
-        return (await self.trim_reached(end, deadline, count_freed=False)).mark
+        return (await self.trim_reached(end, deadline, count_freed=False, force=force)).mark
 
-    async def trim_reached(self, end: Offset, deadline: float, *, count_freed: bool) -> TrimReached:
+    async def trim_reached(
+        self, end: Offset, deadline: float, *, count_freed: bool, force: bool = False
+    ) -> TrimReached:
         """Trim, and return the leader's full reply.
 
         With `count_freed`, the leader replies only after the units have freed what they can.
         """
-        return await self._run(self._trim(end, deadline, count_freed=count_freed))
+        options = await self._run(self._trim_options(end, deadline, force=force))
+        message = Trim(self._endpoint.new_request(), end, count_freed, options)
+        reached = await self._run(self._trim(message, deadline))
+        if reached.mark < end:
+            # The trim has kept tables. The cache must not serve the other records any more.
+            self.archive.prefer_archive_below(end)
+        return replace(reached, mark=max(reached.mark, end))
 
     # Helpers.
 
@@ -588,9 +600,27 @@ class ClusterBackend(Backend):
                 await self._endpoint.sleep(backoff.next_s())
         raise UnavailableError(f"fill {offset}: {last_error}", "unknown")
 
-    async def _trim(self, offset: Offset, deadline: float, *, count_freed: bool) -> TrimReached:
+    async def _trim_options(
+        self, end: Offset, deadline: float, *, force: bool
+    ) -> tuple[TrimOption, ...]:
+        """Return the options for the leader. An older one forces every trim, so check for it."""
+        if end <= (start := self.cluster.trim_mark):
+            return ()
+        try:
+            if await self.directory.leader_supports(
+                ClusterFeature.CHAINS.version, deadline, "trim"
+            ):
+                return (TrimOption.FORCE,) if force else ()
+            streams = [] if force else await self.guarded_directory.list_all(deadline)
+        except OldReplicaError:
+            # A cluster that is too old for streams has no tables.
+            return ()
+        if held := tables_hold_text(streams, start, end, "upgrade the servers"):
+            raise TrimHeldError(f"the trim is {held}", start)
+        return ()
+
+    async def _trim(self, message: Trim, deadline: float) -> TrimReached:
         backoff = self.cluster.backoff()
-        message = Trim(self._endpoint.new_request(), offset, count_freed)
         last_error, held = "the timeout had already expired", ""
         while self._endpoint.now() < deadline:
             try:

@@ -343,12 +343,14 @@ class LogClient(Log):
         wanted = Filter(frozenset(only), whole=frozenset(whole), lists_open=lists_open)
         return self._backend.scan(start, end, self.internals.timeout_seconds(timeout), wanted)
 
-    async def trim_counting(self, offset: int, *, timeout: float | None = None) -> TrimReached:
+    async def trim_counting(
+        self, offset: int, *, force: bool = False, timeout: float | None = None
+    ) -> TrimReached:
         """Like `trim`, but wait for the units to free files and return the leader's counts."""
         deadline = self.internals.deadline(timeout)
         end = await self.internals.trim_end(offset, deadline)
         epoch = self._backend.cluster.layout.epoch
-        reached = await self._backend.trim_reached(end, deadline, count_freed=True)
+        reached = await self._backend.trim_reached(end, deadline, count_freed=True, force=force)
         # A leader elected meanwhile has not seen what the units freed earlier.
         return replace(reached, at_least=reached.at_least or reached.epoch != epoch)
 

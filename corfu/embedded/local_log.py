@@ -322,7 +322,7 @@ class LocalBackend(Backend):
         """See `Backend`."""
         return self.coordinator.cursors(name)
 
-    async def trim(self, end: Offset, deadline: float) -> Offset:
+    async def trim(self, end: Offset, deadline: float, *, force: bool = False) -> Offset:
         """See `Backend`. Journal files that hold nothing above the trim mark are freed."""
         if end <= self.known.trim_mark:
             return self.known.trim_mark

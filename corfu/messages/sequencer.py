@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from typing import ClassVar
 
 from msgspec import Struct
 
@@ -170,6 +171,13 @@ class Moved(SequencerMessage, frozen=True):
     member: Replica
 
 
+class TrimOption(enum.IntEnum):
+    """An option of `Trim`. A replica older than `ClusterFeature.CHAINS` drops such a request."""
+
+    FORCE = 1
+    """Delete the rows of tables too."""
+
+
 @numbered(74, Role.ADMIN)
 class Trim(SequencerMessage, frozen=True):
     """Client to leader: raise the trim mark to `mark`, as far as closed_until can follow.
@@ -178,8 +186,16 @@ class Trim(SequencerMessage, frozen=True):
     a few seconds at most.
     """
 
+    omits_empty_last_field: ClassVar[bool] = True
+
     mark: Offset
     count_freed: bool
+    options: tuple[TrimOption, ...] = ()
+
+    @property
+    def is_forced(self) -> bool:
+        """Whether the rows of tables are deleted too."""
+        return TrimOption.FORCE in self.options
 
 
 @numbered(75, reply=True)
@@ -187,7 +203,7 @@ class TrimReached(SequencerMessage, frozen=True):
     """Reply to `Trim`: every unit of the active layout has stored this trim mark durably.
 
     Attributes:
-        mark: The trim mark reached.
+        mark: The log start. If it is below the requested mark, only tables have records between.
         mark_before: The trim mark when the leader received the request.
         freed_files: The number of journal files that the units have freed since then.
         freed_bytes: The total size of those files.

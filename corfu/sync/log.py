@@ -483,9 +483,11 @@ class SyncLog:
         """See `Log.fill`."""
         return self._thread.call(self._log.fill(offset, timeout=timeout))
 
-    def trim(self, offset: int | Edge, *, timeout: float | None = None) -> Offset:
+    def trim(
+        self, offset: int | Edge, *, force: bool = False, timeout: float | None = None
+    ) -> Offset:
         """See `Log.trim`."""
-        return self._thread.call(self._log.trim(offset, timeout=timeout))
+        return self._thread.call(self._log.trim(offset, force=force, timeout=timeout))
 
     def close(self, *, timeout: float | None = None) -> None:
         """See `Log.close`. This also stops the background thread."""

@@ -18,6 +18,7 @@ from corfu.messages import (
     Filled,
     GenerationTrimTo,
     Rejected,
+    Rejection,
     Trim,
     Trimmed,
     TrimReached,
@@ -29,6 +30,7 @@ from corfu.types import Offset, Range, UnitId
 
 from .context import RetryBackoff, TermContext
 from .group_scanner import prepare_trim
+from .table_trim import log_start_max, refusal_for_tables, trim_streams, wait_for_eviction
 from .trim_limit import current_holds, limit_rejection, wait_for_limit
 
 # Closing: the leader settles all old offsets with range fills, and then raises closed_until.
@@ -195,27 +197,36 @@ class TrimOperation:
         self._closer = closer
         self._before: dict[Unit, Trimmed] = {}
         self._after: dict[Unit, Trimmed] = {}
+        self._streams_start = Offset(0)
+        """The start that this trim has given to all streams that are not tables."""
 
     async def run(self, request: Trim) -> TrimReached | Rejected:
         """Trim, and return the reply once every unit of the active layout has stored the mark.
 
         A trim beyond the trim limit is rejected, but still deletes everything below the limit. On a
-        full disk, the gateways may need that space to raise it.
+        full disk, the gateways may need that space to raise it. A trim that cannot keep the tables
+        is rejected unless it is forced.
         """
         context = self._context
         mark_before, tail = context.core.log_start, context.core.tail
         target = request.mark if tail is None else min(request.mark, tail)
+        if refusal := await self._refusal(request, target):
+            return refusal
         if request.count_freed:
             # Take the baseline before the mark is chosen, because probes also carry the mark to the
             # units, and the space freed then must count.
             await self._ask_each(attached_units(context.state.active), mark_before, self._before)
         await wait_for_limit(context, target)
         allowed = current_holds(context).allowed(target)
-        if allowed == target or allowed > context.core.log_start:
-            await self._choose(allowed)
+        is_due = allowed == target or allowed > context.core.log_start
+        if is_due and (refusal := await self._choose(request, allowed)):
+            return refusal
         mark = context.core.log_start
         if mark < target:
-            return limit_rejection(context, request.request, target)
+            if self._streams_start < target:
+                return limit_rejection(context, request.request, target)
+            if delay := await wait_for_eviction(context, target):
+                return Rejected(request.request, context.state.active.epoch, Rejection.BUSY, delay)
         # Once every unit of the active layout has the mark durably, none returns a trimmed value
         # again. With an archive their mark may be higher, and the deletion of a stream needs that.
         # A detached unit gets the mark with its next seal.
@@ -226,7 +237,13 @@ class TrimOperation:
             await self._wait_for_freeing(mark)
         return self._reached(request, mark_before, mark)
 
-    async def _choose(self, target: Offset) -> None:
+    async def _refusal(self, request: Trim, mark: Offset) -> Rejected | None:
+        context = self._context
+        if request.is_forced or (text := await refusal_for_tables(context, mark)) is None:
+            return None
+        return Rejected(request.request, context.state.active.epoch, Rejection.MALFORMED, text)
+
+    async def _choose(self, request: Trim, target: Offset) -> Rejected | None:
         """Close the offsets below `target`, and have Paxos choose the new trim mark."""
         context = self._context
         if context.state.closed_until < target:
@@ -234,7 +251,8 @@ class TrimOperation:
             # space before it can store the junk that closes the rest.
             closed = context.state.closed_until
             await prepare_trim(context, closed)
-            await self._delete_below(closed)
+            if refusal := await self._delete_below(request, closed):
+                return refusal
         # Trimmed offsets must be decided. Otherwise one slow writer could be told that its entry is
         # in the log after it was trimmed, and another that it is not.
         while context.state.closed_until < target:
@@ -244,9 +262,20 @@ class TrimOperation:
             await context.driver.sleep(_CLOSE_POLL_S)
         await prepare_trim(context, target)
         # A gateway that started in the meantime may have set a limit.
-        await self._delete_below(current_holds(context).allowed(target))
+        return await self._delete_below(request, current_holds(context).allowed(target))
 
-    async def _delete_below(self, mark: Offset) -> None:
+    async def _delete_below(self, request: Trim, mark: Offset) -> Rejected | None:
+        # A table may have been created while the offsets were being closed.
+        if refusal := await self._refusal(request, mark):
+            return refusal
+        log_start = mark if request.is_forced else log_start_max(self._context, mark)
+        await self._raise_log_start(log_start)
+        if log_start < mark:
+            await trim_streams(self._context, mark)
+            self._streams_start = mark
+        return None
+
+    async def _raise_log_start(self, mark: Offset) -> None:
         if self._context.core.directory.has_archive:
             await self._context.decide(RaiseLogStart(mark))
         await self._context.decide(RaiseTrimMark(mark))

@@ -73,6 +73,7 @@ from .policies import (
 )
 from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
+from .table_trim import TrimStreams
 from .tenants import ChangeKeyRights, ChangeMark, OpenTenants
 
 HISTORY_MAX = 64
@@ -551,6 +552,7 @@ KINDS: dict[int, type[Command]] = {
     81: ConfigureIdleArchive,
     82: ActivateArchive,
     86: ReplacePlacement,
+    89: TrimStreams,
     90: LoseOffsets,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

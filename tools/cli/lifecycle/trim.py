@@ -34,6 +34,7 @@ Examples:
   corfu trim 1000 --yes            do not ask for confirmation
   corfu trim 1000 --dry-run        show the effect without applying it
   corfu trim $(corfu tail) --yes   delete everything in the log now
+  corfu trim 1000 --force          delete the rows of tables too
   corfu trim 1000 -o json
 
 Units free a journal file (32 MiB) only when all its entries are trimmed, so a small trim may free
@@ -42,14 +43,19 @@ nothing. The result says "at least" if a unit is still freeing files or did not 
 Kafka gateways store their state in the log, so a trim stops at their newest checkpoint and at open
 transactions, with exit status 1. A running gateway writes a checkpoint when a trim needs one.
 
-With the archive on, a trim also deletes archived entries, whatever the policies of their streams
-say. The archivers free that space afterwards. `corfu stream trim` deletes from one stream only.
+Tables keep their rows, including the tables of queues and gateways. That needs a running archiver:
+otherwise the trim is refused, with exit status 1. If it times out while the rows are being
+archived, it continues in the background.
+
+A trim also deletes archived entries, whatever the policies of their streams say. The archivers free
+that space afterwards. `corfu stream trim` deletes from one stream only.
 """,
 )
 @click.argument("offset", type=OFFSET)
+@click.option("--force", is_flag=True, help="Delete rows of tables too, which then fail to load.")
 @change_options
-def trim(offset: Offset, opts: CommonOptions) -> None:
-    """Permanently delete every entry below OFFSET, and report the space freed.
+def trim(offset: Offset, force: bool, opts: CommonOptions) -> None:
+    """Permanently delete the records below OFFSET, except the rows of tables.
 
     An OFFSET above the tail is rejected. The trim mark never moves backwards.
     """
@@ -58,13 +64,13 @@ def trim(offset: Offset, opts: CommonOptions) -> None:
         before, mark = planned(status, offset)
         result: dict[str, object] = {"dry_run": True, "mark_before": before, "mark": mark}
         sentence = plan_sentence(before, mark)
-        _warn(offset, opts)
+        _warn(offset, opts, force=force)
     else:
         if opts.must_confirm:
-            _warn(offset, opts)
+            _warn(offset, opts, force=force)
             confirm(opts.run(lambda log: log.prefix(offset)))
         try:
-            reached = opts.run(lambda log: log.trim_counting(offset))
+            reached = opts.run(lambda log: log.trim_counting(offset, force=force))
         except corfu.TrimHeldError as error:
             if opts.as_json:
                 held = {"dry_run": False, "mark": error.trim_mark, "held_back": str(error)}
@@ -74,8 +80,8 @@ def trim(offset: Offset, opts: CommonOptions) -> None:
     opts.report(result, sentence)
 
 
-def _warn(offset: Offset, opts: CommonOptions) -> None:
-    for warning in opts.run(lambda log: trim_warnings(log, offset, opts.timeout)):
+def _warn(offset: Offset, opts: CommonOptions, *, force: bool) -> None:
+    for warning in opts.run(lambda log: trim_warnings(log, offset, opts.timeout, force=force)):
         warn(warning)
 
 

@@ -8,29 +8,36 @@ from corfu.client.trim_holds import read_trim_holds
 from corfu.cluster_features import ClusterFeature
 from corfu.display import exact_time_text
 from corfu.gateway.core.membership import live_gateways
-from corfu.messages import GuardedKind, TrimReached
+from corfu.messages import TrimReached
 from corfu.tools.cli.clients.stream_policy import read_states
 from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.tables import counted, first_names, mebibytes
+from corfu.trim_holds import tables_below
 from corfu.types import Offset
 
 
-async def trim_warnings(log: LogClient, offset: Offset, timeout_s: float) -> list[str]:
-    """Return warnings about a trim's effect on Kafka clients and on the archive."""
+async def trim_warnings(
+    log: LogClient, offset: Offset, timeout_s: float, *, force: bool = False
+) -> list[str]:
+    """Return warnings about a trim's effect on Kafka clients, the archive and tables."""
     warnings = await _kafka_warnings(log, offset, timeout_s) + await _archive_warnings(log, offset)
-    return warnings + await _table_warnings(log, offset)
+    return warnings + await _table_warnings(log, offset, force=force)
 
 
-async def _table_warnings(log: LogClient, offset: Offset) -> list[str]:
+async def _table_warnings(log: LogClient, offset: Offset, *, force: bool) -> list[str]:
     try:
-        streams = await log.guarded.list_all(request_deadline(log))
+        names = tables_below(await log.guarded.list_all(request_deadline(log)), offset)
     except corfu.OldReplicaError:
         # A cluster too old for streams has no tables.
         return []
-    names = sorted(s.name for s in streams if s.kind is GuardedKind.TABLE and s.start < offset)
-    return (
-        [f"a trim cuts tables ({first_names(names)}), which then refuse to load"] if names else []
-    )
+    if not names:
+        return []
+    tables = f"tables ({first_names(names)})"
+    if force:
+        return [f"a forced trim cuts {tables}, which then refuse to load"]
+    if await log.archive.is_on() and (await log.archive.report(request_deadline(log))).archivers:
+        return []
+    return [f"no archiver can keep the rows of {tables}, so the trim needs --force"]
 
 
 async def _archive_warnings(log: LogClient, offset: Offset) -> list[str]:
