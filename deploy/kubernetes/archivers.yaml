@@ -24,8 +24,8 @@ spec:
   selector:
     matchLabels: {corfu-log/set: $name-archiver}
 ---
-# The archivers. They wait for `corfu archive on`. Without S3, each volume holds a whole copy of the
-# archive, and an archiver with an empty volume copies the files from the others.
+# The archivers. Without S3, their volumes hold the archive, and an archiver with an empty volume
+# copies its files from the others.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -51,7 +51,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
-      affinity:
+$spread      affinity:
         podAntiAffinity:
 $apart          preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -69,11 +69,11 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
         - name: server
           image: $image
           command: [corfu, archive, serve, --data, /data/archive, --listen, "$wildcard:$port",
-                    --advertise, "$$(POD).$name-archiver.$namespace.svc:$port"]
+                    --advertise, "$$(POD).$name-archiver.$namespace.svc:$port"$machine_option]
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: CORFU_CLUSTER, value: "$cluster"}
+$node_env            - {name: CORFU_CLUSTER, value: "$cluster"}
             - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
           # The AWS_* variables for an archive in S3. Restart the pods after changing them.
           envFrom:

@@ -35,6 +35,7 @@ from corfu.limits import usage_in
 from corfu.lineages import outside_chains
 from corfu.maintenance import RELEASED_COUNTER, detached_units
 from corfu.messages import (
+    ArchiverInfo,
     KeysAre,
     KinesisGatewayStatus,
     MemberStatus,
@@ -77,11 +78,14 @@ from corfu.tools.cli.reports.status_archive import (
     archive_json,
     archive_lines,
     backup_text,
+    idle_archive_line,
     last_backup,
     read_archive,
+    read_idle_archivers,
     read_loss,
     read_sizes,
     with_archive,
+    with_idle_archive,
 )
 from corfu.tools.cli.reports.status_mirrors import read_mirrors
 from corfu.tools.cli.reports.status_reports import (
@@ -136,6 +140,7 @@ class StatusReport:
     pulsar: tuple[PulsarGatewayStatus, ...] = ()
     capacity: Capacity | None = None
     leader_counts: Mapping[str, int] | None = None
+    idle_archivers: tuple[ArchiverInfo, ...] | None = None
 
     def leader_flag(self, counter: str) -> bool | None:
         """Return whether a counter of the leader is set; None if no leader has reported it."""
@@ -200,6 +205,8 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     health = await client.with_trim_holds(with_level(health, level), counts)
     archive = await read_loss(client, await read_archive(client, health, counts))
     health, sizes = with_archive(health, archive), await read_sizes(client, health, archive)
+    idle_archivers = await read_idle_archivers(client, health, counts)
+    health = with_idle_archive(health, idle_archivers)
     health, mirrors = await read_mirrors(client, cluster, health, counts)
     if leader_with(health, counts, "can_upgrade") is not None:
         health = replace(health, remarks=(*health.remarks, _UPGRADE_NOTE))
@@ -211,6 +218,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
         await read_kinesis_gateways(client, health, counts),
         await read_pulsar_gateways(client, health, counts), capacity_of(health, counts),
         None if health.leader_address is None else counts.get(health.leader_address),
+        idle_archivers,
     )  # fmt: skip
 
 
@@ -301,6 +309,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "gateways": gateways_json(report.gateways, report.versions.gateways),
         "kinesis_gateways": list(map(report_json, report.kinesis)),
         "pulsar_gateways": list(map(report_json, report.pulsar)),
+        "idle_archive": _idle_archive_json(report.idle_archivers),
         "has_archive": report.leader_flag("has_archive"),
         "archive": report.archive and archive_json(report.archive, report.archive_sizes),
         "backup": report.backup and asdict(report.backup),
@@ -357,13 +366,13 @@ def _print(report: StatusReport) -> None:
     console.print(_replica_table(health, compiled))
     console.print(_unit_table(health, compiled))
     archive = report.archive
-    archivers = () if archive is None else archive.archivers or ()
+    archivers = (report.idle_archivers if archive is None else archive.archivers) or ()
     if archive is not None and archivers:
         console.print(_archiver_table(archive))
     for line in (
         *(() if report.capacity is None else [f"space: {report.capacity}"]),
         *zone_lines(health),
-        *(() if archive is None else archive_lines(archive, report.archive_sizes)),
+        *_archive_lines(report),
         *(() if report.backup is None else [backup_text(report.backup)]),
         *(f"mirror {each.name}: {each.progress}" for each in report.mirrors),
         *version_lines(health, report.versions, archivers),
@@ -439,6 +448,19 @@ def _unit_table(health: Health, compiled: Compiled) -> Table:
                 _yes_no(compiled.get(unit.address)),
             )
     return table
+
+
+def _idle_archive_json(archivers: tuple[ArchiverInfo, ...] | None) -> dict[str, object] | None:
+    return None if archivers is None else {"archivers": [str(each.address) for each in archivers]}
+
+
+def _archive_lines(report: StatusReport) -> list[str]:
+    if report.archive is not None:
+        return archive_lines(report.archive, report.archive_sizes)
+    if report.idle_archivers is not None:
+        return [idle_archive_line(report.idle_archivers)]
+    is_off = report.leader_flag("has_archive") is False and not report.leader_flag("archive_idle")
+    return ["archive: off (see corfu archive on --help)"] if is_off else []
 
 
 def _archiver_table(archive: ArchiveReport) -> Table:

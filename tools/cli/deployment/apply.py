@@ -26,6 +26,7 @@ from .apply_kubernetes import MANIFESTS_FILE, KubernetesDeployment
 from .apply_machines import ComposeDeployment, SystemdDeployment
 from .apply_plan import Step
 from .apply_runner import Applier, Deployment
+from .deploy_archive import read_defaults, with_defaults
 from .deploy_file import PLATFORMS, load_cluster_file
 from .deploy_format import write_atomically
 from .deploy_plan import ClusterPlan, archive_warnings, zone_warnings
@@ -103,7 +104,8 @@ def apply(
     """Change a running cluster to match its edited cluster file."""
     folder = (folder or file.with_suffix("")).absolute()
     how = _platform_of(folder, how)
-    plan, placement = load_cluster_file(file, how, folder.name)
+    add_defaults = partial(with_defaults, defaults=read_defaults(folder))
+    plan, placement = load_cluster_file(file, how, folder.name, add_defaults)
     for text in zone_warnings(placement) + archive_warnings(plan, placement):
         warn(text)
     in_use = CommandError(f"another corfu deploy apply is using {folder}", Status.LOCAL)
@@ -188,7 +190,8 @@ def _notes(plan: ClusterPlan, applier: Applier) -> Iterator[str]:
             yield f"{each.host} keeps the folder {each.folder}"
         elif each.name in drained and not (each.is_leaving or each.is_drained_by_step):
             yield f"{each} stays drained: to use it, run corfu unit drain {each.id} --undo"
-    if plan.hosts_with("archiver") and applier.status.archive is None:
+    needs_command = applier.status.idle_archive is None or plan.archive_store
+    if plan.hosts_with("archiver") and applier.status.archive is None and needs_command:
         store = f" --store {plan.archive_store}" if plan.archive_store else ""
         yield f"to turn on the archive, which cannot be undone, run corfu archive on{store}"
     if not plan.hosts_with("gateway") and any(each.role == "gateway" for each in servers):

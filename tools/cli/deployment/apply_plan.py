@@ -20,7 +20,7 @@ from corfu.types import UnitId
 
 from .apply_chains import fill_chains, freeing_replacement, shortened
 from .apply_inventory import MEMBER_ROLES, Phase, Server, was_removed, with_joined
-from .apply_status import Archiver, ClusterStatus, Member, Segment, Wanted
+from .apply_status import Archiver, ClusterStatus, IdleArchive, Member, Segment, Wanted
 from .deploy_plan import ClusterPlan
 
 _STEPS_PER_SERVER_MAX = 20
@@ -154,6 +154,7 @@ def next_step(plan: ClusterPlan, servers: Sequence[Server], status: ClusterStatu
         or _wait_until_stable(staying, status)
         or _change_replicas(staying, status)
         or _ChainPlanner(plan, servers, status).next_step()
+        or _wait_for_idle_archivers(staying, status)
         or _change_archive(servers, status)
         or _stop(leaving, status)
         or _restart(staying, status)
@@ -293,6 +294,17 @@ def _change_archive(servers: Sequence[Server], status: ClusterStatus) -> Step | 
     predicted = replace(status, archive=replace(archive, copies_wanted=len(staying)))
     text = f"expect {counted(len(staying), 'archiver')}"
     return _command(text, f"archive on --copies {len(staying)} --yes", predicted)
+
+
+def _wait_for_idle_archivers(staying: Sequence[Server], status: ClusterStatus) -> Step | None:
+    """Wait until the archivers of an idle archive respond. They have no files to move."""
+    if (idle := status.idle_archive) is None:
+        return None
+    archivers = [each for each in staying if each.role == "archiver"]
+    if not (silent := [each for each in archivers if each.address not in idle.archivers]):
+        return None
+    predicted = replace(status, idle_archive=IdleArchive(tuple(e.address for e in archivers)))
+    return Step(Action.WAIT, f"wait for a response from {_listed(silent)}", predicted)
 
 
 class _ChainPlanner:

@@ -77,6 +77,12 @@ class Archive(Struct, frozen=True):
     archivers: tuple[Archiver, ...]
 
 
+class IdleArchive(Struct, frozen=True):
+    """An archive that becomes active when it is first needed, and its archivers' addresses."""
+
+    archivers: tuple[str, ...]
+
+
 class ClusterStatus(Struct, frozen=True):
     """The state of a running cluster, or its predicted state after some steps.
 
@@ -103,6 +109,7 @@ class ClusterStatus(Struct, frozen=True):
     goals: tuple[ActiveGoal, ...] = ()
     keys: Keys | None = None
     archive: Archive | None = None
+    idle_archive: IdleArchive | None = None
     has_archive: bool | None = None
     can_upgrade: bool | None = None
 

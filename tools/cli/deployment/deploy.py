@@ -20,6 +20,7 @@ from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE
 from corfu.tools.cli.local.restoring import RestoreEnd, check_restore_options, restore_options
 
 from .apply import apply
+from .deploy_archive import write_defaults
 from .deploy_file import PLATFORMS, load_cluster_file
 from .deploy_format import EmptyFolder, format_server, remove_durably
 from .deploy_kubernetes import kubernetes_warnings, write_for_kubernetes
@@ -98,7 +99,8 @@ cluster.toml:
 
 Hosts are names or IP addresses that all other machines can reach. Units that are in no chain are
 spares. Zones, Kafka gateways, Kinesis gateways (kinesis = true), Pulsar gateways (pulsar = true),
-archivers (archiver = true), consoles (console = true) and a backup (backup = true) are optional.
+consoles (console = true) and a backup (backup = true) are optional. Every machine with units runs
+an archiver, unless you choose the machines with archiver = true or archiver = false.
 
 \b
 Other settings, above [machines]:
@@ -107,6 +109,7 @@ Other settings, above [machines]:
   journal_mb = 32       # size of a unit's journal files
   together = true       # units of a chain may share a machine
   image = "corfu-log"   # the container image
+  archive = false       # no archivers, and so no compaction or retention by stream
   archive_store = "s3://bucket/prefix"         # in place of the archivers' folders
   backup_store = "s3://bucket/backup"          # or a folder; you can also set backup_keep = "7d"
   ipv6 = true           # the hosts' names, or the pods, have IPv6 addresses
@@ -206,6 +209,7 @@ def init(
         raise CommandError(f"{folder} already exists: nothing was written", Status.LOCAL)
     try:
         cluster = _WRITERS[how](plan, placement, folder, source)
+        write_defaults(plan, folder)
         if source is not None:
             restore_store(source, cluster)
     except BaseException:

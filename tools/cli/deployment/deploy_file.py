@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from corfu.errors import UsageError
 from corfu.tools.cli.common.failure import CommandError, Status
 
+from .deploy_archive import with_new_defaults
 from .deploy_hosts import check_hosts
 from .deploy_kubernetes import pods
 from .deploy_machines import check_for_systemd
@@ -16,12 +18,17 @@ from .deploy_toml import PlanError, decode_text, line_of
 PLATFORMS = ("systemd", "compose", "kubernetes")
 
 
-def load_cluster_file(file: Path, how: str, name: str) -> tuple[ClusterPlan, Placement]:
+def load_cluster_file(
+    file: Path,
+    how: str,
+    name: str,
+    add_defaults: Callable[[ClusterPlan], ClusterPlan] = with_new_defaults,
+) -> tuple[ClusterPlan, Placement]:
     """Read a cluster file and place its servers. Raises CommandError, naming the invalid line."""
     text = ""
     try:
         text = decode_text(file.read_bytes())
-        plan = parse_plan(text)
+        plan = parse_plan(text, add_defaults)
         if how == "kubernetes":
             return plan, pods(plan, name)
         check_hosts(plan.hosts_with("is_used"), ipv6=plan.ipv6)

@@ -47,6 +47,18 @@ _UNUSED = (
 _TLS_OPTIONS = ", --tls-cert, /run/tls/tls.crt, --tls-key, /run/tls/tls.key"
 _VOLUME_MOUNT = "\n            - {{name: {0}, mountPath: /run/{0}, readOnly: true}}"
 _VOLUME = "\n        - name: {0}\n          {1}"
+_NODE_ENV = """\
+            - name: NODE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+"""
+_SPREAD = """\
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector: {{matchLabels: {{corfu-log/set: {}}}}}
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +111,7 @@ def pods(plan: ClusterPlan, name: str) -> Placement:
         plan, f"{name}-gateway", sum(e.gateway for e in machines), plan.gateway_port
     )
     archivers = _numbered(
-        plan, f"{name}-archiver", sum(e.archiver for e in machines), plan.archiver_port
+        plan, f"{name}-archiver", len(plan.hosts_with("archiver")), plan.archiver_port
     )
     chain_ids = tuple(map(tuple, chains))
     # All Kinesis gateways are behind one service.
@@ -262,12 +274,21 @@ def _pulsar_values(plan: ClusterPlan, placement: Placement) -> dict[str, object]
 def _archiver_values(plan: ClusterPlan, placement: Placement, name: str) -> dict[str, object]:
     """Return the template values of the archivers. With S3, their volumes hold no records."""
     has_store, settings = plan.archive_store is not None, plan.kubernetes
+    disk = (plan.defaults and plan.defaults.archiver_disk) or settings.disk
+    # An older deployment keeps its manifest.
+    is_new = plan.defaults is not None
+    is_apart = not (plan.together or has_store)
+    # Kubernetes may have fewer nodes than the file has machines with units.
+    is_spread = is_new and is_apart and plan.places_archivers
     return {
+        "machine_option": ', --machine, "$(NODE)"' if is_new else "",
+        "node_env": _NODE_ENV if is_new else "",
+        "spread": _SPREAD.format(f"{name}-archiver") if is_spread else "",
         "count": len(placement.archivers),
         "port": plan.archiver_port,
         "lacks_store": json.dumps(not has_store),
-        "apart": "" if plan.together or has_store else _anti_affinity(f"{name}-archiver"),
-        "disk": settings.archiver_disk or ("2Gi" if has_store else settings.disk),
+        "apart": _anti_affinity(f"{name}-archiver") if is_apart and not is_spread else "",
+        "disk": settings.archiver_disk or ("2Gi" if has_store else disk),
         "storage_class": _storage_class(plan),
     }
 
@@ -336,6 +357,8 @@ def _template_values(
     if is_unit:
         command += ["--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb)]
         command += ["--machine", "$(NODE)", *(("--zone", group.zone) if group.zone else ())]
+    else:
+        command += plan.replica_options
     selector = {"corfu-log/set": group.group}
     zone_label = node_selector = ""
     if group.zone:

@@ -426,8 +426,11 @@ def process_of(plan: ClusterPlan, host: str, name: str) -> Process:
     data = None
     if role == "sequencer":
         data = machine.data or plan.data
+        options += plan.replica_options
     elif role == "archiver":
         data = machine.archiver_data or machine.data or plan.data
+        if machine.zone and (plan.defaults or plan.archive):
+            options += ("--zone", machine.zone)
     elif role == "console":
         options = options[:2]
     elif role == "pulsar":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 import msgspec
@@ -30,6 +30,7 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         unit_data: A folder for each unit, in place of `data`.
         gateway_advertise: The gateway's address for clients, if it is not the machine's.
+        archiver: Whether it runs an archiver. None leaves that to `ClusterPlan.archive`.
         archiver_data: A folder for the archiver, in place of `data`.
         mirrors: The names of the mirrors that it runs.
     """
@@ -44,7 +45,7 @@ class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     data: str | None = None
     unit_data: tuple[str, ...] | None = None
     gateway_advertise: str | None = None
-    archiver: bool = False
+    archiver: bool | None = None
     archiver_port: int | None = None
     archiver_data: str | None = None
     mirrors: tuple[str, ...] = ()
@@ -127,6 +128,20 @@ class Kubernetes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     archiver_disk: str | None = None
 
 
+class ArchiveDefaults(msgspec.Struct, frozen=True):
+    """The choices of `corfu deploy init` that stay fixed for a deployment.
+
+    Attributes:
+        places_archivers: The default of `ClusterPlan.archive`.
+        activates_itself: Whether the archive becomes active without `corfu archive on`.
+        archiver_disk: The default of `Kubernetes.archiver_disk`, unless the archive is in S3.
+    """
+
+    places_archivers: bool
+    activates_itself: bool
+    archiver_disk: str | None = None
+
+
 class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Contents of the cluster description file.
 
@@ -139,6 +154,8 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         archive_store: The URL of the archive in S3. None means the archivers' folders.
         backup_store: The folder or the URL in S3 that the backup service writes to.
         ipv6: Whether the servers use IPv6. None means yes if a host is an IPv6 address.
+        archive: Whether the machines with units run archivers. None leaves that to `defaults`.
+        defaults: Not part of the file. None for a deployment that an older release has created.
     """
 
     machines: dict[str, Machine]
@@ -169,6 +186,20 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gateway_tls: bool | None = None
     logins: LoginPlan = LoginPlan()
     min_replicas: int | None = None
+    archive: bool | None = None
+    defaults: ArchiveDefaults | None = None
+
+    @property
+    def places_archivers(self) -> bool:
+        """Whether a machine with units runs an archiver unless it has `archiver = false`."""
+        by_default = self.defaults is not None and self.defaults.places_archivers
+        return by_default if self.archive is None else self.archive
+
+    @property
+    def replica_options(self) -> tuple[str, ...]:
+        """The options that keep the archive of a new cluster off, if it needs them."""
+        is_off = self.defaults is not None and not self.defaults.activates_itself
+        return ("--set", "idle_archive=false") if is_off else ()
 
     @property
     def chain_units_min(self) -> int:
@@ -260,7 +291,9 @@ class Placement:
         return tuple(id_ for id_ in self.units if id_ not in used)
 
 
-def parse_plan(text: str) -> ClusterPlan:
+def parse_plan(
+    text: str, add_defaults: Callable[[ClusterPlan], ClusterPlan] = lambda plan: plan
+) -> ClusterPlan:
     """Parse and validate a cluster description.
 
     Raises:
@@ -268,7 +301,7 @@ def parse_plan(text: str) -> ClusterPlan:
     """
     table = load_toml(text)
     check_settings(table)
-    plan = msgspec.convert(table, ClusterPlan)
+    plan = add_defaults(msgspec.convert(table, ClusterPlan))
     for host in plan.machines:
         address_of(host, plan.replica_port)
         _check_ports(plan, host)
@@ -536,7 +569,9 @@ def zone_warnings(placement: Placement) -> list[str]:
 def archive_warnings(plan: ClusterPlan, placement: Placement) -> list[str]:
     """Return a warning if archived records would have fewer copies than those on the units."""
     count = len(placement.archivers)
-    if plan.archive_store or not 0 < count < plan.copies:
+    # With `together`, the copies of a chain may be on fewer machines.
+    machines = len(plan.hosts_with("units"))
+    if plan.archive_store or not 0 < count < min(plan.copies, machines):
         return []
     return [
         f"archived records will be on {counted(count, 'archiver')}, but new ones on {plan.copies} "

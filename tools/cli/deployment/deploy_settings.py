@@ -118,6 +118,7 @@ _CLUSTER = {
     "journal_mb": _one_of(*JOURNAL_MB),
     "together": _BOOLEAN,
     "image": _text(r"\S+", 'the name of a container image, such as "corfu-log:1"'),
+    "archive": _BOOLEAN,
     "archive_store": _Rule(_is_store, 'a URL without credentials, such as "s3://bucket/prefix"'),
     "backup_store": _Rule(
         lambda value: _FOLDER.accepts(value) or (_is_store(value) and _WORD.accepts(value)),

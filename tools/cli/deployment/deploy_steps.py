@@ -44,10 +44,13 @@ def next_steps(
     if plan.keys:
         lines.append(f"keep {folder / ADMIN_KEY_FILE}: it is your key, and no server needs it")
         lines.append(f"export CORFU_KEY={shlex.quote(str(folder.absolute() / ADMIN_KEY_FILE))}")
-    archive = _archive_steps(plan, placement, how, folder) if placement.archivers else []
+    archive = []
+    if plan.archive_store:
+        archive += _s3_steps(plan, how, folder.name, "archivers", plan.hosts_with("archiver"))
+    # A restored archive is already on.
+    if placement.archivers and plan.replica_options and not (source and source.archivers):
+        archive += _archive_steps(plan, placement, how, folder)
     if source is not None:
-        # A restored archive is already on.
-        archive = archive[:-2] if source.archivers else archive
         archive += restore_steps(source, how, folder, plan.kubernetes.namespace)
     mirrors = _mirror_steps(plan, placement, how, folder.name)
     lines += [*archive, *mirrors, *_console_steps(plan, placement, how, folder)]
@@ -176,14 +179,15 @@ def _gateway_key_steps(plan: ClusterPlan, placement: Placement, how: str) -> lis
 
 def _archive_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> list[str]:
     kubectl = f"kubectl -n {plan.kubernetes.namespace}"
-    command, lines = f"corfu archive on --copies {len(placement.archivers)}", []
+    count = len(placement.archivers)
+    command = (
+        f"corfu archive on --copies {count if plan.archive_store else min(count, plan.copies)}"
+    )
     if plan.archive_store:
         command += f" --store {plan.archive_store}"
-        lines = _s3_steps(plan, how, folder.name, "archivers", plan.hosts_with("archiver"))
     if how == "kubernetes":
         command = f"{kubectl} exec {folder.name}-archiver-1 -c server -- {command} --yes"
     return [
-        *lines,
         "once the cluster runs, turn on the archive, which cannot be undone:",
         f"  {command}",
     ]

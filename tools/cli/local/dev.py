@@ -67,7 +67,8 @@ Examples:
   corfu dev --gateways 3                  the same with three gateways, on consecutive ports
   corfu dev --kinesis                     Kinesis clients use http://127.0.0.1:4567
   corfu dev --pulsar                      Pulsar clients use pulsar://127.0.0.1:6650
-  corfu dev --archive --hot 10m           archive the log, so that streams can have policies
+  corfu dev --hot 10m                     keep only the last 10 minutes on the units
+  corfu dev --no-archive                  run no archiver, so streams can have no policies
   corfu dev --data drill --restore URL    create the cluster from a backup (see corfu backup)
   corfu dev --sequencers 1 --chains 1 --replicas 1
   corfu dev -- python my_program.py       run a program with CORFU_CLUSTER set, then stop
@@ -79,7 +80,8 @@ its data. DIR/cluster.json lists each process's id, address, folder, pid and com
 process logs to DIR/<role>-<id>.log. With -o json, the contents of cluster.json are printed, with
 DIR as `folder`; with a COMMAND they go to stderr. Later events always go to stderr.
 
-The archive cannot be turned off again: later runs on the folder start its archivers by themselves.
+A new folder gets one archiver, which copies nothing until retention, compaction or a deletion needs
+it. Later runs start the folder's archivers, if it has any.
 """
 
 
@@ -163,7 +165,11 @@ The archive cannot be turned off again: later runs on the folder start its archi
     help="Use this port for Pulsar's admin API, 0 for any; implies --pulsar.  "
     f"[default: {PULSAR_HTTP_PORT}, or any with --pulsar-port 0]",
 )
-@click.option("--archive", is_flag=True, help="Run an archiver too, and turn the archive on.")
+@click.option(
+    "--archive/--no-archive",
+    default=None,
+    help="Activate the archive now, or run without one.  [default: activate it when needed]",
+)
 @click.option(
     "--archivers",
     type=click.IntRange(1, ARCHIVERS_MAX),
@@ -185,7 +191,7 @@ def dev(
     pulsar: bool,
     pulsar_port: int | None,
     pulsar_http_port: int | None,
-    archive: bool,
+    archive: bool | None,
     archivers: int | None,
     hot: HotLimits | None,
     store: str | None,
@@ -197,22 +203,21 @@ def dev(
     **shape_options: Any,
 ) -> None:
     """Run a cluster on this machine until Ctrl-C, or until COMMAND exits."""
-    # An option that is not given is None, or False for --keys.
-    given = {
-        name: value
-        for name, value in shape_options.items()
-        if value is not None and value is not False
-    }
     if command and shutil.which(command[0]) is None:
         raise CommandError(f"cannot run {command[0]}: there is no such command", Status.USAGE)
     kafka = kafka or gateways is not None or kafka_port is not None
     kinesis = kinesis or kinesis_port is not None
     pulsar = pulsar or pulsar_port is not None or pulsar_http_port is not None
     require_gateway_extras(kafka=kafka, kinesis=kinesis, pulsar=pulsar)
+    requested = ArchiveChange(hot, store, archivers)
+    if archive is False and requested != ArchiveChange():
+        text = "--no-archive cannot be combined with --archivers, --hot or --store"
+        raise CommandError(text, Status.USAGE)
     restore = local_restore(restore_url, restore_end, store, archivers or 1)
     cluster = open_cluster(
-        folder.absolute(), lambda known: _shape(folder, known, given), settings, restore
-    )
+        folder.absolute(), lambda known: _shape(folder, known, shape_options), settings, restore,
+        archive=archive is not False,
+    )  # fmt: skip
     use_key(cluster.key)
     try:
         if kafka:
@@ -221,7 +226,7 @@ def dev(
             cluster.add_kinesis_gateway(KINESIS_PORT if kinesis_port is None else kinesis_port)
         if pulsar:
             cluster.add_pulsar_gateway(*_pulsar_ports(pulsar_port, pulsar_http_port))
-        change = _add_archivers(cluster, ArchiveChange(hot, store, archivers), is_wanted=archive)
+        change = _add_archivers(cluster, requested, is_wanted=archive)
         status = asyncio.run(_run(cluster, change, command, as_json=output == "json"))
     finally:
         cluster.close()
@@ -247,9 +252,15 @@ def _pulsar_ports(port: int | None, http_port: int | None) -> tuple[int, int]:
 
 
 def _add_archivers(
-    cluster: LocalCluster, change: ArchiveChange, *, is_wanted: bool
+    cluster: LocalCluster, change: ArchiveChange, *, is_wanted: bool | None
 ) -> ArchiveChange | None:
     """Add the requested archivers, or else the folder's. Return the archive's change, if any."""
+    if is_wanted is False and cluster.stored_archivers():
+        raise CommandError(
+            f"{cluster.folder} holds a cluster with an archive: omit --no-archive, or use "
+            "another --data",
+            Status.USAGE,
+        )
     is_wanted = is_wanted or change != ArchiveChange()
     count = change.copies or cluster.stored_archivers() or int(is_wanted)
     if count:
@@ -258,8 +269,10 @@ def _add_archivers(
     return replace(change, copies=count) if is_wanted else None
 
 
-def _shape(folder: Path, known: Shape | None, given: dict[str, Any]) -> Shape:
+def _shape(folder: Path, known: Shape | None, options: dict[str, Any]) -> Shape:
     """Return the cluster shape. An existing folder's shape wins, and the options must match it."""
+    # An option that is not given is None, or False for --keys.
+    given = {name: each for name, each in options.items() if each is not None and each is not False}
     if known is None:
         return Shape(**given)
     if "keys" in given and not known.keys:

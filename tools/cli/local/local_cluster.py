@@ -1,7 +1,7 @@
 """A local cluster in one folder: its shape, files and processes.
 
     DIR/lock              locked while a cluster runs in the folder
-    DIR/dev.json          the shape, and the number of archivers
+    DIR/dev.json          the shape, the number of archivers, and --no-archive
     DIR/cluster.json      addresses and command lines, and the process ids while running
     DIR/cluster.key       the servers' key, if the cluster has keys
     DIR/admin.key         the user's key, if the cluster has keys
@@ -464,13 +464,16 @@ def open_cluster(
     choose_shape: Callable[[Shape | None], Shape],
     settings: tuple[str, ...] = (),
     restore: Restore | None = None,
+    *,
+    archive: bool | None = None,
 ) -> LocalCluster:
     """Lock `folder`, format it if it is new, and return its cluster, not yet started.
 
     `choose_shape` receives the folder's shape, or None for a new folder, and returns the shape to
     use. It raises if the user's options conflict with the folder. `settings` are `NAME=VALUE`
     settings for the replicas, and are not stored in the folder. With `restore`, the folder must be
-    new.
+    new. `archive` applies to a new folder: True stores one archiver for it, and False keeps its
+    archive off even if an archiver runs.
 
     Raises:
         CommandError: The folder is in use, has other contents, or cannot be written.
@@ -501,7 +504,9 @@ def open_cluster(
             ):
                 check_port(address, "another --base-port may be free")
             shape = shape if restore is None else restore.prepare(shape)
-            _format(folder, shape, restore)
+            _format(folder, shape, restore, archive=archive)
+        if json.loads((folder / "dev.json").read_text()).get("archive") is False:
+            settings = ("idle_archive=false", *settings)
     except BaseException:
         lock.close()
         raise
@@ -547,7 +552,7 @@ def _read_shape(folder: Path) -> Shape | None:
         ) from error
 
 
-def _format(folder: Path, shape: Shape, restore: Restore | None) -> None:
+def _format(folder: Path, shape: Shape, restore: Restore | None, *, archive: bool | None) -> None:
     # Folders of an interrupted format never served anything, so start over.
     for path in folder.iterdir():
         if path.is_dir() and path.name.startswith(("sequencer-", "storage-", "archiver-")):
@@ -569,6 +574,8 @@ def _format(folder: Path, shape: Shape, restore: Restore | None) -> None:
             journal_mb=shape.journal_mb,
             key=key,
         )
+    if archive is not None and not stored.get("archivers"):
+        stored |= {"archivers": 1} if archive else {"archive": False}
     _write_json(folder / "dev.json", {**stored, "formatted": True})
 
 

@@ -141,6 +141,38 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
     return ArchiveReport(reply.status, reply.archivers if asked == leader else None)
 
 
+async def read_idle_archivers(
+    client: AdminClient, health: Health, counts: Counts
+) -> tuple[ArchiverInfo, ...] | None:
+    """Return the live archivers of an idle archive; None unless the leader reports one."""
+    leader = health.leader_address
+    if leader is None or not counts.get(leader, {}).get("archive_idle"):
+        return None
+    reply = await client.ask(leader, GetArchive(client.new_request(), False), SERVER_TIMEOUT_S)
+    return reply.archivers if isinstance(reply, ArchiveIs) else None
+
+
+def idle_archive_line(archivers: tuple[ArchiverInfo, ...]) -> str:
+    """Return the line of `corfu status` about an idle archive."""
+    if not archivers:
+        return (
+            "archive: idle, with no archiver; for compaction, deletion and retention by stream, "
+            "run corfu archive serve --data DIR"
+        )
+    addresses = ", ".join(str(each.address) for each in archivers)
+    return f"archive: idle until it is needed; {counted(len(archivers), 'archiver')}: {addresses}"
+
+
+def with_idle_archive(health: Health, archivers: tuple[ArchiverInfo, ...] | None) -> Health:
+    """Return `health` with the problems of idle archivers as remarks, since they store nothing."""
+    remarks = (_problem_text(each) for each in archivers or () if each.problem)
+    return replace(health, remarks=(*health.remarks, *remarks))
+
+
+def _problem_text(archiver: ArchiverInfo) -> str:
+    return f"archiver {archiver.address} reports: {escape_name(archiver.problem)}"
+
+
 async def find_archive(client: AdminClient, health: Health) -> ArchiveReport | None:
     """Like `read_archive`, for a caller that has not fetched the replicas' counters."""
     replicas = [each.address for each in health.replicas if each.answer is not None]
@@ -306,7 +338,7 @@ def _problems(archive: ArchiveReport) -> Iterator[str]:
         )
     for each in archivers or ():
         if each.problem:
-            yield f"archiver {each.address} reports: {escape_name(each.problem)}"
+            yield _problem_text(each)
         if not archive.has_every_file(each) and (each.missing_files or not each.problem):
             yield _incomplete_text(archive, each)
     if status.lag_s > LAG_S_MAX:

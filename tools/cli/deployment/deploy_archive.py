@@ -1,0 +1,80 @@
+"""The archivers that a deployment gets without listing them in its cluster file.
+
+`corfu deploy init` stores its choices in the deployment's folder. Neither a later edit of the
+cluster file nor a newer release then changes what the file leaves out.
+"""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from corfu.tools.cli.common.failure import CommandError, Status
+
+from .deploy_plan import ArchiveDefaults, ClusterPlan, Machine
+
+DEFAULTS_FILE = "defaults.json"
+
+
+def with_new_defaults(plan: ClusterPlan) -> ClusterPlan:
+    """Return the plan of a new cluster. A file that lists archivers gets only those."""
+    is_listed = bool(plan.hosts_with("archiver"))
+    defaults = ArchiveDefaults(
+        places_archivers=not is_listed if plan.archive is None else plan.archive,
+        # With a store, the archive must not activate itself in the archivers' folders first.
+        activates_itself=plan.archive is not False and not plan.archive_store,
+    )
+    if count := len(with_defaults(plan, defaults).hosts_with("archiver")):
+        # The archivers must be able to take everything that the chains can hold.
+        factor = -(-plan.chains * min(plan.copies, count) // count)
+        defaults = replace(defaults, archiver_disk=_multiplied(plan.kubernetes.disk, factor))
+    return with_defaults(plan, defaults)
+
+
+def with_defaults(plan: ClusterPlan, defaults: ArchiveDefaults | None) -> ClusterPlan:
+    """Return the plan with all its archivers. `defaults` is None for an older deployment."""
+    plan = replace(plan, defaults=defaults)
+    if not plan.places_archivers:
+        return plan
+    machines = {host: _with_archiver(plan, each) for host, each in plan.machines.items()}
+    return replace(plan, machines=machines)
+
+
+def _with_archiver(plan: ClusterPlan, machine: Machine) -> Machine:
+    if machine.archiver is not None or not machine.units:
+        return machine
+    machine = replace(machine, archiver=True)
+    if machine.unit_data and not (machine.archiver_data or machine.data or plan.data):
+        # The platform's default folder is then probably on the small system disk.
+        machine = replace(machine, archiver_data=machine.unit_data[0])
+    first = machine.unit_port or plan.unit_port
+    taken = {*range(first, first + machine.units), machine.replica_port or plan.replica_port}
+    if not machine.archiver_port and plan.archiver_port in taken:
+        # A lower port stays free when units are added.
+        free = (port for port in range(plan.archiver_port, 0, -1) if port not in taken)
+        machine = replace(machine, archiver_port=next(free, None))
+    return machine
+
+
+def _multiplied(quantity: str, factor: int) -> str:
+    """Return a multiple of a Kubernetes quantity, such as "100Gi"."""
+    return re.sub(r"^[\d.]+", lambda number: f"{Decimal(number[0]) * factor:f}", quantity)
+
+
+def write_defaults(plan: ClusterPlan, folder: Path) -> None:
+    """Store the defaults of a new deployment in its folder."""
+    (folder / DEFAULTS_FILE).write_bytes(msgspec.json.encode(plan.defaults) + b"\n")
+
+
+def read_defaults(folder: Path) -> ArchiveDefaults | None:
+    """Return a deployment's defaults; None if an older release has created it."""
+    if not (file := folder / DEFAULTS_FILE).exists():
+        return None
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=ArchiveDefaults)
+    except msgspec.DecodeError as error:
+        raise CommandError(f"{file} is damaged: {error}", Status.LOCAL) from error
