@@ -117,10 +117,13 @@ class MachineAssigner:
         if server.options is None:
             return None
         if server.folder != self._folder(server):
-            names = {"backup": "backup_store", "archiver": "archiver_data or data"}
+            move = "move the server to another machine"
+            if server.role == "archiver":
+                move = "first apply archiver = false for that machine, which moves its files away"
+            names = {"backup": "backup_store", "archiver": "archiver_data, data or unit_data"}
             return (
                 f"{names.get(server.role, 'data')} cannot be changed for {server}, whose data is "
-                f"in {server.folder or 'S3'}: set it back, or move the server to another machine"
+                f"in {server.folder or 'S3'}: set it back, or {move}"
             )
         if server.role not in SERVERS:
             return None

@@ -35,7 +35,7 @@ class FakeCluster:
         self.running, self.units = {}, {}
         self.drained = set()
         self.commands = []
-        self.can_upgrade = True
+        self.can_upgrade = self.is_idle = True
         self.archive = self.goal = None
         self.queries_left = 0
         self.copying = {}
@@ -147,6 +147,9 @@ class FakeCluster:
             "goals": [{"kind": self.goal[1]}] if self.queries_left == 1 else [],
             "keys": {"required": self.has_keys},
             "can_upgrade": self.can_upgrade,
+            "idle_archive": {"archivers": [each["address"] for each in archivers]}
+            if self.is_idle and self.archive is None
+            else None,
             "has_archive": self.archive is not None,
             "archive": None
             if is_reply_lost

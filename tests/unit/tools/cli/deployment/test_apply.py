@@ -6,6 +6,8 @@ import re
 import pytest
 
 from corfu.tools.cli.common.options import warn
+from corfu.tools.cli.deployment import deploy
+from corfu.tools.cli.deployment.deploy_file import load_cluster_file
 from tests.unit.tools.cli.deployment.fake_site import Site
 
 pytestmark = pytest.mark.more
@@ -50,7 +52,7 @@ def test_cluster_grows_and_shrinks_although_every_change_is_interrupted(start, h
     small = described("min_replicas = 3", f=SERVER, c=SERVER, b=SERVER)
     result = site.apply(small)
     assert (len(cluster.replicas), len(cluster.chains), cluster.min_replicas) == (3, 1, 3)
-    assert len(cluster.running) == 6
+    assert len(cluster.running) == 9
     assert len({*cluster.commands}) == len(cluster.commands)
     assert site.apply(small)["steps"] == []
     deployed = json.dumps([*site.containers.values(), *site.objects.values()])
@@ -128,7 +130,7 @@ def test_services_are_added_and_removed(start, how):
     before = {*site.containers, *site.objects}
     site.apply(three(SERVICE_SETTINGS, c=f"{SERVER}, {SERVICES}", d="gateway = true"))
     listed = json.loads(site.deploy("restart", "--dry-run").stdout)["services"]
-    assert len({each["role"] for each in listed}) == 8
+    assert len({each["role"] for each in listed}) == 9
     assert "corfu gateway release" in site.apply(three())["notes"][-1]
     assert {*site.containers, *site.objects} == before
     assert not any("gateway-1:" in e.read_text() for e in site.remote("c").glob("*.yaml"))
@@ -186,9 +188,40 @@ def test_changed_options_restart_only_their_servers(start):
     assert site.containers["b", "storage-2"]["command"][-1] == "8"
 
 
+def archivers(site):
+    return sorted(name for name in site.cluster.running if name.startswith("archiver"))
+
+
+@both_platforms
+def test_archivers_follow_the_machines_with_units(start, how):
+    site = start(three(), how)
+    assert site.apply(three())["steps"] == []
+    grown = three("chains = 2", d="units = 2", e="units = 1", f="archiver = true")
+    assert site.apply(grown)["notes"] == []
+    assert len(archivers(site)) == 6
+    site.apply(three())
+    assert archivers(site) == ["archiver-1", "archiver-2", "archiver-3"]
+
+
+@both_platforms
+def test_older_deployment_gets_archivers_only_on_request(start, how, monkeypatch):
+    with monkeypatch.context() as older:
+        older.setattr(deploy, "write_defaults", lambda *_: None)
+        older.setattr(deploy, "load_cluster_file", lambda *a: load_cluster_file(*a, lambda p: p))
+        site = start(three(), how)
+    site.cluster.is_idle = False
+    assert site.apply(three())["steps"] == []
+    site.apply(three(d="units = 1"))
+    assert archivers(site) == []
+    result = site.apply(three("archive = true", d="units = 1"))
+    assert [each["servers"] for each in result["steps"]] == [archivers(site)]
+    assert (len(archivers(site)), "corfu archive on" in result["notes"][0]) == (4, True)
+
+
 def test_removed_disk_takes_its_own_unit_and_its_id_is_not_reused(start):
     site = start(three(d="units = 3, unit_data = ['/x', '/y', '/z']"))
-    site.apply(three(d="units = 1, unit_data = ['/y']"))
+    assert "archiver = false" in refusal(site, three(d="units = 1, unit_data = ['/y']"))
+    site.apply(three(d="units = 1, unit_data = ['/y'], archiver = false"))
     servers = site.apply(three(d="units = 2, unit_data = ['/z', '/y']"))["servers"]
     assert [(each["address"], each["folder"]) for each in servers[-2:]] == [
         ("d:9711", "/y/storage-5"),

@@ -24,6 +24,20 @@ copies = 2
 "10.0.0.2" = {units = 1}
 "big.example" = {archiver = true, archiver_port = 9901, archiver_data = "/mnt/large"}
 """
+UNLISTED = """
+keys = false
+chains = 2
+copies = 2
+[machines]
+"10.0.0.1" = {zone = "a", units = 2}
+"10.0.0.2" = {zone = "b", units = 2, unit_port = 9900, unit_data = ["/mnt/x", "/mnt/y"]}
+"10.0.0.3" = {zone = "c", units = 1, archiver = false}
+"10.0.0.4" = {zone = "c", replica = true}
+"""
+
+
+def all_text(folder):
+    return "".join(each.read_text() for each in folder.rglob("*") if each.is_file())
 
 
 def served(command):
@@ -109,9 +123,33 @@ def test_next_steps_turn_on_the_archive_with_a_valid_command(tmp_path, how):
 @pytest.mark.parametrize("how", ["systemd", "compose", "kubernetes"])
 def test_cluster_without_archivers_has_none_in_its_files_or_steps(tmp_path, how):
     text = 'keys = false\ncopies = 1\n[machines]\n"10.0.0.1" = {replica = true, units = 1}'
-    folder, printed = generate(tmp_path, text, how)
+    folder, printed = generate(tmp_path, f"archive = false\n{text}", how)
+    assert "idle_archive=false" in all_text(folder)
     assert "archiv" not in printed.replace(str(tmp_path), "")
     assert not [*folder.rglob("*archiver*"), *folder.rglob("s3.env")]
+
+
+@pytest.mark.parametrize("how", ["systemd", "compose", "kubernetes"])
+def test_machines_with_units_get_archivers_that_need_no_command(tmp_path, how):
+    folder, printed = generate(tmp_path, UNLISTED, how)
+    assert re.findall(r"archiver (\d)", printed) == ["1", "2"]
+    assert "archive on" not in printed
+    assert "idle_archive" not in all_text(folder)
+
+
+def test_default_archiver_avoids_the_units_ports_and_the_system_disk(tmp_path):
+    machine = generate(tmp_path, UNLISTED, "systemd")[0] / "10.0.0.2"
+    drop_in = machine / "services/corfu-archiver@archiver-2.service.d/data.conf"
+    command = service_command(drop_in, machine / "etc/archiver-2.env", "archiver-2")
+    assert served(command) == ("/mnt/x/archiver-2", "10.0.0.2:9899", None)
+    assert command[-2:] == ["--zone", "b"]
+
+
+def test_default_volumes_hold_as_much_as_the_chains(tmp_path):
+    folder, _ = generate(tmp_path, UNLISTED + '[kubernetes]\ndisk = "1.5Ti"', "kubernetes")
+    spec = list(yaml.safe_load_all((folder / "kubernetes.yaml").read_text()))[-1]["spec"]
+    assert spec["volumeClaimTemplates"][0]["spec"]["resources"]["requests"] == {"storage": "3.0Ti"}
+    assert spec["template"]["spec"]["topologySpreadConstraints"][0]["maxSkew"] == 1
 
 
 def test_fewer_archivers_than_copies_cause_a_warning_unless_there_is_a_store():

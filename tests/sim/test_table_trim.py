@@ -1,0 +1,179 @@
+"""Trims of a simulated cluster that has tables."""
+
+import asyncio
+
+import pytest
+
+import corfu
+from corfu.cluster_features import ClusterFeature
+from corfu.messages import Trim
+from corfu.sequencer.leader import table_trim
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.table_trim import TrimStreams
+from tests.sim.archive import archive_test, fill, read, whole
+from tests.sim.cluster import FIRST_USE, report_version
+from tests.sim.queues import ack_all, with_jobs, worker
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("trim-keeps-tables")]
+
+IDLE = SequencerSettings(idle_archive=True)
+ROWS = [(b"ada", b"2"), (b"bob", b"3")]
+
+
+async def with_table(scenario):
+    """Return a log in which a table shares an entry with a stream, and its tail."""
+    log = await scenario.log()
+    users = log.table("users")
+    await users.put("ada", "1")
+    await users.put("gone", "1")
+    await fill(log, 2)
+    await users.put("ada", "2")
+    await users.delete("gone")
+
+    def write_both(tx):
+        tx.put(users, "bob", "3")
+        tx.append(log.stream("b"), b"secret")
+
+    await log.transact(write_both)
+    return log, await log.tail()
+
+
+async def rows(scenario):
+    return await (await scenario.log()).table("users").items()
+
+
+@archive_test(sequencer=IDLE)
+async def test_trim_activates_the_archive_and_keeps_only_the_rows(scenario):
+    log, tail = await with_table(scenario)
+    cached = (await read(log, "a"))[0].position
+    await log.read(cached)
+    await log.stream("a").append(b"later")
+    assert await log.trim(tail) == tail
+    for each in (log, await scenario.log()):
+        assert [record.data for record in await read(each, "a", "b")] == [b"later"]
+        assert not any(b"plain" in (record[1] or b"") for record in await whole(each))
+        assert await each.table("users").get("bob") == b"3"
+        with pytest.raises(corfu.TrimmedError):
+            await each.read(cached)
+        with pytest.raises(corfu.TrimmedError):
+            await whole(each, cached)
+    assert await rows(scenario) == ROWS
+    assert (await log.archive.status(scenario.deadline())).trim_mark >= tail
+    assert b"secret" not in scenario.stored_bytes()
+
+
+@archive_test(sequencer=IDLE)
+async def test_trim_below_all_tables_leaves_the_archive_idle(scenario):
+    log = await scenario.log()
+    end = (await log.append(b"old")).offset + 1
+    await asyncio.sleep(10)
+    await with_table(scenario)
+    assert await log.trim(end) == end
+    assert (await rows(scenario), await log.archive.is_on()) == (ROWS, False)
+
+
+@archive_test(sequencer=IDLE)
+async def test_reply_does_not_make_an_older_client_skip_the_rows(scenario):
+    log, tail = await with_table(scenario)
+    request = Trim(log.endpoint.new_request(), tail, False)
+    reached = await log.internals.backend._trim(request, scenario.deadline())
+    assert reached.mark <= log.internals.backend.guarded["users"].start
+
+
+async def check_refusal(scenario, remedy):
+    log, tail = await with_table(scenario)
+    before = await whole(log)
+    with pytest.raises(corfu.TrimHeldError, match=rf"tables \(users\).*{remedy}.*--force"):
+        await log.trim(tail)
+    assert (await rows(scenario), await whole(await scenario.log())) == (ROWS, before)
+    return log, tail
+
+
+@archive_test(archivers=0)
+async def test_trim_without_an_archive_is_refused_unless_it_is_forced(scenario):
+    log, tail = await check_refusal(scenario, "corfu archive on")
+    assert await log.trim(tail, force=True) == tail
+    with pytest.raises(corfu.TrimmedError):
+        await rows(scenario)
+
+
+@archive_test(archivers=0, sequencer=IDLE)
+async def test_trim_without_an_archiver_is_refused(scenario):
+    await check_refusal(scenario, "corfu archive serve")
+
+
+@archive_test()
+async def test_trim_with_a_dead_archiver_is_refused(scenario):
+    await scenario.archive_on()
+    scenario.archivers[0].kill()
+    await asyncio.sleep(10)
+    await check_refusal(scenario, "corfu archive serve")
+
+
+@archive_test(sequencer=FIRST_USE)
+async def test_trim_does_not_upgrade_the_replicas(scenario):
+    await scenario.archive_on()
+    await check_refusal(scenario, "corfu sequencer upgrade")
+
+
+@archive_test(archivers=0, sequencer=FIRST_USE)
+async def test_client_refuses_in_place_of_an_older_leader(scenario):
+    await scenario.log()
+    for host in scenario.replicas:
+        report_version(host, ClusterFeature.CHAINS.version - 1)
+    await check_refusal(scenario, "upgrade the servers")
+
+
+@archive_test()
+async def test_trim_that_times_out_finishes_when_the_archiver_returns(scenario):
+    await scenario.archive_on(hot_s=3600)
+    log, tail = await with_table(scenario)
+    await asyncio.sleep(2)
+    scenario.archivers[0].kill()
+    with pytest.raises(corfu.TrimHeldError, match=r"it is stored.*corfu archive serve"):
+        await log.trim(tail)
+    scenario.archivers[0].start()
+    await asyncio.sleep(10)
+    assert (await rows(scenario), await read(await scenario.log(), "a", "b")) == (ROWS, [])
+
+
+@archive_test()
+async def test_next_leader_finishes_a_trim_of_many_streams(scenario, monkeypatch):
+    monkeypatch.setattr(table_trim, "STATES_PER_MESSAGE_MAX", 1)
+    await scenario.archive_on(hot_s=3600)
+    log, tail = await with_table(scenario)
+    is_applied, apply = asyncio.Event(), TrimStreams.apply
+    monkeypatch.setattr(TrimStreams, "apply", lambda *args: is_applied.set() or apply(*args))
+    trim = asyncio.create_task(log.trim(tail))
+    await is_applied.wait()
+    scenario.leaders()[0].kill()
+    assert await trim == tail
+    assert (await rows(scenario), await read(await scenario.log(), "a", "b")) == (ROWS, [])
+
+
+@archive_test(sequencer=IDLE)
+async def test_queue_and_group_that_have_missed_nothing_continue(scenario):
+    log = await with_jobs(scenario, 3)
+
+    async def consume():
+        client = await scenario.log()
+        async with worker(client) as queue:
+            jobs = await ack_all(queue)
+        async with client.group("g", streams=["jobs"], idle_timeout=3) as member:
+            return jobs, [int(record.data) async for record in member]
+
+    assert await consume() == ([0, 1, 2],) * 2
+    await fill(log, 2)
+    await log.trim(corfu.LATEST)
+    await log.stream("jobs").append(b"3")
+    assert await consume() == ([3],) * 2
+
+
+@archive_test(sequencer=IDLE)
+async def test_trim_deletes_the_records_of_a_dropped_table(scenario):
+    log, _ = await with_table(scenario)
+    await log.table("dropped").put("key", "secret")
+    await log.table("dropped").drop()
+    await log.trim(corfu.LATEST)
+    await scenario.run_archive(log)
+    assert b"secret" not in scenario.stored_bytes()
