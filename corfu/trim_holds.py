@@ -215,7 +215,7 @@ def tables_below(streams: Iterable[GuardedInfo], mark: Offset) -> list[str]:
 
 
 def tables_hold_text(
-    streams: Iterable[GuardedInfo], log_start: Offset, mark: Offset, remedy: str
+    streams: Iterable[GuardedInfo], log_start: Offset, mark: Offset, reason: str
 ) -> str | None:
     """Return the refusal of a trim that cannot keep the tables; None if it affects none."""
     if mark <= log_start or not (names := tables_below(streams, mark)):
@@ -223,8 +223,8 @@ def tables_hold_text(
     more = f" and {len(names) - LISTED_MAX:,} more" if len(names) > LISTED_MAX else ""
     return (
         f"{HELD_BACK} {log_start:,}, short of {mark:,}: it would delete rows of tables "
-        f"({', '.join(names[:LISTED_MAX])}{more}). To keep them, first {remedy}. To delete them "
-        "too, use corfu trim --force, or force=True"
+        f"({', '.join(names[:LISTED_MAX])}{more}), because {reason}. To delete the rows "
+        "too, use `corfu trim --force`, or force=True"
     )
 
 

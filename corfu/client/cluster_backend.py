@@ -615,7 +615,8 @@ class ClusterBackend(Backend):
         except OldReplicaError:
             # A cluster that is too old for streams has no tables.
             return ()
-        if held := tables_hold_text(streams, start, end, "upgrade the servers"):
+        reason = "the leader is too old to keep them: upgrade the servers"
+        if held := tables_hold_text(streams, start, end, reason):
             raise TrimHeldError(f"the trim is {held}", start)
         return ()
 

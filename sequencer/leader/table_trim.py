@@ -20,6 +20,7 @@ from corfu.sequencer.state.table_trim import TrimStreams, trimmable_streams
 from corfu.trim_holds import HELD_BACK, tables_hold_text
 from corfu.types import Offset
 
+from .archive_activation import ArchiveActivator
 from .context import TermContext
 
 _WAIT_S = 1.5
@@ -27,7 +28,7 @@ _WAIT_S = 1.5
 
 _POLL_S = 0.02
 
-_NO_ARCHIVER = "start an archiver (corfu archive serve --data DIR)"
+_NO_ARCHIVER = "no archiver is running: start one with `corfu archive serve --data DIR`"
 
 
 def log_start_max(context: TermContext, mark: Offset) -> Offset:
@@ -39,21 +40,32 @@ def log_start_max(context: TermContext, mark: Offset) -> Offset:
     return min(mark, max(oldest, context.core.log_start))
 
 
-async def refusal_for_tables(context: TermContext, mark: Offset) -> str | None:
-    """Return why a trim up to `mark` cannot keep the tables; None if it can, or affects none."""
-    if log_start_max(context, mark) == mark or (remedy := await _remedy(context, mark)) is None:
+async def refusal_for_tables(
+    context: TermContext, activator: ArchiveActivator, mark: Offset
+) -> str | None:
+    """Return why a trim up to `mark` cannot keep the tables; None if it can, or affects none.
+
+    This activates an idle archive if the tables need it.
+    """
+    if log_start_max(context, mark) == mark:
+        return None
+    if (problem := await _archive_problem(context, activator, mark)) is None:
         return None
     tables = all_tables(context.core.directory)
-    return tables_hold_text(tables, context.core.log_start, mark, remedy)
+    return tables_hold_text(tables, context.core.log_start, mark, problem)
 
 
-async def _remedy(context: TermContext, mark: Offset) -> str | None:
-    """Return what an operator must do before the archive can keep the tables; else None."""
+async def _archive_problem(
+    context: TermContext, activator: ArchiveActivator, mark: Offset
+) -> str | None:
+    """Return why the archive cannot take the rows of tables, with the remedy; else None."""
     core = context.core
+    if core.directory.has_idle_archive:
+        return await activator.activate("a trim that keeps tables")
     if not core.directory.has_archive:
-        return f"{_NO_ARCHIVER} and run corfu archive on"
+        return "the cluster has no archive to keep them: see `corfu archive on`"
     if not core.directory.is_enabled(ClusterFeature.CHAINS):
-        return "run corfu sequencer upgrade"
+        return "keeping them is not enabled yet: run `corfu sequencer upgrade`"
     # Nothing is left to refuse if an earlier attempt has raised the starts.
     if mark <= max(mark_of(core.directory, ARCHIVED), state_of(core.directory, NO_STREAM).start):
         return None

@@ -510,7 +510,8 @@ class LeaderTerm:
 
     async def _trim(self, request: Trim, sender: Address) -> None:
         try:
-            reached = await TrimOperation(self._context, self._closer).run(request)
+            trim = TrimOperation(self._context, self._closer, self._archive.activator)
+            reached = await trim.run(request)
             if isinstance(reached, TrimReached):
                 self._trimmed[request.request] = reached
             if len(self._trimmed) > _TRIMMED_MAX:

@@ -28,6 +28,7 @@ from corfu.sequencer.state.archive import RaiseLogStart
 from corfu.sequencer.state.model import CloseUntil, RaiseTrimMark
 from corfu.types import Offset, Range, UnitId
 
+from .archive_activation import ArchiveActivator
 from .context import RetryBackoff, TermContext
 from .group_scanner import prepare_trim
 from .table_trim import log_start_max, refusal_for_tables, trim_streams, wait_for_eviction
@@ -186,15 +187,22 @@ _FREEING_POLL_S = 0.05
 class TrimOperation:
     """One client's trim, from the request to the reply."""
 
-    def __init__(self, context: TermContext, closer: Callable[[], OffsetCloser | None]) -> None:
+    def __init__(
+        self,
+        context: TermContext,
+        closer: Callable[[], OffsetCloser | None],
+        activator: ArchiveActivator,
+    ) -> None:
         """Prepare a trim.
 
         Args:
             context: The context of the leader's term.
             closer: Returns the `OffsetCloser` of the current epoch; None if none is served yet.
+            activator: Activates an idle archive, if tables need it.
         """
         self._context = context
         self._closer = closer
+        self._activator = activator
         self._before: dict[Unit, Trimmed] = {}
         self._after: dict[Unit, Trimmed] = {}
         self._streams_start = Offset(0)
@@ -239,7 +247,9 @@ class TrimOperation:
 
     async def _refusal(self, request: Trim, mark: Offset) -> Rejected | None:
         context = self._context
-        if request.is_forced or (text := await refusal_for_tables(context, mark)) is None:
+        if request.is_forced:
+            return None
+        if (text := await refusal_for_tables(context, self._activator, mark)) is None:
             return None
         return Rejected(request.request, context.state.active.epoch, Rejection.MALFORMED, text)
 

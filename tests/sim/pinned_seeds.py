@@ -2,6 +2,7 @@
 
 UNSTRESSED = (
     "limits=default",
+    "archive_table=default",
     "call_cancel_share=default",
     "transact_cancel_share=default",
     "cancelled_writes=default",

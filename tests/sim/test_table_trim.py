@@ -8,7 +8,6 @@ import corfu
 from corfu.cluster_features import ClusterFeature
 from corfu.messages import Trim
 from corfu.sequencer.leader import table_trim
-from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.table_trim import TrimStreams
 from tests.sim.archive import archive_test, fill, read, whole
 from tests.sim.cluster import FIRST_USE, report_version
@@ -16,7 +15,6 @@ from tests.sim.queues import ack_all, with_jobs, worker
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("trim-keeps-tables")]
 
-IDLE = SequencerSettings(idle_archive=True)
 ROWS = [(b"ada", b"2"), (b"bob", b"3")]
 
 
@@ -42,7 +40,7 @@ async def rows(scenario):
     return await (await scenario.log()).table("users").items()
 
 
-@archive_test(sequencer=IDLE)
+@archive_test(idle_archive=True)
 async def test_trim_activates_the_archive_and_keeps_only_the_rows(scenario):
     log, tail = await with_table(scenario)
     cached = (await read(log, "a"))[0].position
@@ -62,7 +60,7 @@ async def test_trim_activates_the_archive_and_keeps_only_the_rows(scenario):
     assert b"secret" not in scenario.stored_bytes()
 
 
-@archive_test(sequencer=IDLE)
+@archive_test(idle_archive=True)
 async def test_trim_below_all_tables_leaves_the_archive_idle(scenario):
     log = await scenario.log()
     end = (await log.append(b"old")).offset + 1
@@ -72,7 +70,7 @@ async def test_trim_below_all_tables_leaves_the_archive_idle(scenario):
     assert (await rows(scenario), await log.archive.is_on()) == (ROWS, False)
 
 
-@archive_test(sequencer=IDLE)
+@archive_test(idle_archive=True)
 async def test_reply_does_not_make_an_older_client_skip_the_rows(scenario):
     log, tail = await with_table(scenario)
     request = Trim(log.endpoint.new_request(), tail, False)
@@ -97,7 +95,7 @@ async def test_trim_without_an_archive_is_refused_unless_it_is_forced(scenario):
         await rows(scenario)
 
 
-@archive_test(archivers=0, sequencer=IDLE)
+@archive_test(archivers=0, idle_archive=True)
 async def test_trim_without_an_archiver_is_refused(scenario):
     await check_refusal(scenario, "corfu archive serve")
 
@@ -151,7 +149,7 @@ async def test_next_leader_finishes_a_trim_of_many_streams(scenario, monkeypatch
     assert (await rows(scenario), await read(await scenario.log(), "a", "b")) == (ROWS, [])
 
 
-@archive_test(sequencer=IDLE)
+@archive_test(idle_archive=True)
 async def test_queue_and_group_that_have_missed_nothing_continue(scenario):
     log = await with_jobs(scenario, 3)
 
@@ -169,7 +167,7 @@ async def test_queue_and_group_that_have_missed_nothing_continue(scenario):
     assert await consume() == ([3],) * 2
 
 
-@archive_test(sequencer=IDLE)
+@archive_test(idle_archive=True)
 async def test_trim_deletes_the_records_of_a_dropped_table(scenario):
     log, _ = await with_table(scenario)
     await log.table("dropped").put("key", "secret")

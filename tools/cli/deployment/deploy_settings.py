@@ -344,7 +344,10 @@ def _misplaced(name: str) -> str | None:
 def _unknown(name: str, value: object, rules: Mapping[str, _Rule]) -> str:
     if misplaced := _misplaced(name):
         return misplaced
-    similar = [_SYNONYMS.get(name.lower(), ""), *get_close_matches(name.lower(), rules, cutoff=0.72)]
+    similar = [
+        _SYNONYMS.get(name.lower(), ""),
+        *get_close_matches(name.lower(), rules, cutoff=0.72),
+    ]
     if choices := [each for each in similar if each in rules]:
         return f"unknown setting {name!r}: did you mean {' or '.join(dict.fromkeys(choices))}?"
     if isinstance(value, dict) and value.keys() & _SERVERS:

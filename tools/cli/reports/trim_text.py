@@ -35,7 +35,8 @@ async def _table_warnings(log: LogClient, offset: Offset, *, force: bool) -> lis
     tables = f"tables ({first_names(names)})"
     if force:
         return [f"a forced trim cuts {tables}, which then refuse to load"]
-    if await log.archive.is_on() and (await log.archive.report(request_deadline(log))).archivers:
+    has_archive = await log.archive.is_on() or await log.archive.is_idle()
+    if has_archive and (await log.archive.report(request_deadline(log))).archivers:
         return []
     return [f"no archiver can keep the rows of {tables}, so the trim needs --force"]
 

@@ -42,6 +42,7 @@ RULES = {
     "compaction": "a record is removed only if each of its views has a later one of its key",
     "tombstone": "a tombstone outlives the earlier records of its key, and its retention",
     "table": "a complete scan of a compacted stream misses no key",
+    "rows": "a trim of the log deletes no row of a table",
     "kept": "a reader gets each kept record once and in order, or else an error",
     "abandoned": "an abandoned file gives LostError only to the readers of its own streams",
     "position": "a record keeps its position, its Kafka offset and its content",
@@ -173,6 +174,7 @@ class SimulatedArchive:
             for group in self._groups:
                 await group.finish(log, {each for each in kept if each.data is not None})
         self.model.check_scans()
+        await self._admin.table.check(world.options.settle_s)
         if self._topic is not None:
             await self._topic.finish()
 

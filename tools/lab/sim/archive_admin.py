@@ -19,6 +19,7 @@ from corfu.types import StreamId
 from .archive_audit import ArchiveAuditor
 from .archive_clients import STREAMS
 from .archive_model import ArchiveModel
+from .archive_table import TrimmedTable
 from .client_processes import open_log
 from .invariants import RuleBroken
 from .object_store import STORE_URL
@@ -28,6 +29,7 @@ from .world import World
 Ts = TypeVarTuple("Ts")
 
 _TIMEOUT_S = 4.0
+_TABLE_TRIM_SHARE = 0.4
 
 
 class ArchiveAdmin:
@@ -41,13 +43,16 @@ class ArchiveAdmin:
         self._requested: defaultdict[StreamId, int] = defaultdict(int)
         """The highest offset below which each stream was to be deleted."""
         self._deleting: tuple[StreamId, LogClient] | None = None
+        self._trimmed = 0
+        """The highest offset below which the log was to be trimmed beside the table."""
+        self.table = TrimmedTable(world, model)
         self.ends = False
         auditor.permits.append(self._has_requested)
 
     def _has_requested(self, stream: StreamId, start: int) -> bool:
         if self._deleting is not None and self._deleting[0] == stream:
             self._note_deletion()
-        return start <= self._requested[stream]
+        return start <= max(self._requested[stream], self._trimmed)
 
     def _note_deletion(self) -> None:
         """Allow the deletion in progress up to the tail that its client has learned."""
@@ -77,6 +82,8 @@ class ArchiveAdmin:
                 await self.turn_on(log)
             while options.archive_steps and not self.ends:
                 step = rng.choice(options.archive_steps)
+                if options.archive_table and rng.random() < _TABLE_TRIM_SHARE:
+                    step = "trim_log"
                 self._world.note("admin", step)
                 # A request that has timed out may still take effect, and overtake the next one.
                 with suppress(UnavailableError, UsageError):
@@ -150,7 +157,15 @@ class ArchiveAdmin:
 
     async def trim_log(self, log: LogClient) -> None:
         """Delete a prefix of the whole log."""
-        await log.trim(await self._any_offset(log), timeout=_TIMEOUT_S)
+        if not self._world.options.archive_table:
+            await log.trim(await self._any_offset(log), timeout=_TIMEOUT_S)
+            return
+        await self.table.add_row(log, _TIMEOUT_S)
+        offset = await self._any_offset(log)
+        self._trimmed = max(self._trimmed, offset)
+        await log.trim(offset, timeout=_TIMEOUT_S)
+        self._model.deletions += [(self._world.loop.now, name, offset) for name in self._model.ids]
+        await self.table.check(_TIMEOUT_S)
 
     async def request_run(self, log: LogClient) -> None:
         """Ask the worker to apply all policies now."""

@@ -230,6 +230,7 @@ def _with_transactions(options: Options, seed: int) -> Options:
         # The usual clients read the whole log, and their checker knows no compaction.
         clients=0,
         archive_groups=False,
+        archive_table=False,
         archive_append_gap_s=1.0,
         archive_read_gap_s=3.0,
         archivers=min(2, options.archivers),
@@ -328,6 +329,8 @@ def with_archive(options: Options, seed: int) -> Options:
         # The history checker knows no deletion other than a trim.
         steps = "request_run", "change_hot"
         return replace(options, archive_steps=steps, clients=1, append_gap_s=0.2, read_gap_s=0.3)
+    else:
+        options = replace(options, archive_table=generator("table", seed).random() < 0.3)
     return replace(options, clients=0, members=0, streams=False)
 
 

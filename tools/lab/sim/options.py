@@ -423,6 +423,9 @@ class Options:
     archive_late: bool = False
     """Whether the archive is turned on during the faults, instead of before them."""
 
+    archive_table: bool = False
+    """Whether the log is trimmed often, beside a table that must keep its rows."""
+
     archive_groups: bool = False
     """Whether two consumer groups read the archive's workload."""
 

@@ -161,6 +161,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "gateways": (0, 1, 2),
         "pulsar_gateways": (0, 1, 2),
         "archivers": (0, 1, 2),
+        "archive_table": (False,),
         "archive_groups": (False,),
         "backup_gap_s": (0.0,),
         "archive_late": (False,),
