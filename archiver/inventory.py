@@ -16,6 +16,7 @@ from typing import NamedTuple
 from corfu.formats.archive_results import ArchiveUsage, StreamUsage
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
+from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
@@ -279,6 +280,9 @@ class Inventory:
                 cutoff = max(by_time, by_size)
             if state.owner is PolicyOwner.UNADOPTED:
                 cutoff = min(cutoff, shared)
+            if state.stream not in view.states:
+                # The leader cannot trim a stream that was removed before the archive existed.
+                cutoff = max(cutoff, view.state_of(NO_STREAM).trimmed_until)
             found[state.stream] = min(cutoff, limit)
         if UNKNOWN_STREAM in self.ranges:
             found[UNKNOWN_STREAM] = min(shared, limit, self._lowest_own_cutoff(ages))

@@ -148,6 +148,11 @@ class StreamState(Struct, frozen=True):
     is_hidden: bool = False
 
     @property
+    def trimmed_until(self) -> Offset:
+        """Of stream 0: the end of the last trim that has kept tables, held in `topic_revision`."""
+        return Offset(min(self.start, self.topic_revision))
+
+    @property
     def overrides_topic(self) -> bool:
         """Whether the policy applies instead of the configs of the stream's Kafka topic."""
         has_period = self.owner is PolicyOwner.GATEWAY and not self.policy.inherits

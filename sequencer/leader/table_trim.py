@@ -66,23 +66,27 @@ async def _archive_problem(
         return "the cluster has no archive to keep them: see `corfu archive on`"
     if not core.directory.is_enabled(ClusterFeature.CHAINS):
         return "keeping them is not enabled yet: run `corfu sequencer upgrade`"
-    # Nothing is left to refuse if an earlier attempt has raised the starts.
-    if mark <= max(mark_of(core.directory, ARCHIVED), state_of(core.directory, NO_STREAM).start):
+    if mark <= mark_of(core.directory, ARCHIVED) or _is_stored(context, mark):
         return None
     is_running = await _wait(context, lambda: bool(core.archive_handler.archivers(context.now())))
     return None if is_running else _NO_ARCHIVER
 
 
+def _is_stored(context: TermContext, mark: Offset) -> bool:
+    """Return True if an earlier request has raised all starts to `mark`."""
+    return mark <= state_of(context.core.directory, NO_STREAM).trimmed_until
+
+
 async def trim_streams(context: TermContext, mark: Offset) -> None:
     """Raise the start of every stream that is not a table to `mark`, which must be closed."""
     assert mark <= context.state.closed_until
+    if _is_stored(context, mark):
+        return
     streams = trimmable_streams(context.core.directory)
     for at in range(0, len(streams), STATES_PER_MESSAGE_MAX):
-        page = streams[at : at + STATES_PER_MESSAGE_MAX]
-        if lower := tuple(s for s in page if state_of(context.core.directory, s).start < mark):
-            outcome = await context.decide(TrimStreams(mark, lower))
-            assert outcome.accepted, outcome.reason
-        await context.driver.sleep(0)
+        page = tuple(streams[at : at + STATES_PER_MESSAGE_MAX])
+        outcome = await context.decide(TrimStreams(mark, page))
+        assert outcome.accepted, outcome.reason
 
 
 async def wait_for_eviction(context: TermContext, mark: Offset) -> str | None:

@@ -41,9 +41,13 @@ class TrimStreams(DirectoryCommand, frozen=True):
         named.update(row[:8] for row in directory.entries(Kind.GUARDED).values())
         for stream in self.streams:
             old = state_of(directory, stream)
+            new = replace(old, start=max(old.start, self.mark))
+            if stream == NO_STREAM:
+                store_state(
+                    directory, replace(new, topic_revision=max(old.trimmed_until, self.mark))
+                )
+                raise_mark(directory, EVICT_UNTIL, self.mark)
             # A late command must not bring back the state of a removed stream.
-            if old.revision or stream == NO_STREAM or stream.to_bytes(8, "little") in named:
-                store_state(directory, replace(old, start=max(old.start, self.mark)))
-        if NO_STREAM in self.streams:
-            raise_mark(directory, EVICT_UNTIL, self.mark)
+            elif old.revision or stream.to_bytes(8, "little") in named:
+                store_state(directory, new)
         return None

@@ -46,6 +46,7 @@ COMPACTED = SMALL | {
     "archive_steps": ("request_run",),
     "archive_step_gap_s": 0.2,
     "archive_groups": False,
+    "archive_table": False,
     "archive_append_gap_s": 2.0,
     "archive_read_gap_s": 5.0,
     "sequencer": SequencerSettings(hole_sweep_s=0.1, sample_s=0.5),

@@ -16,6 +16,7 @@ CALM = (
     *("replicas=1", "chains=1", "units_per_chain=1", "spares=0", "machines=0", "zones=0"),
     *("goals=[]", "only_faults=[]", "archivers=1", "clients=0", "members=0", "seconds=4"),
     *("hot_s=0", "backup_gap_s=1.5", "wrong_clock_share=0.5", "object_store=false"),
+    "archive_table=false",
     'archive_steps=["request_run", "trim_stream"]',
     *UNSTRESSED,
 )

@@ -135,7 +135,7 @@ async def test_trim_that_times_out_finishes_when_the_archiver_returns(scenario):
     assert (await rows(scenario), await read(await scenario.log(), "a", "b")) == (ROWS, [])
 
 
-@archive_test()
+@archive_test(replicas=3)
 async def test_next_leader_finishes_a_trim_of_many_streams(scenario, monkeypatch):
     monkeypatch.setattr(table_trim, "STATES_PER_MESSAGE_MAX", 1)
     await scenario.archive_on(hot_s=3600)
@@ -167,11 +167,12 @@ async def test_queue_and_group_that_have_missed_nothing_continue(scenario):
     assert await consume() == ([3],) * 2
 
 
-@archive_test(idle_archive=True)
-async def test_trim_deletes_the_records_of_a_dropped_table(scenario):
+@archive_test()
+async def test_trim_deletes_a_table_that_was_dropped_before_the_archive(scenario):
     log, _ = await with_table(scenario)
     await log.table("dropped").put("key", "secret")
     await log.table("dropped").drop()
+    await scenario.archive_on()
     await log.trim(corfu.LATEST)
     await scenario.run_archive(log)
     assert b"secret" not in scenario.stored_bytes()

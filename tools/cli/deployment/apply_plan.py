@@ -214,6 +214,9 @@ def _install(staying: Sequence[Server], status: ClusterStatus) -> Step | None:
     if not parts:
         return None
     predicted = _with_responding(status, [each for each in new if each.role == "storage"])
+    if (idle := status.idle_archive) is not None:
+        started = (each.address for each in new if each.role == "archiver")
+        predicted = replace(predicted, idle_archive=IdleArchive((*idle.archivers, *started)))
     servers = tuple(dict.fromkeys((*new, *changed, *outdated)))
     return Step(Action.INSTALL, "; ".join(parts), predicted, servers, cluster=cluster)
 

@@ -92,7 +92,8 @@ def test_kubernetes_archivers_have_a_volume_and_wait_for_credentials(tmp_path, s
     spec = own["StatefulSet"]["spec"]
     pod = spec["template"]["spec"]
     (container,) = pod["containers"]
-    advertised = served(container["command"])[2]
+    advertised = served([e.replace("$(NODE)", "node-1") for e in container["command"]])[2]
+    assert "NODE" in [each["name"] for each in container["env"]]
     assert [each["address"] for each in json.loads(printed)["archivers"]] == [
         advertised.replace("$(POD)", f"shop-archiver-{n}") for n in range(1, spec["replicas"] + 1)
     ]
