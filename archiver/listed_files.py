@@ -1,20 +1,31 @@
-"""The names of the files that the current manifest needs."""
+"""The names of the files that the current manifest needs, updated by each commit's change."""
 
 from __future__ import annotations
 
 from corfu.messages import StoredFile
 
+from .file_tree import Changes, FileTree
 from .view import ArchiveView
 
 
 class ListedFiles:
-    """Follows the manifests. `files` has the last one and its data files, by name."""
+    """Follows the manifests. `files` has the last one's root, pages and data files, by name."""
 
     def __init__(self) -> None:
         self.files: dict[str, StoredFile] = {}
+        self._roots: list[StoredFile] = []
+        self._tree = FileTree()
 
-    def update(self, view: ArchiveView) -> tuple[list[StoredFile], list[StoredFile]]:
-        """Change to any other view, and return the added and the removed files."""
-        old, roots = self.files, [view.status.manifest] if view.status.manifest else []
-        new = self.files = {e.name: e for e in (*roots, *(f.stored for f in view.manifest.files))}
-        return [new[n] for n in new if n not in old], [old[n] for n in old if n not in new]
+    def update(self, view: ArchiveView) -> Changes[StoredFile]:
+        """Change to any other view, and return the difference."""
+        tree, roots = view.manifest.files, [view.status.manifest] if view.status.manifest else []
+        data, pages = tree.changes_since(self._tree), tree.pages_since(self._tree)
+        changes = Changes.between(
+            [*self._roots, *pages.removed, *(file.stored for file in data.removed)],
+            [*roots, *pages.added, *(file.stored for file in data.added)],
+        )
+        self._tree, self._roots = tree, roots
+        for file in changes.removed:
+            del self.files[file.name]
+        self.files.update((file.name, file) for file in changes.added)
+        return changes

@@ -1,5 +1,8 @@
 """The manifest, which lists the archive's data files, and the names of all files. No I/O.
 
+A large manifest is stored as a *root* file and *pages*, the nodes of its `FileTree`. The root
+includes the last node of each level, so a commit that changes only the newest files writes no page.
+
 Field names are a stored format; see docs/reference/formats.md.
 """
 
@@ -7,47 +10,34 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
 
-from msgspec import DecodeError, Struct, field, msgpack
+from msgspec import DecodeError, Raw, Struct, field, msgpack
+from msgspec.structs import asdict, replace
 from xxhash import xxh3_64_intdigest
 
 from corfu.errors import UsageError
 from corfu.messages import EVERY_START, StoredFile
 from corfu.types import ClusterId, Offset, StreamId
 
-from .outline import Outline
+from .file_tree import DataFile as DataFile
+from .file_tree import FileTree, Node
 from .store import BadFileError
 
 PartitionKey = tuple[int, int]
 """A Kafka topic's generation, and a partition number."""
 
-DATA, MANIFEST, KEY_INDEX = "data", "manifest", "keys"
+DATA, MANIFEST, PAGE, KEY_INDEX = "data", "manifest", "page", "keys"
 
 _HEAD = struct.Struct("<8sH")
-_MAGIC, _VERSION = b"CORFUMAN", 1
-_NAME = re.compile(r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest|keys|starts)")
+_MAGIC, _PAGE_MAGIC = b"CORFUMAN", b"CORFUPAG"
+_VERSION, _VERSION_WITH_PAGES = 1, 2
+_ORIGINAL_FIELDS = 6
+"""Later fields of a manifest are stored only if they are set, so old manifests keep their bytes."""
 
-
-class DataFile(Struct, frozen=True, gc=False):
-    """A file with entries at offsets in `[start, end)`. Its footer begins at byte `footer_at`.
-
-    The ranges of files may overlap. Entries of compacted streams go to separate files, so that
-    compaction rewrites little else. A worker of an earlier version stores no `outline`.
-    """
-
-    stored: StoredFile
-    start: Offset
-    end: Offset
-    footer_at: int
-    footer_digest: int
-    is_for_compaction: bool = False
-    outline: Outline | None = None
-
-    @property
-    def name(self) -> str:
-        """The file's name."""
-        return self.stored.name
+_NAME = re.compile(r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest|page|keys|starts)")
 
 
 class CompactionProgress(Struct, frozen=True):
@@ -97,15 +87,44 @@ class Manifest(Struct, frozen=True):
 
     number: int = 0
     end: Offset = Offset(0)
-    files: tuple[DataFile, ...] = ()
+    files: FileTree = field(default_factory=FileTree)
     partition_starts: dict[PartitionKey, int] = field(default_factory=dict)
     compactions: dict[StreamId, CompactionProgress] = field(default_factory=dict)
     partition_cutoffs: dict[PartitionKey, PartitionCutoff] = field(default_factory=dict)
     partition_ends: dict[PartitionKey, int] = field(default_factory=dict)
 
     def encode(self) -> bytes:
-        """Return the bytes of the manifest's file."""
-        return _HEAD.pack(_MAGIC, _VERSION) + msgpack.encode(self)
+        """Return the bytes of the manifest's file. It lists all files unless they have pages."""
+        fields, defaults = asdict(self), asdict(Manifest())
+        for name in self.__struct_fields__[_ORIGINAL_FIELDS:]:
+            if fields[name] == defaults[name]:
+                del fields[name]
+        levels, last = [], self.files.root
+        while last.children:
+            *others, last = last.children
+            levels.append([node.page for node in others])
+        if levels and all(map(all, levels)):
+            fields |= {"files": last.files, "pages": levels}
+            return _HEAD.pack(_MAGIC, _VERSION_WITH_PAGES) + msgpack.encode(fields)
+        return _HEAD.pack(_MAGIC, _VERSION) + msgpack.encode(fields | {"files": list(self.files)})
+
+    def with_pages(self, cluster: ClusterId) -> tuple[Manifest, dict[StoredFile, bytes]]:
+        """Return the manifest with a page for each node outside its root, and the new pages."""
+        pages = {}
+
+        def stored(node: Node) -> Node:
+            if node.page is not None:
+                return node
+            children = [stored(child) for child in node.children]
+            data = Page.of(Node(node.files, children)).encode()
+            pages[file := stored_file(cluster, self.number, PAGE, data)] = data
+            return Node(node.files, children, file)
+
+        def in_root(node: Node) -> Node:
+            others, last = node.children[:-1], node.children[-1:]
+            return Node(node.files, [*map(stored, others), *map(in_root, last)])
+
+        return replace(self, files=FileTree(in_root(self.files.root))), pages
 
     def stored(self, cluster: ClusterId) -> tuple[StoredFile, bytes]:
         """Return the manifest's file and its content. The name also encodes a `Fingerprint`."""
@@ -115,23 +134,100 @@ class Manifest(Struct, frozen=True):
         return StoredFile(name, len(data), digest), data
 
     @staticmethod
-    def decode(file: StoredFile, data: bytes) -> Manifest:
-        """Decode a manifest's file.
+    def decode(
+        file: StoredFile, data: bytes, read_page: Callable[[StoredFile], bytes] | None = None
+    ) -> Manifest:
+        """Decode a manifest's file and its pages. `read_manifest` reads them asynchronously.
 
         Raises:
-            BadFileError: The file is damaged.
+            BadFileError: A file is damaged.
             UsageError: A later version has written it.
         """
-        check_digest(file, data)
-        if len(data) > _HEAD.size and (version := _HEAD.unpack_from(data)[1]) != _VERSION:
-            raise UsageError(
-                f"{file.name} has format version {version}, and this program knows {_VERSION}: "
-                "upgrade corfu-log"
-            )
-        try:
-            return msgpack.decode(data[_HEAD.size :], type=Manifest)
-        except DecodeError as error:
-            raise BadFileError(file.name, f"is malformed: {error}") from error
+
+        def node_of(stored: StoredFile) -> Node:
+            assert read_page is not None, "the manifest has pages"
+            page = Page.decode(stored, read_page(stored))
+            return Node(page.files, [node_of(each) for each in page.pages], stored)
+
+        root = ManifestRoot.decode(file, data)
+        return root.manifest([[node_of(each) for each in level] for level in root.pages])
+
+
+class _RootFiles(Struct):
+    files: tuple[DataFile, ...] = ()
+    pages: tuple[tuple[StoredFile, ...], ...] = ()
+
+
+class ManifestRoot(NamedTuple):
+    """The content of a manifest's own file.
+
+    Attributes:
+        fields: The manifest without its data files.
+        files: The files of the tree's last leaf, or all files if there are no pages.
+        pages: The other children of each branch above that leaf, from the top down.
+    """
+
+    fields: Manifest
+    files: Sequence[DataFile]
+    pages: Sequence[Sequence[StoredFile]]
+
+    @staticmethod
+    def decode(file: StoredFile, data: bytes) -> ManifestRoot:
+        """Decode a manifest's file. Raises like `Manifest.decode`."""
+        with _decoding(file, data, _VERSION_WITH_PAGES) as body:
+            listed = msgpack.decode(body, type=_RootFiles)
+            others = msgpack.decode(body, type=dict[str, Raw])
+            others.pop("files", None)
+            fields = msgpack.decode(msgpack.encode(others), type=Manifest)
+        return ManifestRoot(fields, listed.files, listed.pages)
+
+    def manifest(self, levels: Sequence[Sequence[Node]]) -> Manifest:
+        """Return the whole manifest, given the nodes of `pages`."""
+        if not levels:
+            return replace(self.fields, files=FileTree(self.files))
+        node = Node(self.files)
+        for others in reversed(levels):
+            node = Node((), [*others, node])
+        return replace(self.fields, files=FileTree(node))
+
+
+class Page(Struct, frozen=True):
+    """The stored form of a node: a leaf's data files, or the pages of a branch's children."""
+
+    files: tuple[DataFile, ...]
+    pages: tuple[StoredFile, ...]
+
+    @staticmethod
+    def of(node: Node) -> Page:
+        """Return the page of a node whose children have pages."""
+        pages = tuple(child.page for child in node.children if child.page)
+        assert len(pages) == len(node.children)
+        return Page(node.files, pages)
+
+    def encode(self) -> bytes:
+        """Return the bytes of the page's file."""
+        return _HEAD.pack(_PAGE_MAGIC, _VERSION) + msgpack.encode(self)
+
+    @staticmethod
+    def decode(file: StoredFile, data: bytes) -> Page:
+        """Decode a page's file. Raises like `Manifest.decode`."""
+        with _decoding(file, data, _VERSION) as body:
+            return msgpack.decode(body, type=Page)
+
+
+@contextmanager
+def _decoding(file: StoredFile, data: bytes, newest: int) -> Iterator[bytes]:
+    """Check a file's digest and version, and yield its body."""
+    check_digest(file, data)
+    if len(data) > _HEAD.size and not _VERSION <= (version := _HEAD.unpack_from(data)[1]) <= newest:
+        raise UsageError(
+            f"{file.name} has format version {version}, and this program knows {newest}: "
+            "upgrade corfu-log"
+        )
+    try:
+        yield data[_HEAD.size :]
+    except DecodeError as error:
+        raise BadFileError(file.name, f"is malformed: {error}") from error
 
 
 def check_digest(file: StoredFile, data: bytes) -> None:
@@ -165,10 +261,8 @@ def digest_in(name: str) -> int:
 
 def files_digest(files: Iterable[DataFile]) -> int:
     """Return an even digest of a set of data files and their footers, whatever their names are."""
-    result = 2
-    for each in {file.stored.digest ^ file.footer_digest for file in files}:
-        result ^= each
-    return result & ~1
+    node = files.root if isinstance(files, FileTree) else Node(list(files))
+    return (2 ^ node.digest) & ~1
 
 
 class Fingerprint(Struct, frozen=True):

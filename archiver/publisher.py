@@ -116,8 +116,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
 
     def check(self, view: ArchiveView) -> None:
         """Raise OutdatedError if the step no longer fits the archive."""
-        removed = {file.name for file in self.removed}
-        if removed and not removed <= {file.name for file in view.manifest.files}:
+        if not all(file in view.manifest.files for file in self.removed):
             raise OutdatedError("another worker has replaced a file")
         if self.cut is not None and self.cut[0] != view.status.archived:
             raise OutdatedError("the archive's end has moved")
@@ -128,13 +127,11 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     def apply(self, view: ArchiveView, added: Sequence[DataFile]) -> Manifest:
         """Return the next manifest. Raises OutdatedError if the step no longer fits."""
         self.check(view)
-        old, removed = view.manifest, {file.name for file in self.removed}
-        files = [
-            file if file.outline else replace(file, outline=self.outlines.get(file.name))
-            for file in old.files
-            if file.name not in removed
-        ]
-        files += added
+        old = view.manifest
+        files = old.files.edited(added, self.removed)
+        if self.outlines:
+            lacking = (file for file in files.without_outline() if file.name in self.outlines)
+            files = files.edited(replace(f, outline=self.outlines[f.name]) for f in lacking)
         starts = dict(old.partition_starts)
         for key, start in self.partition_starts.items():
             starts[key] = max(start, starts.get(key, 0))
@@ -160,7 +157,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         return Manifest(
             old.number + 1,
             old.end if self.cut is None else self.cut[1],
-            tuple(sorted(files, key=lambda file: (file.start, file.name))),
+            files,
             {
                 k: v
                 for k, v in starts.items()

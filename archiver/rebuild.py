@@ -23,6 +23,7 @@ from corfu.types import ClusterId, Offset, Range, StreamId
 
 from .catalog import REQUESTS_IN_FLIGHT_MAX, FileReader
 from .file_selection import Candidate, describe_file, matching, without_replaced
+from .file_tree import FileTree
 from .follower import request_deadline
 from .manifest import (
     DATA,
@@ -275,7 +276,7 @@ class ManifestRebuild:
             new = await loss_file(*plan.lost, None)
             marker = new.named(self._cluster, manifest.number)
             await target.put(marker.stored, new.data)
-            manifest = replace(manifest, files=_sorted([*manifest.files, marker]))
+            manifest = replace(manifest, files=FileTree([*manifest.files, marker]))
         if current is not None and plan.is_new:
             await target.put(*manifest.stored(self._cluster), replaces=current.name)
         elif current is not None and plan.original:
@@ -293,10 +294,6 @@ async def _read_any(sources: Iterable[Source], file: StoredFile) -> bytes | None
             check_digest(file, data := await source.files.get(file.name, 0, file.size))
             return data
     return None
-
-
-def _sorted(files: Iterable[DataFile]) -> tuple[DataFile, ...]:
-    return tuple(sorted(files, key=lambda file: (file.start, file.name)))
 
 
 def _next_manifest(
@@ -324,7 +321,7 @@ def _next_manifest(
         view.manifest,
         number=status.number + 1,
         end=end,
-        files=_sorted(files),
+        files=FileTree(files),
         compactions=compactions,
         partition_ends={},
     )

@@ -73,12 +73,12 @@ class Indexer:
         self._groups: dict[int, FileGroup] = {}
         self._shift = 0
         """A group has the files whose starts differ only in this many low bits."""
-        self._files: tuple[DataFile, ...] | None = ()
+        self._files: Sequence[DataFile] | None = ()
         self._index = StreamIndex((), {}, {})
         self._lock = asyncio.Lock()
         self._pacer = Pacer()
 
-    async def index(self, files: tuple[DataFile, ...]) -> StreamIndex:
+    async def index(self, files: Sequence[DataFile]) -> StreamIndex:
         """Return the index of these files. Only groups that have changed are built again."""
         async with self._lock:
             if self._files != files or self._index.unreadable:

@@ -4,6 +4,7 @@ import asyncio
 
 from msgspec.structs import replace
 
+from corfu.archiver.file_tree import FileTree
 from corfu.archiver.manifest import MANIFEST, Manifest, stored_file
 from corfu.archiver.store import BadFileError, OfflineFileError
 from corfu.messages import CommitManifest, ManifestCommit
@@ -39,6 +40,9 @@ class Bucket:
             raise BadFileError(name, "is missing")
         return self.objects[name][position : position + length]
 
+    def read(self, file):
+        return self.objects[file.name]
+
     def with_bytes(self, data):
         return [
             name for name, own in self.objects.items() if name.endswith(".data") and data in own
@@ -70,7 +74,7 @@ class BucketScenario(Source):
 
     async def manifest(self, log):
         file = (await log.archive.status(self.deadline())).manifest
-        return Manifest.decode(file, self.bucket.objects[file.name])
+        return Manifest.decode(file, self.bucket.read(file), self.bucket.read)
 
     async def commit(self, log, manifest, *, as_old_worker=False):
         """Stop the archivers, and commit the next manifest."""
@@ -79,7 +83,7 @@ class BucketScenario(Source):
         manifest = replace(manifest, number=manifest.number + 1)
         file, data = manifest.stored(self.cluster)
         if as_old_worker:
-            files = tuple(replace(each, outline=None) for each in manifest.files)
+            files = FileTree(replace(each, outline=None) for each in manifest.files)
             data = replace(manifest, files=files).encode()
             file = stored_file(self.cluster, manifest.number, MANIFEST, data)
         self.bucket.objects[file.name] = data

@@ -171,7 +171,7 @@ async def test_first_read_after_a_start_with_15000_files_takes_under_five_second
     names = [f"{scenario.cluster.hex()}-{1:012}-{n:016x}.data" for n in range(15_000)]
     bucket.objects |= dict.fromkeys(names, new.data)
     files = [replace(file, stored=replace(file.stored, name=name)) for name in names]
-    await scenario.commit(log, replace(manifest, files=(*files, *manifest.files)))
+    await scenario.commit(log, replace(manifest, files=manifest.files.edited(files)))
     bucket.latency_s, bucket.reads = 0.03, []
     async with asyncio.timeout(5):
         await scenario.restart_archivers(0)

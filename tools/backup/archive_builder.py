@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.data_file import FileWriter
 from corfu.archiver.entries import describe
+from corfu.archiver.file_tree import FileTree
 from corfu.archiver.large_rows import large_row
 from corfu.archiver.manifest import CompactionProgress, DataFile, Manifest
 from corfu.archiver.settings import ArchiverSettings
@@ -70,7 +71,7 @@ class ArchiveBuilder:
             own.manifest,
             number=source.manifest.number,
             end=end,
-            files=tuple(sorted(self._files, key=lambda file: (file.start, file.name))),
+            files=FileTree(self._files),
             compactions=_compactions(own.manifest, source.manifest, end),
         )
 

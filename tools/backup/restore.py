@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
+from corfu.archiver.file_tree import FileTree
 from corfu.archiver.manifest import MANIFEST, DataFile, Manifest, stored_file
 from corfu.archiver.store import ArchiveStore
 from corfu.cluster_features import ClusterFeature
@@ -231,6 +232,8 @@ def _renamed(file: StoredFile, cluster: ClusterId) -> StoredFile:
 
 
 def _renamed_manifest(manifest: Manifest, cluster: ClusterId) -> tuple[StoredFile, bytes]:
-    files = tuple(replace(file, stored=_renamed(file.stored, cluster)) for file in manifest.files)
+    files = FileTree(
+        replace(file, stored=_renamed(file.stored, cluster)) for file in manifest.files
+    )
     data = replace(manifest, files=files).encode()
     return stored_file(cluster, manifest.number, MANIFEST, data), data

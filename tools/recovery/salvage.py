@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from corfu.archiver.file_tree import FileTree
 from corfu.archiver.store import ArchiveStore, BadFileError
 from corfu.messages import CHECKPOINTS_STREAM, StoredFile
 from corfu.sequencer.state.archive import ArchiveProgress, progress_of, store_progress
@@ -200,7 +201,7 @@ class Salvage:
             await self._put(copy_of(file.stored), data)
             contents.entries.update(dict.fromkeys(await archive.streams_of(file), 0))
             kept.append(file)
-        own, data = replace(manifest, files=tuple(kept)).stored(self._cluster)
+        own, data = replace(manifest, files=FileTree(kept)).stored(self._cluster)
         return *(copy_of(file.stored) for file in kept), await self._put(copy_of(own), data)
 
     def _notes(self, *, has_directory: bool) -> list[str]:

@@ -243,13 +243,13 @@ class ArchiveAuditor:
         if number != self.number + 1:
             raise RuleBroken(f"manifest: number {number} replaces number {self.number}")
         self.number, self.files = number, [own]
-        manifest = Manifest.decode(own, self._read(own))
-        self.files += [file.stored for file in manifest.files]
+        manifest = Manifest.decode(own, self._read(own), self._read)
+        self.files += [*manifest.files.pages(), *(file.stored for file in manifest.files)]
         self.check_copies()
         abandoned = [
             f for f in self._data_files if f.name in self._abandoned and f.stored not in self.files
         ]
-        before, self._data_files = self._contents, manifest.files
+        before, self._data_files = self._contents, tuple(manifest.files)
         self._contents = {
             file.name: self._contents.get(file.name)
             or self._files.decode(file, self._read(file.stored))

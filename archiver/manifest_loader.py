@@ -1,0 +1,66 @@
+"""Loads manifests, reading only the pages that the previous manifest did not have."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from msgspec.structs import replace
+
+from corfu.messages import StoredFile
+
+from .file_tree import FileTree, Node
+from .manifest import Manifest, ManifestRoot, Page
+
+ReadFile = Callable[[StoredFile], Awaitable[bytes]]
+
+_READS_MAX = 32
+
+
+class ManifestLoader:
+    """Loads the manifests of one store. Successive ones share their unchanged nodes."""
+
+    def __init__(self) -> None:
+        self._tree = FileTree()
+        self._nodes: dict[StoredFile, Node] = {}
+        """The nodes of `_tree` that have a page."""
+        self._loaded: dict[StoredFile, Node] = {}
+        """Nodes read since then. A load that a commit has overtaken does not begin again."""
+        self._lock = asyncio.Lock()
+
+    def page_content(self, page: StoredFile) -> bytes | None:
+        """Return a page of the last manifest from memory; None if it has no such page."""
+        return None if (node := self._nodes.get(page)) is None else Page.of(node).encode()
+
+    async def load(self, file: StoredFile, read: ReadFile) -> Manifest:
+        """Return a manifest. Raises like `read` and `Manifest.decode`."""
+        root = ManifestRoot.decode(file, await read(file))
+        async with self._lock:
+            manifest = root.manifest([await self._read(level, read) for level in root.pages])
+            if not root.pages and not self._nodes and self._tree:
+                # Without shared nodes, each user of the tree would compare all files again.
+                changes = manifest.files.changes_since(self._tree)
+                manifest = replace(manifest, files=self._tree.edited(*changes))
+            added, removed = manifest.files.nodes_since(self._tree)
+            for page in filter(None, (node.page for node in removed)):
+                del self._nodes[page]
+            self._nodes.update((node.page, node) for node in added if node.page)
+            self._tree, self._loaded = manifest.files, {}
+        return manifest
+
+    async def _read(self, pages: Sequence[StoredFile], read: ReadFile) -> list[Node]:
+        unknown = [page for page in pages if page not in self._nodes and page not in self._loaded]
+        for at in range(0, len(unknown), _READS_MAX):
+            batch = unknown[at : at + _READS_MAX]
+            results = await asyncio.gather(*map(read, batch), return_exceptions=True)
+            for file, data in zip(batch, results, strict=True):
+                if isinstance(data, BaseException):
+                    raise data
+                page = Page.decode(file, data)
+                self._loaded[file] = Node(page.files, await self._read(page.pages, read), file)
+        return [self._nodes.get(page) or self._loaded[page] for page in pages]
+
+
+async def read_manifest(file: StoredFile, read: ReadFile) -> Manifest:
+    """Read a manifest and all its pages. Raises like `read` and `Manifest.decode`."""
+    return await ManifestLoader().load(file, read)
