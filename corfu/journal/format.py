@@ -287,7 +287,7 @@ def encode_file_header(header: FileHeader, version: int = FORMAT_VERSION) -> byt
 
 
 def decode_file_header(name: str, sector: bytes) -> FileHeader | None:
-    """Decode a file's first sector. Return None if it fails its digest.
+    """Decode a file's first sector. Return None if it is damaged.
 
     Raises:
         ForeignFileError: The sector is intact but has an unknown format version.
@@ -300,6 +300,9 @@ def decode_file_header(name: str, sector: bytes) -> FileHeader | None:
     _, version, kind, origin, _, owner, cluster, incarnation, serial, size = _FILE.unpack_from(
         sector
     )
+    if (version, serial) == (COMPACT_VERSION, 0):
+        # A misdirected write has put the version file's sector here. No journal file has serial 0.
+        return None
     if version != FORMAT_VERSION:
         raise ForeignFileError(name, f"format version {version}, known is {FORMAT_VERSION}")
     return FileHeader(kind, owner, cluster, Incarnation(incarnation), serial, Origin(origin), size)
