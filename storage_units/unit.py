@@ -604,6 +604,7 @@ class StorageUnit:
         # search first, so that a reply between two steps does not suggest that all damage was
         # found.
         self._store.gaps.step()
+        self._step_timer.move()
         effects: list[Effect] = []
         mark, own_mark = _trim_mark_in(message), self._store.unit_state.trim_mark
         # Followers of quiet streams first learn how far nothing has arrived for them. After the
@@ -615,9 +616,15 @@ class StorageUnit:
                 if not isinstance(message, Probe):
                     return effects
                 message = replace(message, trim_mark=own_mark)
-        effects += self._loads.with_index(partial(self._dispatch_control, message, sender), now)
-        self._step_timer.move()
-        return effects
+        return effects + self._loads.with_index(partial(self._run_control, message, sender), now)
+
+    def _run_control(self, message: ControlRequest, sender: Address, now: float) -> list[Effect]:
+        """Run a request, in its own event or in the one that has loaded its index pages."""
+        try:
+            return self._dispatch_control(message, sender, now)
+        finally:
+            # The request may have begun or finished reclaiming, or the search for gaps.
+            self._step_timer.move()
 
     def _dispatch_control(
         self, message: ControlRequest, sender: Address, now: float

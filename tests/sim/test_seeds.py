@@ -136,6 +136,11 @@ def test_append_that_is_cancelled_during_drain_and_then_fails_breaks_no_rule() -
 
 
 @pytest.mark.more
+def test_delayed_control_request_moves_the_timer_of_the_gap_search() -> None:
+    assert simulate(9810280, SeedChoices("both", ()).options(9810280)).problem is None
+
+
+@pytest.mark.more
 def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
     """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
     choices = SeedChoices("safety", (*UNSTRESSED, "keys=off", "seconds=2"))
