@@ -39,7 +39,7 @@ UNFOUND = (
             edit(
                 RelayWriter,
                 "_resolve_token",
-                ("await self._search_by_filling(entry, message)", "planted(None)"),
+                ("await self._search_by_filling(entry, message, searched)", "planted(None)"),
             ),
         ),
         options=RELAYED,

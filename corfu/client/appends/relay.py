@@ -62,6 +62,9 @@ _STALLING_ACK_S = 0.05
 _TAIL_AGE_S_MAX = 60.0
 """The bound of `tail_age_s_max`, because a single stall may have lasted for hours."""
 
+_SearchProgress = dict[tuple[Offset, int], Offset]
+"""The end of the searched offsets of each stripe, by its first offset and its number of chains."""
+
 
 class _RelayBudget:
     """Rate limit of a stalling client's relays.
@@ -335,9 +338,10 @@ class RelayWriter:
         Rule `ungranted-is-unsettled`: the leader may have relayed the entry and then crashed.
         """
         cluster, backoff = self._cluster, self._cluster.backoff()
+        searched: _SearchProgress = {}
         while (now := self._endpoint.now()) < entry.deadline:
             if cluster.layout.epoch > message.epoch:
-                found = await self._search_by_filling(entry, message)
+                found = await self._search_by_filling(entry, message, searched)
                 if isinstance(found, Inconclusive):
                     entry.last_error = found.text
                 elif found is None:
@@ -362,12 +366,12 @@ class RelayWriter:
         )
 
     async def _search_by_filling(
-        self, entry: OutgoingEntry, message: AnyRelayAppend
+        self, entry: OutgoingEntry, message: AnyRelayAppend, searched: _SearchProgress
     ) -> Offset | Inconclusive | None:
         """Fill every offset that the entry could have been given, and search them for it.
 
         Returns the offset that may hold the entry, None if none does, or `Inconclusive` if a fill
-        failed.
+        failed. The result of a fill is final, so the next attempt continues from `searched`.
         """
         cluster, layout = self._cluster, self._cluster.layout
         budget_s = cluster.settings.unit_budget_s
@@ -376,7 +380,8 @@ class RelayWriter:
             if head is None:
                 # The chain was abandoned, so its contents are lost.
                 return start
-            at, chains = start, len(layout.segment_of(start).chains)
+            chains = len(layout.segment_of(start).chains)
+            at = searched.get((start, chains), start)
             while at < stop:
                 fill = Fill(self._endpoint.new_request(), layout.epoch, at, stop, False)
                 try:
@@ -398,7 +403,7 @@ class RelayWriter:
                 first = offset_state_in(reply, Offset(at + (start - at) % chains))
                 if first is not None and first.state is State.TRIMMED:
                     return first.offset
-                at = reply.end
+                at = searched[start, chains] = reply.end
         return None
 
 

@@ -223,6 +223,27 @@ def test_entry_of_a_dead_leader_is_searched_for_in_the_next_epoch(stands: str) -
     run(test, carrying(), **FAR)
 
 
+def test_search_for_an_entry_continues_after_an_unanswered_fill() -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        await ready(cluster, log)
+        fills = {}
+
+        async def lossy(to: Address, message: Message) -> Message | Drop | None:
+            if isinstance(message, Fill):
+                # No two consecutive fills are answered, and each of the two chains needs one.
+                return DROP if fills.setdefault(message.request, len(fills)) % 2 else None
+            if isinstance(message, RelayAppend) and message.epoch == 1:
+                cluster.layout, cluster.tail = make_layout(epoch=2, first_offset=20), 20
+                return Rejected(message.request, Epoch(2), Rejection.WRONG_EPOCH, "")
+            return None
+
+        cluster.script = lossy
+        assert await log.append(b"a") == Position(Offset(20), 0)
+        assert len(fills) == 3
+
+    run(test, carrying(), **FAR)
+
+
 @pytest.mark.rule("ungranted-is-unsettled")
 def test_entry_without_any_reply_has_an_unknown_outcome() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
