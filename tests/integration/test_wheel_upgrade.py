@@ -107,6 +107,16 @@ class Site:
 
         return eventually(status, lambda each: each.get("healthy") and is_wanted(each), STEP_S_MAX)
 
+    def recent_logs(self):
+        """Return the last lines of every service's log, which explain a client's failure."""
+        return "\n".join(
+            f"{machine.address} {file.stem}: {line}"
+            for machine in self.servers
+            for role in ("sequencer", "storage")
+            for file in (machine.disk / "etc" / "corfu").glob(f"{role}*.env")
+            for line in machine.log(file.stem).splitlines()[-15:]
+        )
+
     def wait_for_version(self, version, role, count):
         self.healthy(lambda status: [e["version"] for e in status[role]].count(version) == count)
 
@@ -152,7 +162,9 @@ class Load:
 
         def stalled():
             for name, process in self.processes.items():
-                assert process.poll() is None, f"{name} has exited: {self.errors(name)}"
+                assert process.poll() is None, (
+                    f"{name} has exited: {self.errors(name)}\n{self.site.recent_logs()}"
+                )
             return [name for name, size in before.items() if len(self.output(name)) == size]
 
         eventually(stalled, lambda names: not names, STEP_S_MAX)
