@@ -1,7 +1,6 @@
 """Group members at the tail of a busy stream: what they receive, and how often they poll."""
 
 import asyncio
-from statistics import median
 
 import pytest
 
@@ -12,6 +11,7 @@ from corfu.formats.entry import decode_entry
 from corfu.formats.labels import SLOTS
 from corfu.messages import Entries
 from corfu.storage_units import unit
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.filtered_reads import run
 
 RECORDS, RECORD_BYTES, PER_ENTRY = 800, 1000, 20
@@ -94,10 +94,11 @@ def test_member_pauses_between_slow_reads_unless_the_network_is_the_cause(monkey
         monkeypatch.setattr(ChainReader, "read_filtered", slow_read)
         await share_stream(writer, reader)
 
-    run(steps, chains=1)
+    # A Read may wait for the unit's fsync, so a slow disk would also cause pauses.
+    run(steps, chains=1, latency=DiskLatency(sync_s_max=0.0002, stall_probability=0))
     assert len(pauses) > 6
-    # The simulated unit also has occasional delays.
-    assert median(pauses) == 0 if is_distant else min(pauses[-4:]) > 0.008
+    assert max(pauses[:6]) == 0
+    assert max(pauses) == 0 if is_distant else max(pauses) > 0.008
     assert round(max(pauses), 6) <= PAUSE_S_MAX
 
 

@@ -11,11 +11,13 @@ from corfu.errors import ChangedError
 from corfu.messages import TABLE_POLICIES_VERSION
 from corfu.sequencer.handlers import features
 from corfu.sequencer.handlers.relay import RelayHandler
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.archive import archive_test
 
 pytestmark = pytest.mark.more
 
-cluster_test = archive_test(archivers=0)
+# A disk stall of the default length would exceed the bounds on waiting for a lock.
+cluster_test = archive_test(archivers=0, latency=DiskLatency(stall_s_max=0.006))
 
 
 async def increment(tx, table, pause_s=0, key="n"):

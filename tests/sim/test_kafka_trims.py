@@ -351,7 +351,11 @@ async def use_full_disk(scenario):
 @pytest.mark.more
 @pytest.mark.rule("reserve-to-settle")
 @scenario_test(unit_journal_bytes=128 << 10)
-async def test_disk_that_is_too_full_for_junk_is_trimmed_without_losing_state(scenario):
+async def test_disk_that_is_too_full_for_junk_is_trimmed_without_losing_state(
+    scenario, monkeypatch
+):
+    # An older leader keeps granting the offsets of a full chain, whose junk uses up the reserve.
+    monkeypatch.setattr("corfu.sequencer.handlers.capacity.FullChain.admits", lambda *_: True)
     log = await scenario.log()
     await scenario.create("t", configs={"segment.ms": "5"})
     await produce(scenario)
