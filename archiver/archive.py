@@ -52,6 +52,7 @@ from .peers import CHUNK_BYTES
 from .placement import FilePlacement
 from .problems import Problems
 from .publisher import OutdatedError, Publisher
+from .purge import confirm_deleted
 from .reads import read, seek
 from .rebuild_handler import ManifestRebuildHandler
 from .scheduler import Scheduler
@@ -137,7 +138,7 @@ class Archive:
         """Answer a query. May raise StoreError, UnavailableError and UnreadableError."""
         copies = self.copies
         if isinstance(query, ListArchiveFiles):
-            return await self._rebuilds.list_files()
+            return await self._list_files(query)
         if isinstance(query, WriteArchiveFile):
             handle = self.tasks.answer if is_task_query(query) else self._rebuilds.write
             return await handle(query)
@@ -171,6 +172,12 @@ class Archive:
                 await self.handover.confirm(file, query.owner[0])
             else:
                 await copies.receive(file, query.source, frees_space=query.frees_space)
+        return Completed()
+
+    async def _list_files(self, query: ListArchiveFiles) -> ArchiveResult:
+        if not query.replaced_until:
+            return await self._rebuilds.list_files()
+        await confirm_deleted(self.copies, await self._follower.current(), query.replaced_until[0])
         return Completed()
 
     async def _read(self, view: ArchiveView, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:

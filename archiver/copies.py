@@ -94,6 +94,11 @@ class Copies:
         """Whether an operator has retired this archiver."""
         return self.placement.is_retiring(self.own_id)
 
+    @property
+    def in_transfer(self) -> list[str]:
+        """The files that are being copied, verified or deleted. A listing may omit them."""
+        return list(self._busy)
+
     async def list_files(self) -> dict[str, int]:
         """List the store again, which finds files that have vanished or were written late."""
         before = set(self.local.sizes)

@@ -1,4 +1,4 @@
-"""The worker's upkeep of the archive: retention, rewrites, compaction and merges, in that order."""
+"""The worker's upkeep of the archive: retention, rewrites, erasures, compaction and merges."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from corfu.types import Offset, StreamId
 
 from .compaction import due_streams
 from .data_file import Contents
+from .eraser import Eraser
 from .eviction import eviction_target, request_eviction
 from .follower import StateFollower, request_deadline
 from .inventory import Cutoffs, Inventory, older_than
@@ -80,6 +81,7 @@ class Maintenance:
         self._warn = warn
         self._is_disk_full = is_disk_full
         self._rewriter = Rewriter(indexer.catalog, codec, settings)
+        self._eraser = Eraser(log, codec, follower, indexer.catalog, publisher, settings, warn=warn)
         self._samples = TailSamples()
         self._failures: dict[DataFile, FileError] = {}
         """The files that this pass has needed and could not read."""
@@ -100,6 +102,7 @@ class Maintenance:
             await self._raise_starts(await self._inventory(), ages)
         await self._assign_revisions()
         await self._remove_deleted(run, ages)
+        await self._eraser.run_once(self._on_failure)
         if not is_paused:
             await self._compact(run)
         inventory = await self._inventory()
@@ -295,6 +298,7 @@ class Maintenance:
             limits = limits or await due_streams(inventory, ages, covered, is_forced=False)
             if not limits:
                 return
+            await self._eraser.limit_compaction(inventory.view, limits)
             ends = limits | ends
             try:
                 progress = await self._tasks.compact(inventory.view, limits)

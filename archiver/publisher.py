@@ -15,6 +15,7 @@ from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.formats.generations import stream_of
 from corfu.messages import (
     CommitManifest,
+    Erasure,
     ManifestCommit,
     Message,
     PolicyVersions,
@@ -252,6 +253,11 @@ class Publisher:
     async def update_streams(self, updates: StreamUpdates) -> None:
         """Raise the starts of streams, or change their states otherwise."""
         await self._ask(UpdateStreams(self._log.endpoint.new_request(), updates))
+
+    async def finish_erasures(self, results: Sequence[Erasure]) -> None:
+        """Report erasures as finished, or as blocked."""
+        request = self._log.endpoint.new_request()
+        await self._ask(UpdateStreams(request, StreamUpdates(), tuple(results)))
 
     async def next_revision(self, state: StreamState) -> int:
         """Store a stream's policy again, and return the new revision that its state then has."""

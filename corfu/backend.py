@@ -407,6 +407,12 @@ class Backend(abc.ABC):
         """Delete a stream's records below `start`, which is at most the tail. Return its start."""
         raise UsageError(_NO_POLICIES)
 
+    async def erase_key(
+        self, stream: str, key: bytes, until: Offset, deadline: float, *, purges: bool
+    ) -> None:
+        """Remove a key's records below `until` from a stream or table. See `Stream.erase_key`."""
+        raise UsageError(_NO_POLICIES)
+
     async def fill(self, offset: Offset, deadline: float) -> State:
         """Fill an offset below the tail if it is unwritten, and return its final state."""
         return (await self.read(offset, deadline)).state

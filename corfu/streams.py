@@ -21,6 +21,7 @@ from corfu.formats.labels import (
     new_record,
 )
 from corfu.log_internals import LogInternals
+from corfu.messages import GuardedKind
 from corfu.places import (
     EARLIEST,
     LATEST,
@@ -141,6 +142,36 @@ class Stream:
         deadline = self._log.deadline(timeout)
         start = await self._log.trim_end(LATEST, deadline)
         await self._log.backend.delete_below(self._name, start, deadline, hides=True)
+
+    async def erase_key(
+        self, key: bytes | str, *, purge: bool = False, timeout: float | None = None
+    ) -> Offset:
+        """Remove all present records of one key, and return the offset below which it has none.
+
+        Other keys, later records of this key and all positions stay. Readers skip the records
+        without an error. Backups and mirrors keep their copies. The requirements are those of
+        `trim`.
+
+        Args:
+            key: The record key. A str is encoded as UTF-8.
+            purge: Also wait until no file of a storage unit or an archiver holds the values.
+            timeout: The timeout in seconds. The erasure reads the whole stream.
+
+        Raises:
+            UsageError: The stream does not exist or is a table, or as for `retain`.
+            ConflictError: An entry that may have the key cannot be decoded. All others are erased.
+            UnavailableError: The erasure or the purge is unfinished, for example because a server
+                is down. A stored erasure continues, but a purge must be repeated.
+        """
+        backend, deadline = self._log.backend, self._log.deadline(timeout)
+        if (checked := checked_bytes(key, "a key")) is None:
+            raise UsageError("the key to erase is None: pass bytes or a str")
+        until = await self._log.trim_end(LATEST, deadline)
+        await backend.stream_ids((self._name,), deadline, create=False)
+        if (guarded := backend.guarded.get(self._name)) and guarded.kind is GuardedKind.TABLE:
+            raise UsageError(f"{self._name!r} is a table: use log.table(name).erase_key")
+        await backend.erase_key(self._name, checked, until, deadline, purges=purge)
+        return until
 
     def record(
         self,

@@ -39,7 +39,7 @@ from corfu.table_reader import (
     apply_records,
     checked_kind,
 )
-from corfu.types import Position
+from corfu.types import Offset, Position
 
 T = TypeVar("T")
 
@@ -174,6 +174,21 @@ class Table:
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> Position:
         """Delete a row, if it exists. Raises the errors of `Log.append`."""
         return await self._write(checked_key(key), None, timeout)
+
+    async def erase_key(
+        self, key: bytes | str, *, purge: bool = False, timeout: float | None = None
+    ) -> Offset:
+        """Delete a row, and remove all its earlier values from the log. See `Stream.erase_key`.
+
+        Returns the offset of the row's tombstone, which keeps the key until compaction drops it.
+        If the erasure fails, the row may already be deleted.
+        """
+        backend, checked = self._log.backend, checked_key(key)
+        deadline = self._log.deadline(timeout)
+        await backend.stream_ids((self._name,), deadline, create=False)
+        until = (await self._write(checked, None, timeout)).offset
+        await backend.erase_key(self._name, checked, until, deadline, purges=purge)
+        return until
 
     async def retain(
         self, *, max_compaction_lag: Duration | None = None, timeout: float | None = None

@@ -370,6 +370,7 @@ class StorageUnit:
     def maintain(self, now: float) -> list[Effect]:
         """Process finished journal files and detect idleness. Call a few times per second."""
         self._begin_event()
+        self._scrubber.purge.advance()
         self._store.files.drain_finished()
         self._store.release_dead()
         journal = self._store.journal

@@ -111,6 +111,15 @@ START = StateKind(
     promotion=_KEPT,
     deletion=Treatment(StateAction.KEPT, "and raised to the tail"),
 )
+ERASURES = StateKind(
+    "unfinished erasures",
+    "directory.ERASURE",
+    backup=_COPIED,
+    restore=Treatment(StateAction.COPIED, "as of the point, and then finished"),
+    mirror=_OMITTED,
+    promotion=_OMITTED,
+    deletion=_KEPT,
+)
 SHAPE = StateKind(
     "shape",
     """directory.SHAPE Shape.partitions Shape.hash Shape.revision Topic.partitions Topic.hash
@@ -226,7 +235,8 @@ RIGHTS = StateKind(
 )
 
 STATE_KINDS = (
-    *(RECORDS, RECORD_METADATA, POLICY, OWNER, START, SHAPE, SCHEMAS, PROTOCOL_SETTINGS, TABLES),
+    *(RECORDS, RECORD_METADATA, POLICY, OWNER, START, ERASURES),
+    *(SHAPE, SCHEMAS, PROTOCOL_SETTINGS, TABLES),
     *(KAFKA_OFFSETS, GROUP_CURSORS, QUEUE_JOBS, KAFKA_GROUPS, PULSAR_SUBSCRIPTIONS),
     *(KINESIS_CONSUMERS, MIRROR_CURSORS, RIGHTS),
 )

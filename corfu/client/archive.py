@@ -19,6 +19,7 @@ from corfu.messages import (
     ARCHIVE_IS_OFF,
     INCLUDE_IDLE,
     STATES_PER_MESSAGE_MAX,
+    WITH_ERASURES,
     AbandonArchiveFile,
     AgesAre,
     ArchiveConfig,
@@ -27,6 +28,8 @@ from corfu.messages import (
     ArchiveRun,
     ArchiveStatus,
     CreateGatewayStream,
+    Erasure,
+    ErasureStatus,
     GetAges,
     GetArchive,
     GetArchiveUsage,
@@ -91,6 +94,11 @@ class ArchiveClient:
         self._epoch = self._off_in_epoch = 0
         self._silent = 0, 0.0
         """The epoch in which no replica has answered a survey, and until when that is valid."""
+
+    @property
+    def cluster(self) -> Cluster:
+        """The connection to the cluster."""
+        return self._cluster
 
     # The archive's state.
 
@@ -257,6 +265,20 @@ class ArchiveClient:
         """
         message = RunArchive(self._endpoint.new_request(), ArchiveRun(0, until))
         await self.expect_report(message, deadline, "request an eviction")
+
+    async def erasures(self, deadline: float) -> ErasureStatus:
+        """Return the state of the erasures. A leader of an earlier version has none."""
+        status = (await self.report(deadline, WITH_ERASURES)).status
+        return status.erasures[0] if status and status.erasures else ErasureStatus()
+
+    async def add_erasures(self, erasures: tuple[Erasure, ...], deadline: float) -> None:
+        """Store erasures, which the worker then carries out."""
+        await self._directory.require_support(ClusterFeature.CHAINS)
+        message = RunArchive(self._endpoint.new_request(), ArchiveRun(), erasures)
+        try:
+            await self.expect_report(message, deadline, "erase a key")
+        except UnavailableError as error:
+            raise UnavailableError(str(error), "unknown") from error
 
     async def abandon(self, name: str, deadline: float) -> None:
         """Declare the records of an archive file lost."""

@@ -59,7 +59,8 @@ async def deletions(
     starts = {each.stream: min(each.start, status.trim_mark) for each in states}
     if any(map(_deletes_above_start, states)):
         return Deletions(starts, status.trim_mark, status.number)
-    return Deletions(starts)
+    erasures = await archive.erasures(deadline)
+    return Deletions(starts, erasures.finished_until, erasures.finished)
 
 
 def _deletes_above_start(state: StreamState) -> bool:

@@ -34,6 +34,7 @@ from corfu.client.archive import ArchiveClient
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
 from corfu.client.empty_ranges import record_empty_range
+from corfu.client.erasures import ErasureClient, Waiter
 from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.id_expiry import expire_deleted_ids
 from corfu.client.reads.archive_reader import ArchiveReader
@@ -476,6 +477,18 @@ class ClusterBackend(Backend):
         # Units learn of an eviction by probes. An empty trim returns once they all have it.
         await self.trim(Offset(0), deadline)
         return new_start
+
+    async def erase_key(
+        self, stream: str, key: bytes, until: Offset, deadline: float, *, purges: bool
+    ) -> None:
+        """See `Backend`."""
+        id_ = await self._prepare_change(stream, deadline)
+        client = ErasureClient(self.archive, Waiter(self._endpoint.now, deadline))
+        await self._run(client.erase(id_, {key: until}))
+        # As in `delete_below`, this waits until all units have the trim mark.
+        await self.trim(Offset(0), deadline)
+        if purges:
+            await self._run(client.purge())
 
     async def read_in_burst(self, offset: Offset) -> Value | None:
         """See `FilteredReader`. Returns None without the fast path or far from the cluster."""

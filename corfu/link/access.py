@@ -101,7 +101,7 @@ def role_needed(message: messages.Message) -> Role:
         return Role.WRITER
     if type(message) is messages.GroupHeartbeat and message.name in messages.GATEWAY_GROUPS:
         return Role.WRITER
-    if type(message) is messages.Scrub and message.start:
+    if type(message) is messages.Scrub and (message.start or message.purge_until):
         return Role.ADMIN
     return ROLES[type(message)]
 

@@ -14,6 +14,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
   metadata and access keys.
 - `archive`, `archive_members`: the archive, its archivers and the policies of streams.
+- `erasures`: the erasure of record keys.
 - `transactions`: guarded streams and conditional appends.
 - `open_tokens`: the streams of tokens.
 - `slow_clients`: the clients that hold offsets longest.
@@ -27,6 +28,7 @@ from corfu.messages.archive import *
 from corfu.messages.archive_members import *
 from corfu.messages.data import *
 from corfu.messages.directory import *
+from corfu.messages.erasures import *
 from corfu.messages.gateway_reports import *
 from corfu.messages.gateways import *
 from corfu.messages.groups import *

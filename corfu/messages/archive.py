@@ -14,6 +14,7 @@ from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
 from corfu.messages.archive_members import ArchiveMembership, ArchivePlacement, ArchiverReport
 from corfu.messages.directory import Retention
+from corfu.messages.erasures import Erasure, ErasureStatus
 from corfu.messages.kinds import Message, numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.units import UnitMessage
@@ -224,7 +225,10 @@ class ArchiveStatus(Struct, frozen=True):
         keys_revision: The revision of the cluster's key rules.
         has_gateways: Whether a Kafka gateway has ever run.
         losses: A digest that changes whenever offsets are declared lost; 0 if none are.
+        erasures: One item if the request asked `WITH_ERASURES`. Older programs cannot decode it.
     """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     config: ArchiveConfig
     log_start: Offset
@@ -245,6 +249,7 @@ class ArchiveStatus(Struct, frozen=True):
     keys_revision: int
     has_gateways: bool
     losses: int = 0
+    erasures: tuple[ErasureStatus, ...] = ()
 
 
 # Requests to the sequencer.
@@ -477,9 +482,15 @@ class StreamUpdates(Struct, frozen=True):
 
 @numbered(219, Role.SERVER)
 class UpdateStreams(SequencerMessage, frozen=True):
-    """Worker to leader: apply changes to streams. The reply is an `ArchiveIs`."""
+    """Worker to leader: apply changes to streams. The reply is an `ArchiveIs`.
+
+    With `erasures`, which are finished or blocked, the leader applies those instead of `updates`.
+    """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     updates: StreamUpdates
+    erasures: tuple[Erasure, ...] = ()
 
 
 @numbered(220, Role.READER)
@@ -511,9 +522,12 @@ class RunArchive(SequencerMessage, frozen=True):
     With the number 0, it only asks to archive and evict the offsets below `run.until`. The leader
     does not store that, so the sender repeats it until the trim mark is there.
     With any number, it first activates an idle archive.
+
+    With `erasures`, the leader stores those instead of `run`. An older replica drops the request.
     """
 
     run: ArchiveRun
+    erasures: tuple[Erasure, ...] = ()
 
 
 @numbered(223, Role.ADMIN)
@@ -706,7 +720,13 @@ class CheckArchiveStore(ArchiveQuery, frozen=True):
 
 @numbered(228, Role.ADMIN)
 class ListArchiveFiles(ArchiveQuery, frozen=True):
-    """Tool to archiver: list the archive's files in the store, whether or not a manifest does."""
+    """Tool to archiver: list the archive's files in the store, whether or not a manifest does.
+
+    With a manifest's number in `replaced_until`, the result is `Completed` if all data files up to
+    that number are listed or deleted, and otherwise an `ArchiveProblem`.
+    """
+
+    replaced_until: tuple[int, ...] = ()
 
 
 @numbered(229, Role.ADMIN)

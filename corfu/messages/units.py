@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from msgspec import Struct
 
 from corfu.keys import Role
 from corfu.layout import Layout
 from corfu.messages.data import Reason as Reason
+from corfu.messages.erasures import PurgeStage
 from corfu.messages.kinds import Message, numbered
 from corfu.types import (
     Address,
@@ -318,11 +321,15 @@ class Scrub(UnitMessage, frozen=True):
     """Tool or leader to unit: report damage. With `start`, begin a full scrub now.
 
     The reply is `ScrubIs`. A retransmitted request does not start another scrub.
+
+    With an offset in `purge_until`, the unit also removes the trimmed entries below it from its
+    files, and reports the progress in `ScrubIs.purge`. An older unit drops such a request.
     """
 
     unit: UnitId
     incarnation: Incarnation
     start: bool
+    purge_until: tuple[Offset, ...] = ()
 
 
 @numbered(49, reply=True)
@@ -335,6 +342,8 @@ class ScrubIs(UnitMessage, frozen=True):
     the unit cannot identify.
     """
 
+    omits_empty_last_field: ClassVar[bool] = True
+
     unit: UnitId
     incarnation: Incarnation
     running: bool
@@ -346,6 +355,7 @@ class ScrubIs(UnitMessage, frozen=True):
     left: int
     offsets: tuple[Offset, ...]
     doubt: bool
+    purge: tuple[PurgeStage, ...] = ()
 
 
 @numbered(44, Role.SERVER)

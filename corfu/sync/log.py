@@ -602,6 +602,12 @@ class SyncStream:
         """See `Stream.delete`."""
         self._log._thread.call(self._stream.delete(timeout=timeout))
 
+    def erase_key(
+        self, key: bytes | str, *, purge: bool = False, timeout: float | None = None
+    ) -> Offset:
+        """See `Stream.erase_key`."""
+        return self._log._thread.call(self._stream.erase_key(key, purge=purge, timeout=timeout))
+
     def record(
         self,
         data: bytes | str | None,

@@ -14,7 +14,7 @@ from corfu.sync.iterators import blocking
 from corfu.sync.thread import LogThread
 from corfu.tables import Change, Table
 from corfu.transactions import Caller, Transaction
-from corfu.types import Position
+from corfu.types import Offset, Position
 
 T = TypeVar("T")
 
@@ -85,6 +85,12 @@ class SyncTable:
     def delete(self, key: bytes | str, *, timeout: float | None = None) -> Position:
         """See `Table.delete`."""
         return self._thread.call(self._table.delete(key, timeout=timeout))
+
+    def erase_key(
+        self, key: bytes | str, *, purge: bool = False, timeout: float | None = None
+    ) -> Offset:
+        """See `Table.erase_key`."""
+        return self._thread.call(self._table.erase_key(key, purge=purge, timeout=timeout))
 
     def retain(
         self, *, max_compaction_lag: Duration | None = None, timeout: float | None = None

@@ -19,6 +19,7 @@ from corfu.messages import (
     INCLUDE_IDLE,
     NAMES_PER_MESSAGE_MAX,
     STATES_PER_MESSAGE_MAX,
+    WITH_ERASURES,
     WITH_MEMBERS,
     AbandonArchiveFile,
     AgesAre,
@@ -59,6 +60,7 @@ from corfu.sequencer.state.archive_placement import ReplacePlacement, copies_min
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.deleted_streams import PurgeStreams
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
+from corfu.sequencer.state.erasures import AddErasures, FinishErasures, erasures_of
 from corfu.sequencer.state.groups import accepted_revision
 from corfu.sequencer.state.idle_archive import idle_config_of
 from corfu.sequencer.state.machine import losses_of
@@ -194,6 +196,7 @@ class ArchiveHandler:
             keys_revision=revision_of(directory),
             has_gateways=directory.has_gateways,
             losses=losses_of(state),
+            erasures=(erasures_of(directory),) if group == WITH_ERASURES else (),
         )
 
     # Reads.
@@ -350,17 +353,35 @@ class ArchiveHandler:
 
     def _on_update_streams(self, message: UpdateStreams, sender: Address, now: float) -> None:
         updates = message.updates
-        if self._fits(message, sender, (*updates.starts, *updates.written, *updates.empty)):
+        if message.erasures:
+            self._change_erasures(FinishErasures(message.erasures), message, sender, now)
+        elif self._fits(message, sender, (*updates.starts, *updates.written, *updates.empty)):
             self._change(ChangeStarts(updates), message, sender, now)
 
     def _on_run(self, message: RunArchive, sender: Address, now: float) -> None:
         if not self._is_granted(message, sender, message.run.until):
             return
-        if message.run.number or self._core.directory.has_idle_archive:
+        if message.erasures:
+            self._change_erasures(AddErasures(message.erasures), message, sender, now)
+        elif message.run.number or self._core.directory.has_idle_archive:
             self._change(RequestRun(message.run), message, sender, now)
         elif self._directory.admits(message, sender, changes=False):
             self.requested_eviction = max(self.requested_eviction, message.run.until)
             self._directory.send(sender, self.report(message.request, now))
+
+    def _change_erasures(
+        self, command: AddErasures | FinishErasures, message: Message, sender: Address, now: float
+    ) -> None:
+        erasures = command.erasures
+        if any(each.until > each.tail for each in erasures):
+            self._directory.refuse(message, sender, "an erasure must end at or below its tail")
+        elif (
+            self._fits(message, sender, erasures)
+            and self._is_granted(message, sender, max(each.tail for each in erasures))
+            and self._directory.admits(message, sender)
+            and self._directory.require(ClusterFeature.CHAINS, message, sender, now)
+        ):
+            self._change(command, message, sender, now)
 
     def _on_abandon(self, message: AbandonArchiveFile, sender: Address, now: float) -> None:
         self._change(AbandonFile(message.name), message, sender, now)

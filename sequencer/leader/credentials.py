@@ -371,6 +371,8 @@ def _archive_order_text(
             return f"delete the records of stream {change.stream} below {change.start}"
         case SetStreamPolicy(change=change):
             return f"set the policy of stream {change.stream}"
+        case RunArchive(erasures=erasures) if erasures:
+            return f"erase {len(erasures)} of the record keys of stream {erasures[0].key.stream}"
         case RunArchive(run=run) if not run.number:
             return None if run.until else "activate the archive"
         case RunArchive(run=run):

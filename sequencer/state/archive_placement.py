@@ -14,6 +14,7 @@ from corfu.messages import ARCHIVE_IS_OFF, ARCHIVERS_MAX, ArchivePlacement
 
 from .archive import config_of
 from .directory import ARCHIVE_CONFIG, Directory, DirectoryCommand, Kind
+from .erasures import record_departures
 
 _PLACEMENT = b"placement"
 
@@ -72,6 +73,7 @@ class ReplacePlacement(DirectoryCommand, frozen=True):
             return f"a placement has up to {ARCHIVERS_MAX} members, with distinct ids and seeds"
         if not new.copies or self.copies > ARCHIVERS_MAX or (old.members and not new.active):
             return f"an archive has 1 to {ARCHIVERS_MAX} copies, and at least one active archiver"
+        record_departures(directory, placement_of(directory) or ArchivePlacement(), self.placement)
         store_placement(directory, new)
         if self.copies not in (0, config.copies):
             config = replace(config, revision=config.revision + 1, copies=self.copies)

@@ -58,6 +58,7 @@ class Kind(enum.IntEnum):
     GATEWAY_STREAM = 20
     HIDDEN_GUARDED = 21
     NEW_TOPIC = 25
+    ERASURE = 27
 
 
 _LIMITS = {

@@ -9,6 +9,7 @@ from .directory import Directory, Kind
 LOG_START = b"log start"
 ARCHIVED = b"archived"
 EVICT_UNTIL = b"evict"
+ERASED_UNTIL = b"erased"
 UNCOUNTED_UNTIL = b"uncounted"
 
 

@@ -59,6 +59,7 @@ from .directory import (
     OpenKeys,
 )
 from .dropped_tables import OpenDrops, RemoveTable
+from .erasures import AddErasures, FinishErasures
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
 from .guarded import AddGuarded, OpenGuarded
@@ -554,6 +555,8 @@ KINDS: dict[int, type[Command]] = {
     86: ReplacePlacement,
     89: TrimStreams,
     90: LoseOffsets,
+    92: AddErasures,
+    93: FinishErasures,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

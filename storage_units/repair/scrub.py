@@ -30,6 +30,7 @@ from corfu.storage_units.storage.index import (
 )
 from corfu.storage_units.storage.index_file import JunkRun, index_name, index_writer, is_valid_index
 from corfu.storage_units.storage.journal_files import FileContents
+from corfu.storage_units.storage.purge import JournalPurge
 from corfu.timers import Timers
 from corfu.types import Address, Offset, RequestId, State, UnitId
 
@@ -63,6 +64,7 @@ class Scrubber:
 
     def __init__(self, context: UnitContext, timers: Timers) -> None:
         self._context = context
+        self.purge = JournalPurge(context.store)
         self._running = False
         self._requested = False
         self._last_request: RequestId | None = None
@@ -136,6 +138,7 @@ class Scrubber:
             len(remaining),
             tuple(remaining[:_LISTED_MAX]),
             damage.unknown,
+            tuple(map(self.purge.request, message.purge_until[:1])),
         )
 
     def _bytes_total(self) -> int:

@@ -36,6 +36,7 @@ from corfu.sequencer.state.directory import (
     Kind,
 )
 from corfu.sequencer.state.dropped_tables import dropped_tables, remove_table
+from corfu.sequencer.state.erasures import restore_erasures
 from corfu.sequencer.state.gateways import cell_of, shape_of
 from corfu.sequencer.state.groups import (
     DeleteGroup,
@@ -262,6 +263,7 @@ def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
     directory.put_number(Kind.OWN, b"opened", RESTORED_SLOT)
     restart_groups(directory, Position(end, 0), highest_fence(directory) + _FENCE_STEP)
     limit_samples(directory, end)
+    restore_erasures(directory, end)
     pause_idle_archive(directory)
     # Those ranges may reach above the end, where offsets are used again.
     directory.remove(Kind.CELL, EMPTY_RANGES_CELL.encode())

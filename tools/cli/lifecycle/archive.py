@@ -39,6 +39,7 @@ from .archive_settings import (
     store_text,
 )
 from .archive_show import show
+from .erasure_progress import erasure_client, wiped_option
 
 _EVERY_STREAM = "*"
 
@@ -160,8 +161,9 @@ Examples:
   corfu archive run --purge           also remove every deleted record from the files
   corfu archive run --purge clicks    the same, for the deleted records of one stream
 
-The archivers do this work by themselves, but later. Policies delete only what the storage units
-have evicted. With --purge the units evict all offsets now, whatever --hot says.
+The archivers do this work by themselves, but later. With --purge the units evict all offsets now,
+whatever --hot says. If a key was ever erased, every unit and archiver must also confirm that its
+folder no longer holds erased values.
 
 The command waits for as long as the work takes. If no archiver can work for --timeout seconds, it
 exits with status 4. After that, or after Ctrl-C, the archivers still carry out the run.
@@ -175,11 +177,14 @@ exits with status 4. After that, or after Ctrl-C, the archivers still carry out 
     shell_complete=complete_stream,
     help="Evict everything, and rewrite each file that has deleted records of this or any stream.",
 )
+@wiped_option
 @common_options
-def run_(purge: str | None, opts: CommonOptions) -> None:
+def run_(purge: str | None, wiped: tuple[str, ...], opts: CommonOptions) -> None:
     """Archive the log up to its tail, and apply retention and compaction now."""
     require_role(Role.ADMIN, "starting a run")
-    status = opts.run(lambda log: _run(log, purge))
+    if wiped and purge is None:
+        raise click.UsageError("--wiped needs --purge")
+    status = opts.run(lambda log: _run(log, purge, wiped))
     if status.config.is_paused:
         warn(PAUSED)
     opts.report(
@@ -188,13 +193,17 @@ def run_(purge: str | None, opts: CommonOptions) -> None:
     )
 
 
-async def _run(log: LogClient, purge: str | None) -> ArchiveStatus:
+async def _run(log: LogClient, purge: str | None, wiped: tuple[str, ...]) -> ArchiveStatus:
     stream = None
     if purge is not None and purge != _EVERY_STREAM:
         stream = (await read_state(log, checked_name(purge))).stream
     request = await log.archive.request_run(
         request_deadline(log), purges=purge is not None, stream=stream
     )
-    return await wait_for_worker(
+    finished = await wait_for_worker(
         log, request.until, lambda status: status.finished_run >= request.number, "the run"
     )
+    if purge is not None:
+        with erasure_client(log) as client:
+            await client.purge_erased(stream, wiped)
+    return finished

@@ -36,6 +36,7 @@ from corfu.tools.cli.completion import complete_stream
 from corfu.types import Offset
 
 from .stream_deletion import rm, trim
+from .stream_erasure import erase
 
 _SEARCH_S, _STEP_MAX = 2.0, 8192
 _NO_STREAMS = "there is no stream yet: corfu stream create NAME"
@@ -58,6 +59,7 @@ def stream() -> None:
 
 stream.add_command(trim)
 stream.add_command(rm)
+stream.add_command(erase)
 
 
 @stream.command(

@@ -1,0 +1,53 @@
+"""Waiting for erasures and purges, with a progress display."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from corfu.client.erasures import ErasureClient, Waiter
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError
+from corfu.tools.cli.common.common_options import request_deadline
+from corfu.tools.cli.common.progress import progress_bars
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+wiped_option = click.option(
+    "--wiped",
+    multiple=True,
+    metavar="SERVER",
+    help="With --purge, skip an absent server whose folder you have wiped: a unit's id, or an "
+    "archiver's address. Repeatable.",
+)
+
+
+class _ProgressWaiter(Waiter):
+    """Waits without a time limit, unless a problem lasts for the command's `--timeout`."""
+
+    def __init__(self, log: LogClient, progress: Progress) -> None:
+        super().__init__(log.endpoint.now, request_deadline(log))
+        self._log = log
+        self._progress = progress
+        self._task = progress.add_task("", total=None, visible=False)
+
+    def request_deadline(self) -> float:
+        return request_deadline(self._log)
+
+    def on_wait(self, activity: str, problem: str) -> None:
+        self._progress.update(self._task, description=activity, visible=True)
+        if not problem:
+            self._deadline = request_deadline(self._log)
+        elif self._now() >= self._deadline:
+            raise UnavailableError(problem)
+
+
+@contextmanager
+def erasure_client(log: LogClient) -> Iterator[ErasureClient]:
+    """Provide a client that shows what it is waiting for."""
+    with progress_bars() as progress:
+        yield ErasureClient(log.archive, _ProgressWaiter(log, progress))

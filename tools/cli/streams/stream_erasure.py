@@ -1,0 +1,98 @@
+"""`corfu stream erase`: remove the records of some keys from a stream or a table."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+import click
+
+from corfu.client.directory import checked_name
+from corfu.client.log_client import LogClient
+from corfu.display import counted
+from corfu.errors import ConflictError, LostError, MissingCodecError
+from corfu.keys import Role
+from corfu.messages import ERASURES_MAX, GuardedKind
+from corfu.tools.cli.clients.stream_policy import read_state
+from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
+from corfu.tools.cli.common.options import require_role
+from corfu.tools.cli.common.prompts import confirm_or_fail
+from corfu.tools.cli.completion import complete_stream
+from corfu.tools.cli.lifecycle.erasure_progress import erasure_client, wiped_option
+from corfu.types import Offset
+
+
+@click.command(
+    epilog="""\
+\b
+Examples:
+  corfu stream erase orders customer-17            asks first on a terminal
+  corfu stream erase orders customer-17 --purge    also from all units' and archivers' files
+  corfu stream erase users ann bob --yes           delete two rows of a table, with their history
+
+Other keys, and records that are appended later, stay. Backups and mirrors keep their copies.
+
+The command waits for as long as the work takes. If a problem stops it for --timeout seconds, it
+exits with status 4. After that, or after Ctrl-C, the archivers still finish a stored erasure.
+Repeat an interrupted purge with `corfu archive run --purge`.
+"""
+)
+@click.argument("name", shell_complete=complete_stream)
+@click.argument("keys", metavar="KEY...", nargs=-1, required=True)
+@click.option("--purge", is_flag=True, help="Wait until no server's folder holds the values.")
+@wiped_option
+@change_options
+def erase(
+    name: str, keys: tuple[str, ...], purge: bool, wiped: tuple[str, ...], opts: CommonOptions
+) -> None:
+    """Permanently remove all records of some keys from a stream or a table."""
+
+    async def apply(log: LogClient) -> Offset:
+        await log.archive.activate(request_deadline(log))
+        stream, ends = (await read_state(log, name)).stream, await _ends(log, name, encoded)
+        with erasure_client(log) as client:
+            await client.erase(stream, ends)
+            # An empty trim returns once every unit has the trim mark.
+            await log.trim(0)
+            if purge:
+                await client.purge(wiped)
+        return max(ends.values())
+
+    encoded = list(dict.fromkeys(map(os.fsencode, keys)))
+    if len(encoded) > ERASURES_MAX:
+        raise click.UsageError(f"{len(encoded)} keys are too many: pass at most {ERASURES_MAX}")
+    if wiped and not purge:
+        raise click.UsageError("--wiped needs --purge")
+    if not opts.dry_run:
+        require_role(Role.ADMIN, "erasing a key")
+    found = opts.run(lambda log: _count_present(log, checked_name(name), encoded))
+    what = f"{counted(len(encoded), 'key')} in {name} ({found} with readable records)"
+    if opts.must_confirm:
+        confirm_or_fail(f"This permanently erases {what}.\nErase them?", "nothing was erased")
+    until = None if opts.dry_run else opts.run(apply)
+    purged = purge and not opts.dry_run
+    counts = {"keys": len(encoded), "keys_found": found}
+    verb = "would erase" if opts.dry_run else "erased and purged" if purge else "erased"
+    opts.report(
+        {"dry_run": opts.dry_run, "stream": name, **counts, "until": until, "purged": purged},
+        f"{verb} {what}",
+    )
+
+
+async def _count_present(log: LogClient, name: str, keys: list[bytes]) -> int:
+    """Return how many keys have a readable record, which reveals a mistyped key."""
+    await read_state(log, name)
+    found = 0
+    for key in keys:
+        # The archivers may be able to decode what this client cannot.
+        with suppress(MissingCodecError, ConflictError, LostError):
+            found += await log.stream(name).last(key=key) is not None
+    return found
+
+
+async def _ends(log: LogClient, name: str, keys: list[bytes]) -> dict[bytes, Offset]:
+    """Return the offset below which each key is erased. The rows of a table are deleted first."""
+    guarded = log.directory.guarded.get(name)
+    if guarded is not None and guarded.kind is GuardedKind.TABLE:
+        return {key: (await log.table(name).delete(key)).offset for key in keys}
+    return dict.fromkeys(keys, await log.tail())
