@@ -1,4 +1,5 @@
-# A whole cluster on one machine: 3 sequencer replicas, 2 chains of 3 storage units, 2 spares.
+# A whole cluster on one machine: 3 sequencer replicas, 2 chains of 3 storage units, 2 spares,
+# and an archiver.
 #
 #   docker compose -f deploy/compose.yaml up --build --detach
 #   docker compose -f deploy/compose.yaml run --rm client status
@@ -145,6 +146,12 @@ services:
     volumes: ["storage-8:/data"]
     networks: {log: {ipv4_address: 172.28.9.28}}
 
+  archiver-1:
+    <<: *server
+    command: [corfu, archive, serve, --data, /data/archive, --listen, "172.28.9.41:9900", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    volumes: ["archiver-1:/data"]
+    networks: {log: {ipv4_address: 172.28.9.41}}
+
   client:
     image: corfu-log
     profiles: [client]
@@ -160,6 +167,7 @@ networks:
 
 volumes:
   bootstrap:
+  archiver-1:
   sequencer-1:
   sequencer-2:
   sequencer-3:

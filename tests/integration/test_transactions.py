@@ -145,7 +145,7 @@ def test_trimmed_table_names_the_remedy_and_returns_no_rows(client, api, cluster
     assert client.wait(behind.table(name).get("first")) == b"1"
     cut = client.wait(writer.table(name).put("second", "2"))
     client.wait(writer.table(name).put("third", "3"))
-    client.wait(writer.trim(cut.offset + 1))
+    client.wait(writer.trim(cut.offset + 1, force=True))
 
     for log in (client.connect(), behind):
         table = log.table(name)
@@ -220,7 +220,7 @@ def test_mirror_at_a_gap_names_the_remedy_and_copies_nothing_beyond_it(client, a
     copy_until(client.wait(target.tail()))
     cut = client.wait(source.stream(name).append(b"trimmed"))
     client.wait(source.stream(name).append(b"after the gap"))
-    client.wait(source.trim(cut.offset + 1))
+    client.wait(source.trim(cut.offset + 1, force=True))
 
     stopped = subprocess.run(argv, capture_output=True, timeout=DEADLINE_S, check=False)
     assert stopped.returncode == 1

@@ -5,4 +5,4 @@ from corfu.client.trim_holds import release_trim_limit
 
 async def release_and_trim(log, mark):
     await release_trim_limit(log, log.endpoint.now() + 10)
-    await log.trim(mark)
+    await log.trim(mark, force=True)

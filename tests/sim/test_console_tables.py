@@ -32,7 +32,7 @@ async def test_table_is_shown_whole_or_not_at_all(scenario):
     found = [await rows(browser, log, key=key) for key in ("a", "0x62", "c")]
     assert found == [{b"a": b"A"}, {b"b": b"B"}, {}]
     await table.delete("large")
-    await log.trim(corfu.LATEST)
+    await log.trim(corfu.LATEST, force=True)
     await asyncio.sleep(121)
     with pytest.raises(corfu.TrimmedError, match="--skip-lost"):
         await rows(browser, log)

@@ -241,7 +241,7 @@ async def test_trimmed_position_continues_at_the_trim_mark(scenario):
     await client.put(b"trimmed")
     iterator = await client.iterator()
     assert data_of(await client.read(iterator)) == [b"trimmed"]
-    await log.trim(await log.tail())
+    await log.trim(await log.tail(), force=True)
     await client.put(b"kept")
     assert data_of(await client.read(iterator)) == [b"kept"]
 
@@ -251,7 +251,7 @@ async def test_trimmed_position_continues_at_the_trim_mark(scenario):
 async def test_gateway_starts_after_a_trim_of_its_table_only_if_told_to_skip(scenario):
     client, log = await scenario.kinesis(), await scenario.log()
     await client.create(shards=2)
-    await log.trim(await log.tail())
+    await log.trim(await log.tail(), force=True)
     await client.put(b"kept", LOW)
     with pytest.raises(TrimmedError):
         await scenario.kinesis("strict")

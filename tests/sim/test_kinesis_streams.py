@@ -120,7 +120,7 @@ async def test_each_shard_filter_selects_its_shards(scenario):
             await client.error("ListShards", StreamName="s", ShardFilter={"Type": type_}) == INVALID
         )
 
-    await log.trim(offset)
+    await log.trim(offset, force=True)
     assert await numbers("AT_TRIM_HORIZON") == await numbers("AT_TIMESTAMP", Timestamp=0) == [1, 2]
     await client.split(3)
     assert [each.number for each in client.host.app.service.catalog.row("s").shards] == [

@@ -106,13 +106,14 @@ async def test_opposite_mirrors_continue_after_a_trim_unless_their_cursor_is_gon
         running(west, east, MirrorSpec(("a",), (), "west."), "west"),
     ):
         await asyncio.sleep(40)
-    await log.trim(decode_state(await state_table(copy, "east").get(STATE_KEY)).cursor.offset)
+    state = decode_state(await state_table(copy, "east").get(STATE_KEY))
+    await log.trim(state.cursor.offset, force=True)
     await log.stream("a").append(b"second")
     async with running(east, west, None):
         await asyncio.sleep(2)
     assert [each[1] for each in await contents(copy, ["a"], "east.")] == [b"first", b"second"]
 
-    await copy.trim(corfu.LATEST)
+    await copy.trim(corfu.LATEST, force=True)
     for again in (opened(east, west, spec), Promotion(await west.log(), "east").run()):
         with pytest.raises(MirrorStoppedError, match="restore a backup"):
             await again

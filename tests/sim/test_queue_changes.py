@@ -160,7 +160,7 @@ async def test_promoted_queue_keeps_cancellations_and_replays(east, west, prefix
 async def test_job_that_waits_at_the_position_of_its_letter_survives_a_promotion(east, west):
     log = await with_jobs(east, 1)
     (record,) = await reject_all(log)
-    await log.trim(record.position.offset + 1)
+    await log.trim(record.position.offset + 1, force=True)
     assert await log.replay_dead_letters("q") == 1
     await catch_up(east, west, MirrorSpec(("jobs", "dead"), ("q.queue",), ""))
     await promote(west)

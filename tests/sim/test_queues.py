@@ -172,14 +172,14 @@ async def test_trim_drops_parked_jobs_and_repeats_no_other(scenario):
     async with worker(log) as queue:
         assert await ack_all(queue) == []
         await log.stream("other").append(b"moves the tail")
-        await log.trim(corfu.LATEST)
+        await log.trim(corfu.LATEST, force=True)
         await log.stream("jobs").append(b"3")
         assert await ack_all(queue) == [3]
         await asyncio.sleep(12)
         assert await ack_all(queue) == []
     assert (await status_of(await scenario.log())).dropped == 3
     await log.stream("jobs").append(b"4")
-    await log.trim(corfu.LATEST)
+    await log.trim(corfu.LATEST, force=True)
     await log.stream("jobs").append(b"5")
     async with worker(await scenario.log()) as queue:
         assert await ack_all(queue) == [5]
@@ -208,7 +208,7 @@ async def test_parked_jobs_are_read_from_the_archive_unless_their_stream_has_del
     await jobs.append(b"6", key="k")
     await other.append(b"7")
     await jobs.retain(compact=True)
-    await other.trim(last.offset - 2)
+    await other.trim(last.offset - 2, force=True)
     await scenario.run_archive(log)
     async with worker(await scenario.log(), streams=["jobs", "other"], idle_timeout=30) as queue:
         assert await ack_all(queue) == [6, 7, 3, 5]

@@ -225,7 +225,7 @@ async def test_trimmed_change_is_an_error_even_after_a_read_that_accepts_the_los
     await fill(other)
     await log.table("t").get("1")
     await other.table("t").put("1", "trimmed")
-    await other.trim(corfu.LATEST)
+    await other.trim(corfu.LATEST, force=True)
     await other.table("t").put("2", "kept")
     assert await log.table("t", on_lost="skip").get("1") is None
     with pytest.raises(TrimmedError, match="may have had rows there"):
@@ -238,7 +238,7 @@ async def test_client_keeps_its_rows_after_a_trim_below_its_last_read(scenario, 
     log, other = await scenario.log(), await scenario.log()
     await fill(other)
     await (log.table("t").items() if is_loaded else log.table("t").get("1"))
-    await other.trim(corfu.LATEST)
+    await other.trim(corfu.LATEST, force=True)
     await other.table("t").put("2", "new")
     assert [await log.table("t").get(key) for key in "12"] == [b"0", b"new"]
 

@@ -137,7 +137,7 @@ async def fail_over_and_trim(world):
     await world.prompt.append(b"x")
     world.leader.kill()
     await asyncio.sleep(2)
-    await world.prompt.trim((await world.prompt.append(b"x")).offset)
+    await world.prompt.trim((await world.prompt.append(b"x")).offset, force=True)
 
 
 @pytest.mark.rule("relay-from-recent-tail")

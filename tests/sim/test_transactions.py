@@ -182,7 +182,7 @@ async def test_trimmed_table_raises_unless_the_loss_is_accepted(scenario):
     await log.table("t").put("old", "1")
     with pytest.raises(UsageError, match=r"would delete rows of tables \(t\)"):
         await log.directory.set_retention(60, 0, scenario.loop.time() + 10)
-    await log.trim(corfu.LATEST)
+    await log.trim(corfu.LATEST, force=True)
     await log.table("t").put("new", "2")
     with pytest.raises(TrimmedError, match="The table t may have had rows there"):
         await log.table("t").get("old")

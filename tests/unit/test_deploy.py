@@ -36,7 +36,7 @@ def test_compose_has_three_replicas_two_chains_of_three_and_two_spares() -> None
     assert [len(chain) for chain in chains] == [3, 3]
     assert len(_placed("sequencer", "REPLICAS")) == 3
     assert len(_placed("storage", "UNITS")) == 6 + 2
-    assert set(SERVICES) == {*PLACED, "bootstrap", "client"}
+    assert set(SERVICES) == {*PLACED, "archiver-1", "bootstrap", "client"}
 
 
 @pytest.mark.parametrize("name", sorted(PLACED))

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from corfu import schema
 from corfu.client.empty_ranges import EMPTY_RANGES_CELL
 from corfu.cluster_features import ClusterFeature
+from corfu.formats.labels import NO_STREAM
 from corfu.messages import (
     QUEUE_GROUP_SUFFIX,
     QUEUE_PREFIX,
@@ -270,7 +271,8 @@ def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
     for stream in list(all_guarded(directory)):
         store_guarded(directory, replace(stream, start=min(stream.start, end)))
     for state in states_after(directory, 0, len(directory.entries(Kind.POLICY))):
-        revision = state.topic_revision if directory.has_archive else min(state.topic_revision, end)
+        is_kept = directory.has_archive and state.stream != NO_STREAM
+        revision = state.topic_revision if is_kept else min(state.topic_revision, end)
         store_state(directory, replace(state, start=min(state.start, end), topic_revision=revision))
     for mark in (EVICT_UNTIL, UNCOUNTED_UNTIL):
         if mark_of(directory, mark) > end:

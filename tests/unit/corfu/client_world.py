@@ -22,6 +22,7 @@ from corfu import codec
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
+from corfu.cluster_features import ClusterFeature
 from corfu.config import LinkSettings
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import EntryBody, encode_entry
@@ -32,6 +33,7 @@ from corfu.messages import (
     AlreadyWritten,
     ArchiveIs,
     Copy,
+    DirectoryIs,
     Entries,
     Entry,
     FanOutWrite,
@@ -40,6 +42,7 @@ from corfu.messages import (
     Filled,
     FindStreams,
     GetArchive,
+    GetDirectory,
     GetFeatures,
     GetLayout,
     GetStreamToken,
@@ -386,6 +389,8 @@ class FakeCluster:
             case GetTail():
                 mark = Offset(self.trim_mark)
                 return TailIs(message.request, epoch, Offset(self.tail), mark, mark, 1000, 0)
+            case GetDirectory():
+                return DirectoryIs(message.request, bytes(16), ClusterFeature.CHAINS.version, True)
             case Trim():
                 self.trim_mark = max(self.trim_mark, min(message.mark, self.tail))
                 mark = Offset(self.trim_mark)
