@@ -201,7 +201,7 @@ class ArchiveActivator:
                 # The free space in a text changes all the time.
                 if logged != (words := "".join(filter(str.isalpha, problem))):
                     logged = words
-                    context.log(f"warning: tables and topics free no space: {problem}")
+                    context.log(f"WARNING: tables and topics free no space: {problem}")
                 await context.driver.sleep(_RETRY_S)
             await context.driver.sleep_coalesced(_POLL_S)
 

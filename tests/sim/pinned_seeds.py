@@ -2,6 +2,7 @@
 
 UNSTRESSED = (
     "limits=default",
+    "idle_archive=default",
     "archive_table=default",
     "call_cancel_share=default",
     "transact_cancel_share=default",

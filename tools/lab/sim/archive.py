@@ -92,7 +92,9 @@ class SimulatedArchive:
             self.auditor.audited.update(ids)
             for group in self._groups:
                 await group.create(log)
-            if not world.options.archive_late:
+            if world.options.idle_archive:
+                await self._admin.configure_idle(log)
+            elif not world.options.archive_late:
                 await self._admin.turn_on(log)
 
     async def begin(self, gateways: SimulatedGateways | None) -> None:

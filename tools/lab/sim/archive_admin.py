@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
-from corfu.messages import ArchiveConfig, Retention, SetRetention, StreamPolicy
+from corfu.messages import DEFAULT_ARCHIVE, ArchiveConfig, Retention, SetRetention, StreamPolicy
 from corfu.policy_arguments import checked_policy
 from corfu.types import StreamId
 
@@ -60,6 +60,27 @@ class ArchiveAdmin:
         stream, log = self._deleting
         self._requested[stream] = max(self._requested[stream], log.internals.backend.known.tail)
 
+    async def configure_idle(self, log: LogClient) -> None:
+        """Give the idle archive the run's settings."""
+        options = self._world.options
+        store = STORE_URL if options.object_store else ""
+        config = replace(DEFAULT_ARCHIVE, store=store, hot_s=options.hot_s, hot_bytes=0)
+        await log.archive.configure(config, log.endpoint.now() + options.settle_s)
+
+    async def _activate(self, log: LogClient) -> None:
+        """Run commands until one has activated the archive. With `archive_late`, turn it on."""
+        options = self._world.options
+        steps = [*options.archive_steps, "request_run"]
+        while not self._auditor.is_on:
+            with suppress(UnavailableError, UsageError):
+                deadline = log.endpoint.now() + _TIMEOUT_S
+                if not options.archive_late:
+                    await getattr(self, self._rng.choice(steps))(log)
+                elif idle := await log.archive.idle_status(deadline):
+                    await log.archive.configure(replace(idle.config, revision=1), deadline)
+            await asyncio.sleep(0.1)
+        self._world.count("idle archive activated")
+
     async def turn_on(self, log: LogClient) -> None:
         """Turn the archive on, and retry until it is."""
         options = self._world.options
@@ -77,7 +98,10 @@ class ArchiveAdmin:
         """Turn the archive on if that is due, and run commands until `ends` is set."""
         options, rng = self._world.options, self._rng
         async with await open_log(self._world) as log:
-            if options.archive_late:
+            if options.idle_archive:
+                await asyncio.sleep(rng.uniform(0, options.seconds / 3))
+                await self._activate(log)
+            elif options.archive_late:
                 await asyncio.sleep(rng.uniform(0, options.seconds / 2))
                 await self.turn_on(log)
             while options.archive_steps and not self.ends:

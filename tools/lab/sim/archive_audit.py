@@ -20,8 +20,9 @@ from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, PolicyOwner, Retention, StoredFile, StreamState
 from corfu.sequencer.state.archive import config_of, progress_of
 from corfu.sequencer.state.directory import STREAMS_REVISION, Directory, Kind
+from corfu.sequencer.state.idle_archive import was_activated
 from corfu.sequencer.state.marks import ARCHIVED, log_start_of, mark_of
-from corfu.sequencer.state.policies import states_after
+from corfu.sequencer.state.policies import state_of, states_after
 from corfu.sequencer.state.retention import retention_of
 from corfu.types import Offset, Position, Slot, StreamId
 
@@ -81,6 +82,7 @@ class ArchiveAuditor:
     """Follows the chosen commands, and fails the run when one violates a rule.
 
     Attributes:
+        is_on: Whether the archive is on.
         permits: The deletions that users have asked for.
         audited: The streams whose starts are checked.
         states: The current state of each stream that has one.
@@ -110,6 +112,8 @@ class ArchiveAuditor:
         self.losses: list[Loss] = []
         self.lost: dict[Position, Loss] = {}
         self.number = 0
+        self.is_on = False
+        self._idle_states: tuple[StreamState, ...] = ()
         self._data_files: tuple[DataFile, ...] = ()
         self._abandoned: tuple[str, ...] = ()
         self._starts: defaultdict[StreamId, Timeline] = defaultdict(Timeline)
@@ -154,12 +158,25 @@ class ArchiveAuditor:
         except RuleBroken as error:
             self._world.fail(error)
 
+    def _audit_activation(self, directory: Directory) -> None:
+        """Check that the leader's activation keeps the stored policies, and an operator's none."""
+        self.is_on = directory.has_archive
+        if directory.has_idle_archive:
+            self._idle_states = states_after(directory, 0, len(directory.entries(Kind.POLICY)))
+        for old in self._idle_states if self.is_on else ():
+            new = state_of(directory, old.stream)
+            deletes = new.start or new.owner in (PolicyOwner.TOPIC, PolicyOwner.GATEWAY)
+            if new != old if was_activated(directory) else deletes:
+                raise RuleBroken(f"deletion: turning the archive on has made {old} into {new}")
+
     def _audit(self, directory: Directory) -> None:
         now, states = self._world.loop.now, self._world.states()
         for state in states:
             self.trim_mark.raise_to(now, state.trim_mark)
             self._closed_until.raise_to(now, state.closed_until)
         self.log_start.raise_to(now, log_start_of(directory, Offset(self.trim_mark.last)))
+        if not self.is_on:
+            self._audit_activation(directory)
         if (config := config_of(directory)) is None or not states:
             return
         self._copies_min = min(config.copies, states[0].active.min_replicas)

@@ -87,8 +87,8 @@ class ArchivedTopic:
         self._fetches: list[_Fetch] = []
         self._deleted_below = Counter[int]()
         """The highest offset of each partition in a DeleteRecords request."""
-        self._may_manage = not world.options.archive_late
-        """Whether the topic was created with the archive on, or an admin has adopted it."""
+        self._may_manage = world.options.idle_archive or not world.options.archive_late
+        """Whether the topic was created with the archive on or idle, or an admin has adopted it."""
         self.others: tuple[StreamId, ...] = ()
         """The streams of the topics that the other Kafka clients check."""
 

@@ -16,6 +16,7 @@ from corfu.link import KeyPolicy
 from corfu.runtime.endpoint import open_endpoint
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.archive import config_of
+from corfu.sequencer.state.idle_archive import idle_config_of
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.history.options import LostChain
 from corfu.tools.recovery.chains import ChainPlan, ChainRecovery
@@ -217,9 +218,14 @@ class Disasters:
     async def _resume_archive(self, survivor: Host) -> None:
         process = survivor.process
         assert isinstance(process, ReplicaProcess)
-        while (config := config_of(process.core.directory)) is not None and config.is_paused:
+        core = process.core
+        while (
+            config := config_of(core.directory) or idle_config_of(core.directory)
+        ) and config.is_paused:
             async with await self._world.client()[0].open() as log:
-                config = structs.replace(config, revision=config.revision + 1, is_paused=False)
+                config = structs.replace(
+                    config, revision=config.revision and config.revision + 1, is_paused=False
+                )
                 deadline = log.endpoint.now() + self._world.options.settle_s
                 try:
                     await log.archive.configure(config, deadline)

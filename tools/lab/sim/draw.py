@@ -116,6 +116,9 @@ LARGE_SHARE = 0.3
 FIRST_USE_SHARE = 0.3
 """Fraction of the seeds in which features are enabled at their first use, as after an upgrade."""
 
+IDLE_ARCHIVE_SHARE = 0.8
+"""Fraction of the other seeds that start with an idle archive, as a default cluster does."""
+
 KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
 """Fraction of the seeds for each value of `KEYS`."""
 
@@ -127,6 +130,8 @@ def draw(seed: int) -> Options:
     if generator("first use", seed).random() < FIRST_USE_SHARE:
         sequencer = structs.replace(options.sequencer, enable_all_features=False)
         options = replace(options, sequencer=sequencer)
+    elif generator("idle archive", seed).random() < IDLE_ARCHIVE_SHARE:
+        options = replace(options, idle_archive=True)
     if generator("planned", seed).random() < MAINTENANCE_SHARE:
         options = with_maintenance(options, seed)
     return _with_large(seed, options if keys == "off" else with_keys(options, seed, keys))

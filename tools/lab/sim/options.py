@@ -418,7 +418,7 @@ class Options:
 
     hot_s: int = 0
     idle_archive: bool = False
-    """Replaces that setting of `sequencer`. With `archive_late`, its first use activates it."""
+    """Replaces that setting of `sequencer`. The archive is then activated during the faults."""
 
     archive_late: bool = False
     """Whether the archive is turned on during the faults, instead of before them."""

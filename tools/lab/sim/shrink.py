@@ -164,6 +164,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "archive_table": (False,),
         "archive_groups": (False,),
         "backup_gap_s": (0.0,),
+        "idle_archive": (False,),
         "archive_late": (False,),
         "streams": (False,),
         "minority_stops": (False,),
