@@ -37,6 +37,7 @@ from .catalog import Caches, Catalog
 from .copies import Copies
 from .cut_pipeline import CutPipeline
 from .file_readers import BackgroundReader, QueryReader
+from .file_tree import FileTree
 from .follower import StateFollower, request_deadline
 from .handover import Handover
 from .inventory import Inventory
@@ -226,17 +227,16 @@ class Archive:
 
     async def keep_files(self, has_changed: Callable[[ArchiveView], bool]) -> None:
         """Follow the manifest, delete garbage and copy what is missing, until cancelled."""
-        number = 0
+        files = FileTree()
 
         async def step() -> float:
-            nonlocal number
+            nonlocal files
             view = self._follower.latest
             if view is None or has_changed(view):
                 view = await self._follower.current()
-            if number != view.manifest.number:
-                number, files = view.manifest.number, view.manifest.files
-                self.caches.keep_only(files)
-                self._background_reader.keep_only({file.name for file in files})
+            removed, files = view.manifest.files.changes_since(files).removed, view.manifest.files
+            self.caches.on_manifest(view.manifest.number, removed)
+            self._background_reader.keep_only(self.copies.local.listed)
             await self._keep_files(view, lambda: not has_changed(view))
             return self._settings.heartbeat_s
 
@@ -247,6 +247,7 @@ class Archive:
             if (now := self._log.endpoint.now()) - self._listed_at >= _LISTING_S:
                 await self.copies.list_files()
                 self._listed_at = now
+                await self.copies.restore_pages(view)
             await self.copies.delete_garbage(view)
         self._measure_completeness()
         await self.handover.step()
@@ -256,7 +257,7 @@ class Archive:
         view, missing = self._follower.latest, self.copies.local.missing
         assert view is not None
         start, end = view.status.trim_mark, view.manifest.end
-        files = [each for each in view.manifest.files if each.end > start] if missing else ()
+        files = view.manifest.files.overlapping(start, end) if missing else ()
         self.complete_until = min((f.start for f in files if f.name in missing), default=end)
 
     async def read_outlines(self) -> None:
@@ -266,7 +267,8 @@ class Archive:
         async def step() -> float:
             # The worker reads them for its index.
             if (view := self._follower.latest) is not None and not self.is_worker:
-                files = [f for f in view.manifest.files if catalog.known_outline(f) is None]
+                lacking = view.manifest.files.without_outline()
+                files = [f for f in lacking if catalog.known_outline(f) is None]
                 found = catalog.summaries(files)
                 if failures := [each async for _, each in found if isinstance(each, FileError)]:
                     raise failures[0]

@@ -34,6 +34,7 @@ from .data_file import (
     decode_footer,
     decode_summary,
 )
+from .file_tree import FileTree, overlapping
 from .manifest import DataFile, Manifest, PartitionKey
 from .outline import Outline
 from .pacer import Pacer
@@ -70,6 +71,9 @@ _PREFETCH_S = 0.15
 _UNKNOWN_FILES_MAX = 16
 """A prefetch reads at most this many footers of files whose summaries are not in memory."""
 
+_UNUSED_MANIFESTS_MAX = 1000
+"""A list of some streams' files keeps its manifest in memory, so it expires if it is not used."""
+
 
 class FileReader(Protocol):
     """Reads ranges of files."""
@@ -97,6 +101,14 @@ class _WantedBlock(Struct, gc=False):
         return self.wanted[self.number]
 
 
+class _StreamFiles(Struct, frozen=True):
+    """The files of some streams, among all those of the manifest `number`."""
+
+    number: int
+    listed: FileTree
+    own: FileTree
+
+
 class LruCache(Generic[K, V]):
     """A cache that drops its least recently used items beyond a size in bytes."""
 
@@ -116,10 +128,10 @@ class LruCache(Generic[K, V]):
         if (item := self._items.pop(key, None)) is not None:
             self._bytes -= item[1]
 
-    def clear(self) -> None:
-        """Remove all items."""
-        self._items.clear()
-        self._bytes = 0
+    def drop_oldest_while(self, condition: Callable[[V], bool]) -> None:
+        """Remove the least recently used item for as long as it meets a condition."""
+        while self._items and condition(next(iter(self._items.values()))[0]):
+            self.drop(next(iter(self._items)))
 
     def put(self, key: K, value: V, size: int) -> None:
         """Add or replace an item that takes `size` bytes."""
@@ -150,16 +162,13 @@ class Caches:
             settings.cache_bytes
         )
         """The sizes of a topic's partitions in each file whose footer lacks them."""
-        self.stream_files = LruCache[tuple[StreamId, ...], list[DataFile]](
-            settings.cache_bytes // 8
-        )
-        self.stream_files_number = 0
-        """The number of the manifest from which `stream_files` has the files of some streams."""
+        self.stream_files = LruCache[tuple[StreamId, ...], _StreamFiles](settings.cache_bytes // 8)
 
-    def keep_only(self, files: Iterable[DataFile]) -> None:
-        """Forget the outlines of all other files, and those that the manifest has."""
-        known, names = self.outlines, (file.name for file in files if file.outline is None)
-        self.outlines = {name: known[name] for name in names if name in known}
+    def on_manifest(self, number: int, removed: Iterable[DataFile]) -> None:
+        """Forget what only earlier manifests needed."""
+        self.stream_files.drop_oldest_while(lambda e: e.number < number - _UNUSED_MANIFESTS_MAX)
+        for file in removed:
+            self.outlines.pop(file.name, None)
 
 
 class Catalog:
@@ -183,15 +192,17 @@ class Catalog:
         """Return False if it is known that a stream's readers do not need a file."""
         return (outline := self.known_outline(file)) is None or outline.affects([stream])
 
-    def files_of(self, manifest: Manifest, streams: tuple[StreamId, ...]) -> list[DataFile]:
+    def files_of(self, manifest: Manifest, streams: tuple[StreamId, ...]) -> FileTree:
         """Return the files of a manifest that may affect a reader of these streams."""
-        caches, known = self._caches, self.known_outline
-        if caches.stream_files_number != manifest.number:
-            caches.stream_files_number = manifest.number
-            caches.stream_files.clear()
-        if (files := caches.stream_files.get(streams)) is None:
-            files = [f for f in manifest.files if (own := known(f)) is None or own.affects(streams)]
-            caches.stream_files.put(streams, files, 300 + 40 * len(streams) + 8 * len(files))
+        cache, known = self._caches.stream_files, self.known_outline
+        old = cache.get(streams) or _StreamFiles(0, FileTree(), FileTree())
+        if old.listed is manifest.files:
+            return old.own
+        added, removed = manifest.files.changes_since(old.listed)
+        added = [file for file in added if (own := known(file)) is None or own.affects(streams)]
+        files = old.own.edited(added, removed)
+        size = 1000 + 40 * len(streams) + 16 * len(files)
+        cache.put(streams, _StreamFiles(manifest.number, manifest.files, files), size)
         return files
 
     async def outline(self, file: DataFile) -> Outline:
@@ -311,15 +322,18 @@ class Catalog:
         `selections` restricts some files, by name, to some of their rows.
         """
         numbers, pacer = itertools.count(), Pacer()
-        heap: list[tuple[Offset, int, DataFile | _WantedBlock | RowRun]] = [
-            (file.start, next(numbers), file)
-            for file in files
-            if file.start < end and start < file.end
-        ]
-        heapq.heapify(heap)
+        heap: list[tuple[Offset, int, DataFile | _WantedBlock | RowRun]] = []
+        unopened = overlapping(files, start, end)
+
+        def push_next_file() -> None:
+            if (file := next(unopened, None)) is not None:
+                heapq.heappush(heap, (file.start, -1, file))
+
+        push_next_file()
         while heap:
             item, size, items = heapq.heappop(heap)[2], 0, 1
             if isinstance(item, DataFile):
+                push_next_file()
                 is_needed = needs is None or needs(item, await self.outline(item))
                 selection = selections.get(item.name) if selections else None
                 if is_needed:

@@ -154,6 +154,9 @@ class Compaction:
             for stream, limit in self._limits.items()
         }
 
+    def _own_files(self) -> Sequence[DataFile]:
+        return self._catalog.files_of(self._view.manifest, tuple(sorted(self._limits)))
+
     def _covers(self, contents: Contents) -> bool:
         return any(
             found.first < self._limits.get(stream, 0) and found.last >= self._view.start_of(stream)
@@ -182,7 +185,7 @@ class Compaction:
             return has_own or UNKNOWN_STREAM in contents.streams
 
         end, needs = max(self._limits.values()), partial(self._view.needs, self._limits)
-        runs = self._catalog.runs(self._view.manifest.files, wants, end=end, needs=needs)
+        runs = self._catalog.runs(self._own_files(), wants, end=end, needs=needs)
         async with aclosing(runs):
             async for run in runs:
                 for row in run.rows():
@@ -242,7 +245,7 @@ class Compaction:
         """Set `files`. Return True if going through them visits each stream in log order."""
         view, catalog, limits, pacer = self._view, self._catalog, self._limits, Pacer()
         end, lasts, is_in_order = max(limits.values()), dict[StreamId, Offset](), True
-        for file in view.manifest.files:
+        for file in self._own_files():
             if pacer.is_due(0, len(limits)):
                 await asyncio.sleep(0)
             is_needed = file.start < end and view.needs(limits, file, await catalog.outline(file))

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
 from xxhash import xxh3_64
 
@@ -20,7 +21,16 @@ from corfu.types import Address, ClusterId, Incarnation
 
 from .leases import FileLeases
 from .local_files import LocalFiles
-from .manifest import DATA, MANIFEST, Manifest, check_digest, key_index_name, number_in
+from .manifest import (
+    DATA,
+    MANIFEST,
+    Manifest,
+    ManifestRoot,
+    check_digest,
+    key_index_name,
+    number_in,
+)
+from .manifest_loader import PAGES_IN_FLIGHT_MAX, ManifestLoader
 from .peers import CHUNK_BYTES, NO_COPY, Peers, PlacedFileReader, read_chunk
 from .placement import FilePlacement
 from .starts_file import encode_starts, starts_name
@@ -35,9 +45,9 @@ _SCRUB_BYTES_PER_S = 8 << 20
 
 
 def files_of(view: ArchiveView) -> list[StoredFile]:
-    """Return the manifest's own file and those that it lists."""
-    own = view.status.manifest
-    return [] if own is None else [own, *(file.stored for file in view.manifest.files)]
+    """Return the manifest's root and pages, and the files that it lists."""
+    own, files = view.status.manifest, view.manifest.files
+    return [] if own is None else [own, *files.pages(), *(file.stored for file in files)]
 
 
 class Copies:
@@ -78,6 +88,7 @@ class Copies:
         self.suspects: dict[str, StoredFile] = {}
         self.repaired = 0
         self._has_listed = False
+        self._manifests = ManifestLoader()
         self._staged: list[tuple[str, bytes]] = []
         """The new files that peers are copying from this archiver's memory."""
         self._busy: dict[str, asyncio.Event] = {}
@@ -131,7 +142,7 @@ class Copies:
     async def put(self, file: StoredFile, data: bytes, *, frees_space: bool) -> None:
         """Store a file. For a manifest with starts of partitions, first store its starts file."""
         is_manifest = file.name.endswith(MANIFEST)
-        if is_manifest and (starts := Manifest.decode(file, data).partition_starts):
+        if is_manifest and (starts := ManifestRoot.decode(file, data).fields.partition_starts):
             copy = encode_starts(file, starts)
             await self._put(starts_name(file.name), copy, frees_space=frees_space)
         await self._put(file.name, data, frees_space=frees_space)
@@ -141,17 +152,57 @@ class Copies:
         await self.store.put(name, data, frees_space=frees_space)
         self.local.on_stored(name, len(data))
 
-    async def load_manifest(self, file: StoredFile) -> Manifest:
-        """Return a manifest, which is copied from a peer if necessary."""
+    # Manifests.
+
+    async def put_pages(self, pages: Mapping[StoredFile, bytes], *, frees_space: bool) -> None:
+        """Store pages and read them back. A peer copies them when it receives their manifest."""
+
+        async def put(file: StoredFile) -> None:
+            async with self._locked(file.name):
+                await self._put(file.name, pages[file], frees_space=frees_space)
+                await self._read_back(file)
+
+        files = list(pages)
+        await self._known_sizes()
+        for at in range(0, len(files), PAGES_IN_FLIGHT_MAX):
+            puts = map(put, files[at : at + PAGES_IN_FLIGHT_MAX])
+            for error in filter(None, await asyncio.gather(*puts, return_exceptions=True)):
+                raise error
+
+    async def restore_pages(self, view: ArchiveView) -> None:
+        """Store the pages again that a listing after `view` has not found.
+
+        No running archiver reads them again, so their loss would show only after a restart.
+        """
+        for page in view.manifest.files.pages():
+            if self.local.listed(page.name) and not self.local.has(page):
+                await self._restore_page(page)
+
+    async def _restore_page(self, page: StoredFile) -> bool:
+        """Store a page from memory. Return False if the file is no page of the loaded manifest."""
+        if (data := self._manifests.page_content(page)) is not None:
+            await self.put_pages({page: data}, frees_space=True)
+            self._warn(f"{page.name} was missing or damaged, and is rebuilt")
+        return data is not None
+
+    async def load_manifest(self, file: StoredFile, source: Address | None = None) -> Manifest:
+        """Return a manifest. Its files are copied if necessary, preferably from `source`."""
+        return await self._manifests.load(file, partial(self.read_whole, source=source))
+
+    async def read_whole(self, file: StoredFile, source: Address | None = None) -> bytes:
+        """Return the root or a page of a manifest, which is copied from a peer if necessary."""
         for is_last in (self.is_shared, True):
             if not self.is_shared:
-                await self.fetch(file, self.peers(), frees_space=True)
+                others = [each for each in self.peers() if each != source]
+                await self.fetch(file, [source, *others] if source else others, frees_space=True)
             try:
-                return Manifest.decode(file, await self.store.get(file.name, 0, file.size))
+                check_digest(file, data := await self.store.get(file.name, 0, file.size))
             except BadFileError as error:
                 self.on_damage(error)
                 if is_last:
                     raise
+            else:
+                return data
         raise AssertionError("the last attempt returns or raises")
 
     # Copies between folders.
@@ -214,6 +265,8 @@ class Copies:
                 raise failure
 
     async def _repair(self, file: StoredFile) -> None:
+        if await self._restore_page(file):
+            return
         if self.is_shared:
             # An operator may have put the file back.
             await self._verify(file, is_paced=False)
@@ -289,6 +342,9 @@ class Copies:
     async def receive(self, file: StoredFile, source: Address, *, frees_space: bool) -> None:
         """Copy a new file from the archiver that has written it."""
         await self.fetch(file, [source], frees_space=frees_space)
+        if file.name.endswith(MANIFEST):
+            # Rule `manifest-is-whole`: this archiver may also have missed earlier commits' pages.
+            await self.load_manifest(file, source)
         if self.placement.places(file.name):
             await self._accept(file)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container
+from collections.abc import Callable
 
 from msgspec import Struct
 
@@ -70,9 +70,9 @@ class BackgroundReader:
         self._store = store
         self._backoffs: dict[str, _Backoff] = {}
 
-    def keep_only(self, names: Container[str]) -> None:
+    def keep_only(self, is_listed: Callable[[str], object]) -> None:
         """Forget the failures of all other files."""
-        self._backoffs = {name: each for name, each in self._backoffs.items() if name in names}
+        self._backoffs = {name: each for name, each in self._backoffs.items() if is_listed(name)}
 
     async def get(self, name: str, position: int, length: int) -> bytes:
         """See `ArchiveStore`. Every failure is a FileError."""

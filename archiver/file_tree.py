@@ -59,6 +59,8 @@ class Changes(NamedTuple, Generic[T]):
     @staticmethod
     def between(old: Sequence[T], new: Sequence[T]) -> Changes[T]:
         """Compare two sequences. The results keep their order."""
+        if not (old and new):
+            return Changes(list(new), list(old))
         both = set(old).intersection(new)
         return Changes([e for e in new if e not in both], [e for e in old if e not in both])
 
@@ -113,6 +115,11 @@ class FileTree(Sequence[DataFile]):
     def size(self) -> int:
         """The size of all files in bytes."""
         return self.root.size
+
+    @property
+    def has_pages(self) -> bool:
+        """Whether the tree was stored with pages."""
+        return any(child.page for child in self.root.children)
 
     def __len__(self) -> int:
         return self.root.count
@@ -215,6 +222,13 @@ class FileTree(Sequence[DataFile]):
                     nodes[:] = [child for node in nodes for child in node.children]
             level = Changes.between(level.removed, level.added)
         return result
+
+
+def overlapping(files: Iterable[DataFile], start: int, end: int) -> Iterator[DataFile]:
+    """Like `FileTree.overlapping`, for any files."""
+    if isinstance(files, FileTree):
+        return files.overlapping(start, end)
+    return iter(sorted((f for f in files if f.start < end and start < f.end), key=_START))
 
 
 def _split(items: Sequence[T]) -> list[Sequence[T]]:

@@ -6,6 +6,7 @@ Sizes are exact to one block. A size limit therefore keeps slightly more than it
 from __future__ import annotations
 
 import asyncio
+import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
@@ -28,7 +29,7 @@ from .manifest import DataFile, PartitionKey
 from .pacer import Pacer
 from .partition_retention import PartitionRetention, limits_partitions
 from .store import FileError
-from .stream_index import DeadBytes, FileGroup, Indexer, StreamIndex
+from .stream_index import DeadBytes, DeadSummary, FileGroup, Indexer, StreamIndex
 from .view import ArchiveView
 
 
@@ -61,14 +62,28 @@ def _after_known_record(start: Offset, ranges: Iterable[StreamRange], cutoff: Of
     return max([start, *(Offset(offset + 1) for offset in known if offset < cutoff)])
 
 
+def _divided(
+    group: FileGroup, stream: StreamId, *offsets: int
+) -> list[tuple[FileGroup, StreamRange]]:
+    """Return a stream's ranges in the largest groups that the offsets do not divide, or leaves."""
+    if (whole := group.contents.streams.get(stream)) is None:
+        return []
+    if group.parts and any(whole.first < offset <= whole.last for offset in offsets):
+        return [each for part in group.parts for each in _divided(part, stream, *offsets)]
+    return [(group, whole)]
+
+
+def _dead_share(file: DeadBytes) -> float:
+    return file.dead / file.total if file.has_kept else math.inf
+
+
 class Inventory:
     """Which files have which streams, in one view.
 
     What cannot be read is not counted, so retention keeps more of the streams of such a file.
 
     Attributes:
-        groups: The files whose summaries are known, in log order.
-        ranges: The groups that have records of each stream, in log order.
+        ranges: The range of each stream in all files whose summaries are known.
         failures: The files that were needed so far and could not be read.
     """
 
@@ -84,7 +99,7 @@ class Inventory:
         self._catalog = catalog
         self._codec = codec
         self._pacer = Pacer()
-        self.groups, self.ranges = index.groups, index.ranges
+        self._root, self.ranges = index.root, index.root.contents.streams
         self._unindexed = index.unreadable
         self.failures = failures
         failures.update(index.unreadable)
@@ -101,13 +116,24 @@ class Inventory:
         """Return the inventory of a view, which adds to `failures`."""
         return cls(indexer.catalog, codec, view, await indexer.index(view.manifest.files), failures)
 
+    @property
+    def planning_size(self) -> int:
+        """The number of ranges that a query for each stream visits, roughly."""
+        group, size = self._root, len(self.ranges)
+        while group.parts:
+            size += sum(len(part.contents.streams) for part in group.parts)
+            group = max(group.parts, key=lambda part: part.memory_bytes)
+        return size
+
     async def _pace(self, ranges: int) -> None:
         """Let other tasks run now and then, since there may be a range for each stream and file."""
         if self._pacer.is_due(0, ranges):
             await asyncio.sleep(0)
 
     async def _split(self, group: FileGroup) -> AsyncIterator[FileGroup]:
-        """Yield a group for each readable file of a group, newest first."""
+        """Yield a group's parts, or a group for each readable file of a leaf, newest first."""
+        for part in reversed(group.parts):
+            yield part
         if len(group.files) == 1:
             yield group
             return
@@ -116,7 +142,7 @@ class Inventory:
             if isinstance(found, FileError):
                 self.failures[file] = found
             else:
-                yield FileGroup((file,), found)
+                yield FileGroup(found, (file,))
         await self._pace(len(files))
 
     async def _file_ranges(
@@ -147,14 +173,9 @@ class Inventory:
         own = (f for f in self.failures if stream is None or self._catalog.may_affect(f, stream))
         return next(map(self.failures.get, own), None)
 
-    async def _bytes_of(
-        self,
-        stream: StreamId,
-        ranges: Iterable[tuple[FileGroup, StreamRange]],
-        start: int,
-        end: int,
-    ) -> int:
-        size = 0
+    async def _bytes_of(self, stream: StreamId, within: FileGroup, start: int, end: int) -> int:
+        size, ranges = 0, _divided(within, stream, start, end)
+        await self._pace(len(ranges))
         for group, whole in ranges:
             if start <= whole.first and whole.last < end:
                 size += whole.size
@@ -167,11 +188,9 @@ class Inventory:
 
     async def kept_bytes(self, stream: StreamId, start: int = 0, end: int = OFFSET_MAX) -> int:
         """Return the size of a stream's records in `[start, end)` that are not deleted."""
-        start, ranges = max(start, self.view.start_of(stream)), self.ranges.get(stream, ())
-        await self._pace(len(ranges))
-        if start >= end:
+        if (start := max(start, self.view.start_of(stream))) >= end:
             return 0
-        size = await self._bytes_of(stream, ranges, start, end)
+        size = await self._bytes_of(stream, self._root, start, end)
         if cutoffs := self.view.partition_cutoffs.get(stream):
             below_end = {key: min(end, cutoff) for key, cutoff in cutoffs.items()}
             # The difference of two estimates does not prove that nothing is kept.
@@ -182,35 +201,66 @@ class Inventory:
         self, stream: StreamId, cutoffs: Mapping[PartitionKey, int], start: int
     ) -> int:
         """Return the size of a topic's records from `start` up to these cutoffs."""
-        groups = [group for group, _ in self.ranges.get(stream, ())]
-        return sum([await self._partitions.bytes_below(g, stream, cutoffs, start) for g in groups])
+        return await self._partitions.bytes_below(self._root, stream, cutoffs, start)
 
-    async def dead_bytes(self) -> list[DeadBytes]:
-        """Return the sizes of each file that has deleted records."""
-        view, found = self.view, list[DeadBytes]()
-        for group in self.groups:
-            streams = group.contents.streams
-            await self._pace(len(streams))
-            if not view.has_deleted(group.contents):
-                continue
-            # Starts only rise, so their sum changes whenever one of them does.
-            starts = sum(
-                min(max(view.start_of(s), r.first), r.last + 1) for s, r in streams.items()
-            )
-            cutoffs = (own.values() for s, own in view.partition_cutoffs.items() if s in streams)
-            key = starts, sum(min(at, group.contents.last + 1) for own in cutoffs for at in own)
-            if (cached := group.dead) is None or cached[0] != key:
-                cached = key, [await self._dead_bytes(each) async for each in self._split(group)]
-                group.dead = cached if self.failures.keys().isdisjoint(group.files) else None
-            found += [each for each in cached[1] if each.dead]
+    async def dead_bytes(
+        self, share_min: float, is_due: Callable[[Contents], bool] = lambda _: False
+    ) -> list[DeadBytes]:
+        """Return the sizes of the files of which at least `share_min` is deleted, in log order.
+
+        Files without a kept record count as an infinite share. Any other file with deleted records
+        is included if it `is_due`, which must then also hold for each group that has the file.
+        """
+        found, stack = list[DeadBytes](), [(self._root, await self._dead_summary(self._root))]
+        while stack:
+            group, summary = stack.pop()
+            await self._pace(len(group.contents.streams))
+            has_due = summary.dead and is_due(group.contents)
+            if has_due or (summary.dead and summary.share_max >= share_min):
+                stack += zip(group.parts[::-1], summary.parts[::-1], strict=True)
+                due = set()
+                if has_due and group.files:
+                    due = {e.files[0] async for e in self._split(group) if is_due(e.contents)}
+                found += [e for e in summary.files if _dead_share(e) >= share_min or e.file in due]
         return found
+
+    async def _dead_summary(self, group: FileGroup) -> DeadSummary:
+        view, contents, streams = self.view, group.contents, group.contents.streams
+        await self._pace(len(streams))
+        if not view.has_deleted(contents):
+            return DeadSummary()
+        # Starts only rise, so their sum changes whenever one of them does.
+        starts = sum(min(max(view.start_of(s), r.first), r.last + 1) for s, r in streams.items())
+        cutoffs = (
+            max(0, min(at, r.last + 1) - r.first)
+            for stream, own in view.partition_cutoffs.items()
+            if (r := streams.get(stream)) and view.start_of(stream) <= r.last
+            for at in own.values()
+        )
+        key = starts, sum(cutoffs)
+        if group.dead is not None and group.dead[0] == key:
+            return group.dead[1]
+        parts, files = [await self._dead_summary(part) for part in group.parts], []
+        if group.files:
+            files = [await self._dead_bytes(each) async for each in self._split(group)]
+            files = [each for each in files if each.dead]
+        summary = DeadSummary(
+            sum(each.dead for each in parts) + sum(each.dead for each in files),
+            max([0.0, *(part.share_max for part in parts), *map(_dead_share, files)]),
+            files,
+            parts,
+            all(part.is_complete for part in parts)
+            and self.failures.keys().isdisjoint(group.files),
+        )
+        group.dead = (key, summary) if summary.is_complete else None
+        return summary
 
     async def _dead_bytes(self, single: FileGroup) -> DeadBytes:
         streams, dead = single.contents.streams, 0
         await self._pace(len(streams))
         for stream, found in streams.items():
             if found.first < (start := self.view.start_of(stream)):
-                dead += await self._bytes_of(stream, [(single, found)], 0, start)
+                dead += await self._bytes_of(stream, single, 0, start)
             if cutoffs := self.view.partition_cutoffs.get(stream):
                 dead += await self._partitions.bytes_below(single, stream, cutoffs, start)
         total = sum(found.size for found in streams.values())
@@ -230,7 +280,7 @@ class Inventory:
     async def usage(self, cutoffs: Cutoffs) -> ArchiveUsage:
         """Return the size of each stream, and what these cutoffs would delete."""
         files, streams, estimates = self.view.manifest.files, [], self._estimates()
-        keys = {key for group in self.groups for key in group.contents.partitions}
+        keys = self._root.contents.partitions
         generations = {stream_of(generation): generation for generation, _ in sorted(keys)}
         for stream in sorted({*self.ranges, *estimates}):
             start = max(self.view.start_of(stream), cutoffs.streams.get(stream, Offset(0)))
@@ -241,10 +291,10 @@ class Inventory:
                 due -= await self._bytes_below(stream, old, start)
             kept += estimates.get(stream, 0)
             streams.append(StreamUsage(stream, kept, due, start, generations.get(stream, 0)))
-        dead = sum(each.dead for each in await self.dead_bytes())
-        sizes = await self._partitions.kept_sizes(self.groups)
+        dead = (await self._dead_summary(self._root)).dead
+        sizes = await self._partitions.kept_sizes(self._root)
         partitions = tuple((*key, size) for key, size in sizes.items() if size)
-        stored, end = sum(file.stored.size for file in files), self.view.status.archived
+        stored, end = files.size, self.view.status.archived
         return ArchiveUsage(len(files), stored, dead, tuple(streams), end, partitions)
 
     # Retention.
@@ -269,10 +319,9 @@ class Inventory:
                     [state.stream], policy.size_bytes, _without_copies
                 )
                 if limits_partitions(state):
-                    groups = [group for group, _ in self.ranges[state.stream]]
                     bound = limit if state.owner is PolicyOwner.TOPIC else min(limit, shared)
                     by_size, partitions[state.stream] = await self._partitions.cutoffs(
-                        state, groups, checkpoint, by_total=by_size, limit=bound
+                        state, self._root, checkpoint, by_total=by_size, limit=bound
                     )
                     if self.failure_of(state.stream):
                         # The unreadable file may have the only records of a quiet partition.
@@ -303,20 +352,9 @@ class Inventory:
         """Return an offset from which these streams have at least `wanted` bytes; else 0."""
         if not wanted:
             return Offset(0)
-        by_group: dict[FileGroup, list[StreamId]] = defaultdict(list)
-        for stream in streams:
-            for group, found in self.ranges[stream]:
-                if found.last >= self.view.start_of(stream):
-                    by_group[group].append(stream)
-            await self._pace(len(self.ranges[stream]))
         # Everything that is counted begins at the result or later, even if files overlap.
-        lowest = OFFSET_MAX
-        for group in sorted(by_group, key=lambda group: -group.start):
-            size, first = await self._newest_in(group, by_group[group], wanted, range_of)
-            wanted, lowest = wanted - size, min(lowest, first)
-            if wanted <= 0:
-                return lowest
-        return Offset(0)
+        size, lowest = await self._newest_in(self._root, list(streams), wanted, range_of)
+        return lowest if size >= wanted else Offset(0)
 
     async def _newest_in(
         self, group: FileGroup, streams: list[StreamId], wanted: int, range_of: _RangeOf
@@ -326,12 +364,12 @@ class Inventory:
         ranges = [(s, range_of(group.contents, s)) for s in streams if s in group.contents.streams]
         ranges = [(s, r) for s, r in ranges if r.last >= self.view.start_of(s)]
         if self._intact_bytes(ranges) < wanted and all(self._intact_bytes([r]) for r in ranges):
-            return self._intact_bytes(ranges), group.start if ranges else OFFSET_MAX
-        size, lowest = 0, OFFSET_MAX
-        if len(group.files) > 1:
-            async for single in self._split(group):
+            return self._intact_bytes(ranges), min((r.first for _, r in ranges), default=OFFSET_MAX)
+        size, lowest, streams = 0, OFFSET_MAX, [stream for stream, _ in ranges]
+        if len(group.files) != 1:
+            async for part in self._split(group):
                 if size < wanted:
-                    more, first = await self._newest_in(single, streams, wanted - size, range_of)
+                    more, first = await self._newest_in(part, streams, wanted - size, range_of)
                     size, lowest = size + more, min(lowest, first)
             return size, lowest
         blocks = [block.contents for block in await self._blocks(group.files[0])]
@@ -352,7 +390,7 @@ class Inventory:
 
         A reader from there on has missed nothing (rule `start-after-last-removed`).
         """
-        start, ranges = self.view.start_of(stream), self.ranges.get(stream, ())
+        start, ranges = self.view.start_of(stream), _divided(self._root, stream, cutoff)
         await self._pace(len(ranges))
         start = _after_known_record(start, (whole for _, whole in ranges), cutoff)
         for group, whole in ranges:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import io
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from xxhash import xxh3_64_intdigest
 
@@ -19,6 +19,7 @@ from corfu.messages import StoredFile
 from .catalog import FOOTER_COST, Catalog
 from .copies import Copies
 from .file_readers import BackgroundReader
+from .file_tree import FileTree
 from .follower import StateFollower
 from .key_index_file import build_key_index
 from .key_indexes import KeyIndexCache, KeyIndexReader
@@ -33,9 +34,12 @@ _READ_BYTES, _BUILD_BYTES_PER_S = 1 << 20, 64 << 20
 """A background build reads this much at a time, and then pauses as if it had read at this rate."""
 
 _RETRY_S = 30.0
-"""Time until a failed step is repeated, or the store is listed again while an index is missing."""
+"""Time until a failed step is repeated, or a missing index is looked for again."""
 
 _LISTING_S = 600.0
+
+_FILES_PER_REQUEST = 1000
+"""Listing this many files costs about as much as looking for one."""
 
 _LOAD_S = 10.0
 """Loading is interrupted after this long, so that builds and newer files do not wait for it."""
@@ -67,12 +71,16 @@ class KeyIndexer:
         self._now, self._warn = now, warn
         self._store = BackgroundReader(copies.reader)
         self._reader = KeyIndexReader(self._store, cache, warn)
-        self._listed_at = -math.inf
+        self._listed_at = self._retried_at = -math.inf
         self._repaired = 0
         """`Copies.repaired` at the last listing. Those files arrive without their indexes."""
         self._build_at = now() + _START_DELAY_S
-        self._loaded: int | None = None
-        """The number of the manifest whose indexes are loaded."""
+        self._files = FileTree()
+        self._unloaded = FileTree()
+        """Those of `_files` that `_load` has yet to visit."""
+        self._blooms_from = 0
+        """Files that start below this offset have no Bloom filter in memory."""
+        self._page_room = 0
         self._failed: set[str] = set()
         """The files that are skipped until the next listing, because they could not be read."""
 
@@ -97,36 +105,60 @@ class KeyIndexer:
         Raises:
             StoreError: The store cannot be listed or written.
         """
-        cache, files = self._cache, view.manifest.files
-        is_complete = not (cache.damaged or self._failed) and all(cache.sizes.values())
-        is_complete &= self._repaired == self._copies.repaired
-        if self._now() - self._listed_at >= (_LISTING_S if is_complete else _RETRY_S):
-            await self._list(files)
-            self._listed_at, self._loaded, self._failed = self._now(), None, set()
-        if self._loaded != view.manifest.number and await self._load(files):
-            self._loaded = view.manifest.number
+        cache, copies = self._cache, self._copies
+        self._follow(view.manifest.files)
+        is_complete = not (cache.lacking or self._failed) and self._repaired == copies.repaired
+        if self._now() - self._listed_at >= _LISTING_S:
+            await self._list()
+        elif not is_complete and self._now() - self._retried_at >= _RETRY_S:
+            await self._retry()
+        await self._load()
         if is_complete or self._now() < self._build_at:
             return None
-        skipped = self._failed | self._copies.local.missing.keys()
-        builds_missing = is_worker or not self._copies.is_shared
-        for file in filter(cache.lacks, reversed(files)):
-            is_here = file.name not in skipped and self._copies.local.owns(file.name)
-            if is_here and (builds_missing or file.name in cache.damaged):
+        builds_missing = is_worker or not copies.is_shared
+        for name, file in reversed(cache.lacking.items()):
+            is_wanted = (builds_missing or name in cache.damaged) and name not in self._failed
+            is_here = is_wanted and name not in copies.local.missing and copies.local.owns(name)
+            if is_here and file in self._files:
                 await self._build(file)
                 return file.stored.size / _BUILD_BYTES_PER_S
         return None
 
-    async def _list(self, files: Sequence[DataFile]) -> None:
+    def _follow(self, files: FileTree) -> None:
+        added, removed = files.changes_since(self._files)
+        self._files, self._unloaded = files, self._unloaded.edited(added, removed)
+        for file in removed:
+            if file not in files:
+                self._cache.forget(file.name)
+        self._store.keep_only(self._copies.local.listed)
+
+    async def _retry(self) -> None:
+        """Look for the lacking indexes again, one by one if that is cheaper than a listing."""
+        cache, files = self._cache, list(self._cache.lacking.values())
+        has_others = self._failed or cache.damaged or self._repaired != self._copies.repaired
+        if has_others or len(files) * _FILES_PER_REQUEST > len(self._files):
+            await self._list()
+            return
+        for file in files:
+            cache.forget(file.name)
+        self._unloaded = self._unloaded.edited(file for file in files if file in self._files)
+        self._retried_at = self._now()
+
+    async def _list(self) -> None:
         cache, self._repaired = self._cache, self._copies.repaired
         sizes = await self._copies.list_files()
-        for file in files:
+        for name in {*cache.sizes, *cache.lacking} - {file.name for file in self._files}:
+            cache.forget(name)
+        for file in self._files:
             if self._copies.local.owns(file.name):
-                cache.sizes[file.name] = sizes.get(key_index_name(file.name), 0)
+                cache.set_size(file, sizes.get(key_index_name(file.name), 0))
             elif cache.lacks(file):
                 # Its owners may have built it since, or another owner's copy may be intact.
                 self._copies.reader.on_damage(key_index_name(file.name))
-                cache.on_built(file, 0)
-                del cache.sizes[file.name]
+                cache.forget(file.name)
+        self._listed_at = self._retried_at = self._now()
+        self._unloaded, self._blooms_from, self._failed = self._files, 0, set()
+        self._page_room = cache.page_bytes_max
 
     async def _build(self, file: DataFile) -> None:
         buffer, size = io.BytesIO(), file.stored.size
@@ -144,7 +176,7 @@ class KeyIndexer:
         was_damaged = file.name in self._cache.damaged
         self._build_at = self._now() + _RETRY_S
         stored = await self._put(file, index)
-        self._build_at, self._loaded = self._now(), None
+        self._build_at, self._unloaded = self._now(), self._unloaded.edited([file])
         if not await self._is_listed(file):
             # The worker has replaced the file meanwhile, and may not know of this index.
             await self._copies.delete(stored.name)
@@ -155,30 +187,39 @@ class KeyIndexer:
         await self._follower.current()
         return self._copies.local.listed(file.name) is not None
 
-    async def _load(self, files: Sequence[DataFile]) -> bool:
-        """Load the indexes of the newest files, as far as they fit. Return False if interrupted."""
-        cache, names = self._cache, {file.name for file in files}
-        cache.keep_only(names)
-        self._store.keep_only(names)
-        bloom_room, page_room = cache.bloom_bytes_max, cache.page_bytes_max
-        until = self._now() + _LOAD_S
-        for file in reversed(files):
-            page_room -= FOOTER_COST * (file.stored.size - file.footer_at)
-            is_loaded = file.name in cache.sizes and (bloom_room <= 0 or file.name in cache.blooms)
+    async def _load(self) -> None:
+        """Load the indexes of the newest files, as far as they fit, for a limited time."""
+        cache, until, visited = self._cache, self._now() + _LOAD_S, []
+        for file in reversed(self._unloaded):
+            self._page_room -= FOOTER_COST * (file.stored.size - file.footer_at)
+            lacks_bloom = file.start >= self._blooms_from and file.name not in cache.blooms
             is_readable = not cache.lacks(file) and file.name not in self._failed
-            if is_readable and not is_loaded and self._now() < until:
-                await self._load_one(file, page_room)
-            if bloom_room <= 0:
-                cache.blooms.pop(file.name, None)
-            page_room -= cache.sizes.get(file.name, 0)
-            bloom_room -= len(cache.blooms.get(file.name, b""))
-        return self._now() < until
+            if is_readable and (lacks_bloom or file.name not in cache.sizes):
+                if self._now() >= until:
+                    self._unloaded = self._unloaded.edited((), visited)
+                    return
+                await self._load_one(file, self._page_room)
+                self._drop_oldest_blooms(file)
+            self._page_room -= cache.sizes.get(file.name, 0)
+            visited.append(file)
+        self._unloaded, self._page_room = FileTree(), cache.page_bytes_max
+
+    def _drop_oldest_blooms(self, loaded: DataFile) -> None:
+        cache = self._cache
+        if loaded.start < self._blooms_from:
+            cache.set_bloom(loaded.name, None)
+        if cache.bloom_bytes > cache.bloom_bytes_max:
+            for file in self._files.starting_from(self._blooms_from):
+                if cache.bloom_bytes <= cache.bloom_bytes_max and file.start >= self._blooms_from:
+                    break
+                cache.set_bloom(file.name, None)
+                self._blooms_from = file.start + 1
 
     async def _load_one(self, file: DataFile, page_room: int) -> None:
         """Load a Bloom filter, and also the pages and the data file's footer if there is room."""
         try:
             index = await self._reader.open(file)
-            self._cache.blooms[file.name] = await self._reader.bloom(file, index)
+            self._cache.set_bloom(file.name, await self._reader.bloom(file, index))
             if index.size <= page_room and self._copies.local.owns(file.name):
                 await self._reader.pages(file, index, index.pages)
                 await self._catalog.blocks(file)

@@ -6,7 +6,7 @@ A lookup that cannot use an index returns None, and its caller then reads the da
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -39,9 +39,11 @@ class KeyIndexCache:
 
     Attributes:
         sizes: The size of each index as far as it is known, or 0 if it is missing.
+        lacking: The files whose index is missing or damaged.
         damaged: The files whose index exists or has existed, but has failed a read.
         blooms: The Bloom filters of the newest files. An LRU cache would not do, because each
             lookup visits all files of a stream.
+        bloom_bytes: The size of those filters.
         scanned_files: Counts the lookups that could not use an index.
     """
 
@@ -49,6 +51,8 @@ class KeyIndexCache:
         self.bloom_bytes_max = bytes_max // 2
         self.page_bytes_max = 3 * bytes_max // 8
         self.sizes: dict[str, int] = {}
+        self.lacking: dict[str, DataFile] = {}
+        self.bloom_bytes = 0
         self.damaged: set[str] = set()
         self.blooms: dict[str, bytes] = {}
         self.directories = LruCache[str, KeyIndex](bytes_max // 8)
@@ -57,7 +61,7 @@ class KeyIndexCache:
 
     def lacks(self, file: DataFile) -> bool:
         """Return True if a file is known to have no usable index."""
-        return self.sizes.get(file.name) == 0 or file.name in self.damaged
+        return file.name in self.lacking
 
     def excludes(self, file: DataFile, hashes: Iterable[int]) -> bool:
         """Return True if a Bloom filter in memory shows that a file has none of these hashes."""
@@ -68,18 +72,37 @@ class KeyIndexCache:
         sizes = [0 if self.lacks(file) else self.sizes.get(file.name, 0) for file in files]
         return sum(sizes), sizes.count(0)
 
+    def set_size(self, file: DataFile, size: int) -> None:
+        """Record the size of a file's index, or 0 if it is missing."""
+        self.sizes[file.name] = size
+        if not size:
+            self.lacking[file.name] = file
+        elif file.name not in self.damaged:
+            self.lacking.pop(file.name, None)
+
+    def set_bloom(self, name: str, bloom: bytes | None) -> None:
+        """Keep a file's Bloom filter, or drop it."""
+        self.bloom_bytes += len(bloom or b"") - len(self.blooms.pop(name, b""))
+        if bloom is not None:
+            self.blooms[name] = bloom
+
+    def on_damage(self, file: DataFile) -> None:
+        """Record that a file's index has failed a read."""
+        self.damaged.add(file.name)
+        self.lacking[file.name] = file
+
     def on_built(self, file: DataFile, size: int) -> None:
         """Record that a file has a new index."""
-        self.sizes[file.name] = size
-        self.damaged.discard(file.name)
-        self.directories.drop(file.name)
-        self.blooms.pop(file.name, None)
+        self.forget(file.name)
+        self.set_size(file, size)
 
-    def keep_only(self, names: Collection[str]) -> None:
-        """Forget the state of all other files."""
-        self.sizes = {name: size for name, size in self.sizes.items() if name in names}
-        self.blooms = {name: bloom for name, bloom in self.blooms.items() if name in names}
-        self.damaged.intersection_update(names)
+    def forget(self, name: str) -> None:
+        """Forget the state of a file."""
+        self.sizes.pop(name, None)
+        self.lacking.pop(name, None)
+        self.damaged.discard(name)
+        self.directories.drop(name)
+        self.set_bloom(name, None)
 
 
 class KeyIndexReader:
@@ -139,14 +162,16 @@ class KeyIndexReader:
             try:
                 head = await self._store.get(name, 0, HEAD.size)
             except BadFileError:
-                if cache.sizes.setdefault(file.name, 0):
-                    cache.damaged.add(file.name)
+                if cache.sizes.get(file.name):
+                    cache.on_damage(file)
+                else:
+                    cache.set_size(file, 0)
                 raise
             with self._recording_damage(file):
                 length = directory_bytes(file, head)
                 index = KeyIndex(file, head, await self._store.get(name, HEAD.size, length))
             cache.directories.put(file.name, index, 2 * _ITEM_BYTES + _DIRECTORY_COST * length)
-        cache.sizes[file.name] = index.size
+        cache.set_size(file, index.size)
         return index
 
     async def bloom(self, file: DataFile, index: KeyIndex) -> bytes:
@@ -180,5 +205,5 @@ class KeyIndexReader:
         try:
             yield
         except BadFileError:
-            self.cache.damaged.add(file.name)
+            self.cache.on_damage(file)
             raise

@@ -30,8 +30,9 @@ from .inventory import Cutoffs, Inventory, older_than
 from .kafka_offsets import CheckpointReader
 from .maintenance_tasks import MaintenanceTasks
 from .manifest import DataFile, Fingerprint, PartitionCutoff, PartitionKey
+from .merges import MergePlanner
 from .publisher import ManifestEdit, OutdatedError, Publisher
-from .rewriter import Rewriter, mergeable
+from .rewriter import Rewriter
 from .settings import ArchiverSettings
 from .store import FileError
 from .stream_index import Indexer
@@ -82,6 +83,7 @@ class Maintenance:
         self._is_disk_full = is_disk_full
         self._rewriter = Rewriter(indexer.catalog, codec, settings)
         self._eraser = Eraser(log, codec, follower, indexer.catalog, publisher, settings, warn=warn)
+        self._merges = MergePlanner(settings.file_bytes, settings.merge_files)
         self._samples = TailSamples()
         self._failures: dict[DataFile, FileError] = {}
         """The files that this pass has needed and could not read."""
@@ -115,7 +117,7 @@ class Maintenance:
             await self._publisher.publish(ManifestEdit(finished_run=run.number))
         if (failure := inventory.failure_of(None)) is not None:
             raise failure
-        return sum(map(len, inventory.ranges.values()))
+        return inventory.planning_size
 
     async def _ages(self) -> AgesAre:
         return self._samples.refine(await self._log.archive.ages(request_deadline(self._log)))
@@ -134,7 +136,7 @@ class Maintenance:
     async def _store_outlines(self, view: ArchiveView) -> None:
         """Add outlines and a fingerprint, if an earlier version or a restore has left them out."""
         files, known = view.manifest.files, self._catalog.known_outline
-        outlines = {f.name: each for f in files if f.outline is None and (each := known(f))}
+        outlines = {f.name: each for f in files.without_outline() if (each := known(f))}
         if outlines or (view.status.manifest and Fingerprint.of(view.status.manifest) is None):
             await self._publisher.publish(ManifestEdit(outlines=outlines))
 
@@ -236,7 +238,8 @@ class Maintenance:
             return topic.stream in contents.streams and any(is_kept(k, r.end) for k, r in own)
 
         start, end = view.start_of(topic.stream), view.status.trim_mark
-        files, needs = view.manifest.files, partial(view.needs, [topic.stream])
+        files = self._catalog.files_of(view.manifest, (topic.stream,))
+        needs = partial(view.needs, [topic.stream])
         async with aclosing(self._catalog.runs(files, wants, start, end, needs=needs)) as runs:
             async for run in runs:
                 for row in run.rows():
@@ -254,34 +257,11 @@ class Maintenance:
             inventory = await self._inventory()
         view = inventory.view
         share = _DEAD_SHARE_IF_FULL if self._is_disk_full() else _DEAD_SHARE
-        due = []
+        dead = await inventory.dead_bytes(share, partial(_must_erase, view, run, ages))
         # The files that need the least room come first, in case the disk is full.
-        for file, dead, total, _ in sorted(
-            await inventory.dead_bytes(), key=lambda each: each.file.stored.size - each.dead
-        ):
-            try:
-                if dead >= share * total or await self._must_erase(view, file, run, ages):
-                    due.append([file])
-            except FileError as error:
-                self._on_failure(view, error)
+        due = [[each.file] for each in sorted(dead, key=lambda e: e.file.stored.size - e.dead)]
         for failure in await self._tasks.rewrite(due, is_serial=self._is_disk_full()):
             self._on_failure(view, failure)
-
-    async def _must_erase(
-        self, view: ArchiveView, file: DataFile, run: ArchiveRun | None, ages: AgesAre
-    ) -> bool:
-        """Return True if a purge or a maximum lag requires a file's deleted records to go now."""
-        outline = await self._catalog.outline(file)
-        if run is not None and run.purges:
-            if (stream := run.stream) is None:
-                return True
-            if outline.has(stream):
-                found = (await self._catalog.summary(file)).streams.get(stream)
-                if found is not None and found.first < view.complete_from(stream):
-                    return True
-        if not any(view.start_of(s) > file.start and outline.has(s) for s in view.with_lag_max):
-            return False
-        return _is_overdue(view, await self._catalog.summary(file), ages)
 
     async def _compact(self, run: ArchiveRun | None) -> None:
         """Compact up to the present trim mark, so that new records do not delay the other work."""
@@ -312,11 +292,9 @@ class Maintenance:
             forced |= done
 
     async def _merge(self) -> None:
-        settings, view = self._settings, await self._follower.current()
+        view = await self._follower.current()
         unreadable = {file.name for file in self._failures}
-        while files := mergeable(
-            view.manifest.files, settings.file_bytes, settings.merge_files, unreadable
-        ):
+        while files := self._merges.next_merge(view.manifest.files, unreadable):
             for error in await self._tasks.rewrite([files]):
                 unreadable.add(self._on_failure(view, error).name)
             view = self._follower.latest or view
@@ -325,7 +303,7 @@ class Maintenance:
         """Show deleted streams that have new records, and forget removed ones that have none."""
         view, written, empty = inventory.view, [], []
         for stream, state in view.states.items():
-            last = max((found.last for _, found in inventory.ranges.get(stream, ())), default=None)
+            last = found.last if (found := inventory.ranges.get(stream)) else None
             if state.is_hidden and last is not None and last >= state.start:
                 written.append((stream, last))
             is_gone = last is None and 0 < state.start <= view.status.archived
@@ -341,6 +319,18 @@ class Maintenance:
         if written:
             part_written = tuple(written[:STATES_PER_MESSAGE_MAX])
             await self._publisher.update_streams(StreamUpdates(written=part_written))
+
+
+def _must_erase(
+    view: ArchiveView, run: ArchiveRun | None, ages: AgesAre, summary: Contents
+) -> bool:
+    """Return True if a purge or a maximum lag requires some files' deleted records to go now."""
+    if run is not None and run.purges:
+        if (stream := run.stream) is None:
+            return True
+        if (found := summary.streams.get(stream)) and found.first < view.complete_from(stream):
+            return True
+    return bool(view.with_lag_max) and _is_overdue(view, summary, ages)
 
 
 def _is_overdue(view: ArchiveView, summary: Contents, ages: AgesAre) -> bool:

@@ -6,21 +6,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
 
 from corfu.messages import StoredFile
 
 from .file_tree import FileTree, Node
-from .manifest import Manifest, ManifestRoot, Page
+from .manifest import Manifest, ManifestRoot, Page, check_digest
 
 ReadFile = Callable[[StoredFile], Awaitable[bytes]]
 
-_READS_MAX = 32
+PAGES_IN_FLIGHT_MAX = 32
 
 
 class ManifestLoader:
     """Loads the manifests of one store. Successive ones share their unchanged nodes."""
 
     def __init__(self) -> None:
+        self._last: tuple[StoredFile, Manifest] | None = None
         self._tree = FileTree()
         self._nodes: dict[StoredFile, Node] = {}
         """The nodes of `_tree` that have a page."""
@@ -29,13 +31,19 @@ class ManifestLoader:
         self._lock = asyncio.Lock()
 
     def page_content(self, page: StoredFile) -> bytes | None:
-        """Return a page of the last manifest from memory; None if it has no such page."""
-        return None if (node := self._nodes.get(page)) is None else Page.of(node).encode()
+        """Return a page of the last manifest from memory; None if that is not possible."""
+        if (node := self._nodes.get(page)) is None:
+            return None
+        # A later version may have stored fields that this one does not keep.
+        return data if xxh3_64_intdigest(data := Page.of(node).encode()) == page.digest else None
 
     async def load(self, file: StoredFile, read: ReadFile) -> Manifest:
         """Return a manifest. Raises like `read` and `Manifest.decode`."""
-        root = ManifestRoot.decode(file, await read(file))
+        check_digest(file, data := await read(file))
         async with self._lock:
+            if self._last is not None and self._last[0] == file:
+                return self._last[1]
+            root = ManifestRoot.decode(file, data)
             manifest = root.manifest([await self._read(level, read) for level in root.pages])
             if not root.pages and not self._nodes and self._tree:
                 # Without shared nodes, each user of the tree would compare all files again.
@@ -45,13 +53,13 @@ class ManifestLoader:
             for page in filter(None, (node.page for node in removed)):
                 del self._nodes[page]
             self._nodes.update((node.page, node) for node in added if node.page)
-            self._tree, self._loaded = manifest.files, {}
+            self._last, self._tree, self._loaded = (file, manifest), manifest.files, {}
         return manifest
 
     async def _read(self, pages: Sequence[StoredFile], read: ReadFile) -> list[Node]:
         unknown = [page for page in pages if page not in self._nodes and page not in self._loaded]
-        for at in range(0, len(unknown), _READS_MAX):
-            batch = unknown[at : at + _READS_MAX]
+        for at in range(0, len(unknown), PAGES_IN_FLIGHT_MAX):
+            batch = unknown[at : at + PAGES_IN_FLIGHT_MAX]
             results = await asyncio.gather(*map(read, batch), return_exceptions=True)
             for file, data in zip(batch, results, strict=True):
                 if isinstance(data, BaseException):

@@ -41,18 +41,17 @@ class PartitionReader:
         self._view = view
         self._key = key
         self._ahead_bytes = READ_BYTES
-        self._stream = stream = stream_of(key[0])
+        self._stream = stream_of(key[0])
         self._stream_start = view.cutoff_of(key)
-        self._files = [file for file in view.manifest.files if catalog.may_affect(file, stream)]
+        self._files = catalog.files_of(view.manifest, (self._stream,))
 
     async def start(self) -> int:
         """Return the Kafka offset after the partition's last deleted record; 0 if there is none."""
         start = self._view.manifest.partition_starts.get(self._key, 0)
         # Kafka offsets rise with log offsets, so only the last deleted block needs to be read.
         after = Offset(0)
-        for file in reversed(self._files):
-            is_candidate = file.start < self._stream_start and file.end > after
-            if is_candidate and await self._range_in(file) is not None:
+        for file in self._files.starting_below(self._stream_start):
+            if file.end > after and await self._range_in(file) is not None:
                 for block in await self._catalog.blocks(file):
                     found = block.contents.partitions.get(self._key)
                     if found is not None and block.contents.last < self._stream_start:

@@ -32,7 +32,7 @@ from .view import ArchiveView
 _MEASURED_BYTES = 300
 """The memory of one partition's measured size."""
 
-_GroupSizes = Sequence[tuple[FileGroup, PartitionBytes]]
+_GroupSize = tuple[FileGroup, PartitionBytes]
 
 
 def limits_partitions(state: StreamState) -> bool:
@@ -76,11 +76,12 @@ class PartitionRetention:
         self._view = view
         self._failures = failures
         self._pacer = Pacer()
+        self._measured: dict[tuple[FileGroup, StreamId], dict[PartitionKey, PartitionBytes]] = {}
 
     async def cutoffs(
         self,
         state: StreamState,
-        groups: Iterable[FileGroup],
+        root: FileGroup,
         checkpoint: GatewayState | None,
         *,
         by_total: Offset,
@@ -91,31 +92,37 @@ class PartitionRetention:
         Records that were archived while no gateway ran are in no partition. They are deleted below
         `by_total`, from which the stream has the size of all partitions' limits together.
         """
-        found = defaultdict[PartitionKey, list[tuple[FileGroup, PartitionBytes]]](list)
-        for group in groups:
-            for key, whole in (await self._group_sizes(group, state.stream)).items():
-                if whole.last >= self._view.cutoff_of(key):
-                    found[key].append((group, whole))
-        if all(whole.last < by_total for sizes in found.values() for _, whole in sizes):
+        sizes = await self._group_sizes(root, state.stream)
+        found = {key: e for key, e in sizes.items() if e.last >= self._view.cutoff_of(key)}
+        if all(whole.last < by_total for whole in found.values()):
             return TopicCutoffs(by_total, {})
         wanted = _bytes_per_partition(state, checkpoint, 1 + max(number for _, number in found))
         cutoffs, first_kept = {}, OFFSET_MAX
-        for key, sizes in found.items():
-            start = min(limit, await self._start_of_newest(key, sizes, wanted))
-            cutoffs[key], first = await self._split(key, sizes, start)
+        for key, whole in found.items():
+            old = self._view.cutoff_of(key)
+            kept = [e for e in await self._divided(key, [(root, whole)], old) if e[1].last >= old]
+            start = min(limit, await self._start_of_newest(key, kept, wanted))
+            cutoffs[key], first = await self._split(key, kept, start)
             first_kept = min(first_kept, first)
         stream = min(first_kept, max(by_total, *cutoffs.values()))
         return TopicCutoffs(
             stream, {k: at for k, at in cutoffs.items() if at > self._view.cutoff_of(k)}
         )
 
-    async def _start_of_newest(self, key: PartitionKey, sizes: _GroupSizes, wanted: int) -> Offset:
+    async def _start_of_newest(
+        self, key: PartitionKey, sizes: list[_GroupSize], wanted: int
+    ) -> Offset:
         """Return an offset from which a partition has at least `wanted` bytes; else 0."""
         if sum(whole.counted for _, whole in sizes) < wanted:
             return Offset(0)
         # Everything that is counted begins at the result or later, even if files overlap.
-        lowest = OFFSET_MAX
-        for group, whole in sorted(sizes, key=lambda each: -each[1].first):
+        lowest, stack = OFFSET_MAX, list(sizes)
+        while stack:
+            stack.sort(key=lambda each: each[1].last)
+            group, whole = stack.pop()
+            if group.parts and whole.counted >= wanted:
+                stack += await self._parts_of(group, key)
+                continue
             parts = [whole] if whole.counted < wanted else await self._part_sizes(group, key, whole)
             for part in sorted(parts, key=lambda each: -each.first):
                 if part.counted:
@@ -125,14 +132,14 @@ class PartitionRetention:
         return Offset(0)
 
     async def _split(
-        self, key: PartitionKey, sizes: _GroupSizes, start: Offset
+        self, key: PartitionKey, sizes: list[_GroupSize], start: Offset
     ) -> tuple[Offset, Offset]:
         """Return the cutoff that deletes the blocks below `start`, and the first kept offset.
 
         The cutoff follows a deleted record directly, so a reader from there on has missed nothing.
         """
         parts = []
-        for group, whole in sizes:
+        for group, whole in await self._divided(key, sizes, start):
             is_divided = whole.first < start <= whole.last
             parts += await self._part_sizes(group, key, whole) if is_divided else [whole]
         ends = [Offset(part.last + 1) for part in parts if part.last < start]
@@ -146,37 +153,70 @@ class PartitionRetention:
         if max(group.start, start) >= max(cutoffs.values(), default=0):
             return 0
         size = 0
-        for key, whole in (await self._group_sizes(group, stream)).items():
+        for key, total in (await self._group_sizes(group, stream)).items():
             end = cutoffs.get(key, 0)
-            if start <= whole.first and whole.last < end:
-                size += whole.size
-            elif whole.share(start, end):
-                size += sum(e.share(start, end) for e in await self._part_sizes(group, key, whole))
+            for part, whole in await self._divided(key, [(group, total)], start, end):
+                if start <= whole.first and whole.last < end:
+                    size += whole.size
+                elif whole.share(start, end):
+                    size += sum(
+                        e.share(start, end) for e in await self._part_sizes(part, key, whole)
+                    )
         return size
 
-    async def kept_sizes(self, groups: Iterable[FileGroup]) -> dict[PartitionKey, int]:
+    async def kept_sizes(self, root: FileGroup) -> dict[PartitionKey, int]:
         """Return the size of each partition's undeleted records, as Kafka counts it."""
-        sizes = defaultdict[PartitionKey, int](int)
-        for group in groups:
-            summary = group.contents
+        sizes, stack = defaultdict[PartitionKey, int](int), [root]
+        while stack:
+            summary = (group := stack.pop()).contents
             await self._pace(len(summary.partitions))
-            for key, whole in (summary.partition_bytes or _estimated_sizes(summary)).items():
+            if group.parts and summary.partitions and summary.partition_bytes is None:
+                stack += group.parts
+                continue
+            for key, total in (summary.partition_bytes or _estimated_sizes(summary)).items():
                 start = self._view.cutoff_of(key)
-                is_divided = whole.first < start <= whole.last
-                for part in await self._part_sizes(group, key, whole) if is_divided else [whole]:
-                    sizes[key] += part.counted * part.share(start, OFFSET_MAX) // part.size
+                for each, whole in await self._divided(key, [(group, total)], start):
+                    is_divided = whole.first < start <= whole.last
+                    for part in await self._part_sizes(each, key, whole) if is_divided else [whole]:
+                        sizes[key] += part.counted * part.share(start, OFFSET_MAX) // part.size
         return sizes
+
+    async def _divided(
+        self, key: PartitionKey, sizes: Iterable[_GroupSize], *offsets: int
+    ) -> list[_GroupSize]:
+        """Replace each group that one of the offsets divides with its parts, down to the leaves."""
+        found = []
+        for group, whole in sizes:
+            if group.parts and any(whole.first < offset <= whole.last for offset in offsets):
+                found += await self._divided(key, await self._parts_of(group, key), *offsets)
+            else:
+                found.append((group, whole))
+        return found
+
+    async def _parts_of(self, group: FileGroup, key: PartitionKey) -> list[_GroupSize]:
+        await self._pace(len(group.parts))
+        sizes = [(part, await self._all_sizes(part, stream_of(key[0]))) for part in group.parts]
+        return [(part, each[key]) for part, each in sizes if key in each]
 
     async def _group_sizes(
         self, group: FileGroup, stream: StreamId
     ) -> dict[PartitionKey, PartitionBytes]:
-        if (sizes := group.contents.partition_bytes) is None:
-            found = Contents()
-            for each in await self._file_sizes(group, stream):
-                found.add_sizes(each.items())
-            sizes = found.partition_bytes or {}
-        await self._pace(len(sizes))
+        await self._pace(len(sizes := await self._all_sizes(group, stream)))
         return {key: each for key, each in sizes.items() if stream_of(key[0]) == stream}
+
+    async def _all_sizes(
+        self, group: FileGroup, stream: StreamId
+    ) -> dict[PartitionKey, PartitionBytes]:
+        """Return the sizes of a topic's partitions in a group, and possibly those of others."""
+        summary = group.contents
+        if summary.partition_bytes is not None or stream not in summary.streams:
+            return summary.partition_bytes or {}
+        if (sizes := self._measured.get((group, stream))) is None:
+            found, parts = Contents(), [await self._group_sizes(e, stream) for e in group.parts]
+            for each in parts or await self._file_sizes(group, stream):
+                found.add_sizes(each.items())
+            sizes = self._measured[group, stream] = found.partition_bytes or {}
+        return sizes
 
     async def _file_sizes(
         self, group: FileGroup, stream: StreamId
@@ -193,7 +233,7 @@ class PartitionRetention:
     async def _part_sizes(
         self, group: FileGroup, key: PartitionKey, whole: PartitionBytes
     ) -> list[PartitionBytes]:
-        """Return a partition's size in each file of a group, or in each block of a single file.
+        """Return a partition's size in each file of a leaf, or in each block of a single file.
 
         An older file counts as one block, and so does a group with an unreadable file.
         """

@@ -234,9 +234,12 @@ class Publisher:
         """Store and commit the manifest after that of `view`. The `added` files are stored."""
         copies, frees_space = self._copies, edit.frees_space
         manifest = edit.apply(view, added)
+        if self._follower.is_upgraded or view.manifest.files.has_pages:
+            manifest, pages = manifest.with_pages(copies.cluster)
+            await copies.put_pages(pages, frees_space=frees_space)
         own, data = manifest.stored(copies.cluster)
         await copies.put(own, data, frees_space=frees_space)
-        Manifest.decode(own, await copies.store.get(own.name, 0, own.size))
+        await copies.load_manifest(own)
         await copies.replicate([own], view.status.copies_min, frees_space=frees_space)
         if edit.partition_ends is not None:
             await record_counted(self._log, view.status, manifest.end, edit.missing_until)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import aclosing
 from functools import cache, partial
 
@@ -21,6 +21,7 @@ from corfu.types import Offset, StreamId
 from .catalog import REQUESTS_IN_FLIGHT_MAX, Catalog
 from .data_file import Contents
 from .entries import head_of_row
+from .file_tree import FileTree, overlapping
 from .indexed_reads import IndexedRead, PagePlan
 from .key_indexes import KeyIndexReader
 from .manifest import DataFile
@@ -72,7 +73,7 @@ async def read(
     return await read_page(catalog, codec, view, query, plan, bytes_max, only.keys)
 
 
-def _files_for(catalog: Catalog, view: ArchiveView, query: ReadArchive) -> Sequence[DataFile]:
+def _files_for(catalog: Catalog, view: ArchiveView, query: ReadArchive) -> FileTree:
     return catalog.files_of(view.manifest, query.streams) if query.streams else view.manifest.files
 
 
@@ -158,7 +159,7 @@ def _files_to_prefetch(
     """Return the files of which a page is likely to need only a few rows each."""
     streams = query.streams or ()
     start = max(query.start, min(map(view.start_of, streams)))
-    files = (file for file in plan.files if file.start < plan.end and start < file.end)
+    files = overlapping(plan.files, start, plan.end)
     if plan.selections:
         return [file for file in files if file.name in plan.selections][:REQUESTS_IN_FLIGHT_MAX]
     return catalog.sparse_files(files, streams, bytes_max)
@@ -183,7 +184,7 @@ async def _is_within_loss(
         return False
     start, streams = query.start, query.streams or None
     runs = catalog.runs(
-        [f for f in _files_for(catalog, view, query) if f.start < start and end < f.end],
+        _files_for(catalog, view, query).overlapping(start=end, end=start),
         lambda contents: UNKNOWN_STREAM in contents.streams,
         end,
         needs=lambda file, outline: outline.has_unknown and view.needs(streams, file, outline),

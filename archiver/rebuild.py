@@ -32,12 +32,14 @@ from .manifest import (
     DataFile,
     Fingerprint,
     Manifest,
+    ManifestRoot,
     PartitionKey,
     check_digest,
     digest_in,
     files_digest,
     number_in,
 )
+from .manifest_loader import read_manifest
 from .remote_files import RemoteFiles
 from .rewriter import loss_file
 from .starts_file import decode_starts, starts_name
@@ -63,7 +65,7 @@ class RebuildPlan(Struct, frozen=True, kw_only=True):
         status: The state of the archive that the plan is for.
         manifest: The manifest. It is new if its number is above that of the status.
         original: The content of the lost manifest, if a backup or an archiver's memory has it.
-        copied: The data files that are copied from the backup.
+        copied: The pages and data files that are copied from the backup.
         missing: The data files of the original manifest that no source has.
         unlisted: The archivers' data files that a new manifest omits, and that are then deleted.
         is_verified: Whether the manifest is known to list exactly the files of the lost one.
@@ -136,15 +138,34 @@ class ManifestRebuild:
         in_memory = next((e for e in loaded if xxh3_64_intdigest(e) == current.digest), None)
         if (data := intact or in_memory or await _read_any(self._backups, current)) is None:
             return None
-        manifest = Manifest.decode(current, data)
+        try:
+            manifest, pages = await self._read_manifest(current, data)
+        except BadFileError:
+            return None
         absent = self._absent(manifest.files)
         return RebuildPlan(
             status=status,
             manifest=manifest,
-            original=b"" if intact else data,
-            copied=[file for file in absent if _has(self._backups, file)],
+            original=b"" if intact and not pages else data,
+            copied=pages + [file for file in absent if _has(self._backups, file)],
             missing=[file.name for file in absent if not _has(self._backups, file)],
         )
+
+    async def _read_manifest(
+        self, root: StoredFile, root_data: bytes
+    ) -> tuple[Manifest, list[StoredFile]]:
+        """Return a manifest, and the pages that only the backup has. May raise BadFileError."""
+        absent = []
+
+        async def read(file: StoredFile) -> bytes:
+            if data := root_data if file == root else await _read_any(self._archivers, file):
+                return data
+            if (data := await _read_any(self._backups, file)) is None:
+                raise BadFileError(file.name, "is missing or damaged")
+            absent.append(file)
+            return data
+
+        return await read_manifest(root, read), absent
 
     def _absent(self, files: Iterable[DataFile]) -> list[StoredFile]:
         return [file.stored for file in files if not _has(self._archivers, file.stored)]
@@ -169,13 +190,21 @@ class ManifestRebuild:
         names = {
             name for each in self._archivers for name in self._names(each, DATA, status.number)
         }
+        unlisted = sorted(names - {file.name for file in files})
+        if is_verified and (root := await _read_any([*self._archivers, *self._backups], current)):
+            # Only pages are lost, and they hold nothing but the list of files.
+            fields = ManifestRoot.decode(current, root).fields
+            manifest = replace(fields, number=status.number + 1, files=FileTree(files))
+            return RebuildPlan(
+                status=status, manifest=manifest, copied=self._absent(files), unlisted=unlisted
+            )
         has_cutoffs = fingerprint is not None and fingerprint.has_cutoffs
         guarded = await self._log.guarded.list_all(request_deadline(self._log))
         return RebuildPlan(
             status=status,
             manifest=_next_manifest(view, files, {each.id for each in guarded}),
             copied=self._absent(files),
-            unlisted=sorted(names - {file.name for file in files}),
+            unlisted=unlisted,
             is_verified=is_verified,
             lost=None if is_verified or assumes_complete or lost.start >= lost.end else lost,
             has_lost_cutoffs=has_cutoffs,
@@ -203,7 +232,8 @@ class ManifestRebuild:
                 with suppress(BadFileError):
                     data = await backup.files.get(name, 0, backup.sizes[name])
                     file = StoredFile(name, len(data), xxh3_64_intdigest(data))
-                    manifest, fingerprint = Manifest.decode(file, data), Fingerprint.of(file)
+                    manifest, _ = await self._read_manifest(file, data)
+                    fingerprint = Fingerprint.of(file)
                     if fingerprint is None or fingerprint.files == files_digest(manifest.files):
                         return manifest
         return Manifest()

@@ -15,7 +15,8 @@ from corfu.messages import (
 
 from .copies import Copies
 from .follower import StateFollower, request_deadline
-from .manifest import Manifest, check_digest, digest_in, number_in
+from .manifest import ManifestRoot, check_digest, digest_in, number_in
+from .manifest_loader import read_manifest
 from .store import BadFileError, StoreError
 
 
@@ -32,7 +33,11 @@ class ManifestRebuildHandler:
 
     async def list_files(self) -> FileList:
         """List the store. Also return the loaded manifest, whose file may be lost."""
-        view, sizes = self._follower.latest, dict(await self._copies.list_files())
+        view = self._follower.latest
+        await self._copies.list_files()
+        if view is not None:
+            await self._copies.restore_pages(view)
+        sizes = dict(self._copies.local.sizes)
         return FileList(sizes, b"" if view is None else view.manifest.encode())
 
     async def write(self, query: WriteArchiveFile) -> Completed:
@@ -68,13 +73,15 @@ class ManifestRebuildHandler:
         self, query: WriteArchiveFile, data: bytes, status: ArchiveStatus
     ) -> ManifestCommit:
         """Return the commit of a rebuilt manifest, if the one that it replaces is still lost."""
-        new, old = Manifest.decode(query.file, data), status.manifest
+        if (root := ManifestRoot.decode(query.file, data)).pages:
+            raise StoreError(f"{query.file.name} has pages: a rebuilt manifest must list its files")
+        new, old = root.manifest([]), status.manifest
         if old is None or old.name != query.replaces or new.number != status.number + 1:
             raise StoreError(f"{query.replaces} is no longer the current manifest")
         if new.stored(self._copies.cluster)[0] != query.file or new.end > status.archived:
             raise StoreError(f"{query.file.name} has a wrong name, or ends beyond the archive")
         try:
-            await self._copies.load_manifest(old)
+            await read_manifest(old, self._copies.read_whole)
         except BadFileError:
             return ManifestCommit(new.number, query.file, new.end)
         raise StoreError(f"the manifest {old.name} is intact, so it is not replaced")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Sequence
+import math
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 
 from corfu.formats.archived_entry import ROW_HEAD, EntryDetails, Row
@@ -36,7 +37,7 @@ class Rewriter:
 
     async def drop_dead(self, inventory: Inventory) -> ManifestEdit | None:
         """Return the step that removes all files without a kept record, if there are any."""
-        files = [each.file for each in await inventory.dead_bytes() if not each.has_kept]
+        files = [each.file for each in await inventory.dead_bytes(math.inf)]
         dead, starts = [], dict[PartitionKey, int]()
         async for file, summary in self._catalog.summaries(files):
             if isinstance(summary, FileError):
@@ -109,28 +110,3 @@ def without_deleted(
         if row.offset < view.cutoff_of(key := (span.generation, span.partition)):
             starts[key] = max(starts.get(key, 0), span.end)
     return view.without_deleted(row, codec)
-
-
-def mergeable(
-    files: Sequence[DataFile], file_bytes: int, count_min: int, unreadable: Container[str]
-) -> list[DataFile]:
-    """Return small neighbouring files to merge, if there are any.
-
-    No file is more than half of the result, so a byte is rewritten only a few times.
-    """
-    for is_for_compaction in (False, True):
-        same = [file for file in files if file.is_for_compaction is is_for_compaction]
-        for first in range(len(same)):
-            total = largest = 0
-            best: list[DataFile] = []
-            for last in range(first, min(len(same), first + 4 * count_min)):
-                size = same[last].stored.size
-                total, largest = total + size, max(largest, size)
-                if total > file_bytes or same[last].name in unreadable:
-                    break
-                is_enough = last + 1 - first >= count_min or 2 * total >= file_bytes
-                if is_enough and 2 * largest <= total:
-                    best = same[first : last + 1]
-            if best:
-                return best
-    return []

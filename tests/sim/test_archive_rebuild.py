@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from corfu.archiver.file_tree import FileTree
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.remote_files import RemoteFiles
 from corfu.errors import ArchiveFileError, LostError, UnavailableError, UsageError
@@ -131,7 +132,7 @@ async def test_manifest_in_memory_is_stored_again_and_an_intact_one_is_not_repla
     bucket.remove(".manifest")
     plan = await rebuilt(scenario)
     assert bucket.objects == before
-    empty = replace(plan.manifest, number=plan.manifest.number + 1, files=())
+    empty = replace(plan.manifest, number=plan.manifest.number + 1, files=FileTree())
     archiver = RemoteFiles(log, scenario.archivers[0].address)
     with pytest.raises(UnavailableError, match="is intact"):
         await archiver.put(*empty.stored(scenario.cluster), replaces=plan.status.manifest.name)

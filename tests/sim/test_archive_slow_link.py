@@ -56,7 +56,10 @@ def test_readers_and_backups_use_most_of_a_slow_link():
             assert found == [records[80 + n :: 4] for n in range(4)]
         own = (await log.archive.status(scenario.deadline())).manifest
         async with asyncio.timeout(1.6 * transfer_s):
-            for file in Manifest.decode(own, store.objects[own.name]).files:
+            manifest = Manifest.decode(
+                own, store.objects[own.name], lambda e: store.objects[e.name]
+            )
+            for file in manifest.files:
                 data = await read_file(log, log.archive.archivers[0].address, file.stored)
                 assert data == store.objects[file.name]
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.data_file import BlockRows, DataBlock, decode_footer
 from corfu.archiver.manifest import DataFile, Manifest
+from corfu.archiver.manifest_loader import read_manifest
 from corfu.archiver.store import ArchiveStore
 from corfu.formats.archived_entry import Row, decode_rows
 from corfu.types import Offset
@@ -30,7 +31,10 @@ class ArchiveReader:
         """Read a point's manifest. A point without one has an empty archive."""
         if (file := point.manifest) is None:
             return ArchiveReader(store, Manifest())
-        return ArchiveReader(store, Manifest.decode(file, await read_checked(store, file)))
+        manifest = await read_manifest(
+            file, lambda each: read_checked(store, each if each == file else copy_of(each))
+        )
+        return ArchiveReader(store, manifest)
 
     def files(self, start: Offset, end: Offset) -> list[DataFile]:
         """Return the files that overlap `[start, end)`, sorted by their start."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
+from itertools import chain
 from typing import NamedTuple, NoReturn
 
 from msgspec import Struct
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.copies import read_file
 from corfu.archiver.manifest import Manifest
+from corfu.archiver.manifest_loader import ManifestLoader
 from corfu.archiver.store import ArchiveStore, StoreError
 from corfu.client.archive import NO_ARCHIVER
 from corfu.client.log_client import LogClient
@@ -132,6 +134,7 @@ class BackupWriter:
         self._wall, self._progress, self._warn = wall, progress, warn
         self._cluster = ClusterId(bytes.fromhex(log.cluster))
         self._lease = ArchiveLease(log)
+        self._manifests = ManifestLoader()
         self._listing = Listing({})
         self._index = Index(self._cluster, 0)
         self._encoder = IndexEncoder(self._cluster)
@@ -439,42 +442,67 @@ class BackupWriter:
         if own is not None and (usable := await self._usable(own, snapshot.state.trim_mark)):
             return usable
         data = await self._read_archive_file(current, current)
-        return _ChosenManifest(current, data, Manifest.decode(current, data))
+
+        async def read(file: StoredFile) -> bytes:
+            if file == current:
+                return data
+            await self._look_up(copy_of(file))
+            if (page := await self._read_copy(copy_of(file))) is None:
+                await self._put(copy_of(file), page := await self._read_archive_file(file, current))
+            return page
+
+        return _ChosenManifest(current, data, await self._manifests.load(current, read))
+
+    async def _look_up(self, file: StoredFile) -> None:
+        """Add a file to the listing if an interrupted backup has copied it."""
+        if not (self._is_listed or self._has(file)):
+            for name, size in (await self._store.sizes(file.name)).items():
+                self._listing.add(name, size)
 
     async def _copy_archive(self, chosen: _ChosenManifest) -> None:
-        """Copy a manifest and its files, unless the store has them."""
-        files = {file.stored: file for file in chosen.manifest.files}
-        for file in () if self._is_listed else map(copy_of, files):
-            if not self._has(file):
-                # An interrupted backup may have copied it.
-                for name, size in (await self._store.sizes(file.name)).items():
-                    self._listing.add(name, size)
+        """Copy a manifest, its pages and its data files, unless the store has them."""
+        data_files = {file.stored: file for file in chosen.manifest.files}
+        files = [*data_files, *chosen.manifest.files.pages()]
+        for file in () if self._is_listed else files:
+            await self._look_up(copy_of(file))
         missing = [file for file in files if not self._has(copy_of(file))]
         done, total = 0, size_text(sum(file.size for file in missing))
         # The newest files are the first that the worker replaces.
         for file in reversed(missing):
             self._progress(f"copying the archive: {size_text(done)} of {total}")
             data = await self._read_archive_file(file, chosen.file)
-            self._warn_of_loss(lost_offsets(files[file], data))
+            if file in data_files:
+                self._warn_of_loss(lost_offsets(data_files[file], data))
             await self._put(copy_of(file), data)
             done += file.size
         await self._put(copy_of(chosen.file), chosen.data)
         listed = (*self._index.archive_files, *map(copy_of, (chosen.file, *files)))
         self._index = replace(self._index, archive_files=tuple(dict.fromkeys(listed)))
 
-    async def _usable(self, own: StoredFile, trim_mark: Offset) -> _ChosenManifest | None:
-        if not self._has(own):
-            return None
+    async def _read_copy(self, file: StoredFile) -> bytes | None:
+        """Return the backup's copy of a manifest's root or page; None if it has no intact one."""
         try:
-            data = await read_checked(self._store, own)
+            return await read_checked(self._store, file) if self._has(file) else None
         except BackupFileError as error:
             self._warn(f"{error}: the current manifest is copied")
-            self._listing.discard(own.name, own.size)
+            self._listing.discard(file.name, file.size)
             return None
-        manifest = Manifest.decode(own, data)
-        if manifest.end < trim_mark or not all(
-            self._has(copy_of(f.stored)) for f in manifest.files
-        ):
+
+    async def _usable(self, own: StoredFile, trim_mark: Offset) -> _ChosenManifest | None:
+        if (data := await self._read_copy(own)) is None:
+            return None
+
+        async def read(file: StoredFile) -> bytes:
+            if (found := data if file == own else await self._read_copy(copy_of(file))) is None:
+                raise BackupFileError(file.name, "is missing or damaged")
+            return found
+
+        try:
+            manifest = await self._manifests.load(own, read)
+        except BackupFileError:
+            return None
+        files = chain(manifest.files.pages(), (file.stored for file in manifest.files))
+        if manifest.end < trim_mark or not all(self._has(copy_of(file)) for file in files):
             return None
         return _ChosenManifest(replace(own, name=own.name.removeprefix(PREFIX)), data, manifest)
 

@@ -16,6 +16,7 @@ from corfu.archiver.manifest import (
     number_in,
     stored_file,
 )
+from corfu.archiver.manifest_loader import ManifestLoader
 from corfu.archiver.store import ArchiveStore, BadFileError
 from corfu.messages import StoredFile
 from corfu.types import ClusterId, StreamId
@@ -33,9 +34,10 @@ class FoundArchive:
 
     @property
     def names(self) -> set[str]:
-        """The names of the manifest and of its data files."""
+        """The names of the manifest, its pages and its data files."""
+        files = self.manifest.files
         own = () if self.file is None else (self.file.name,)
-        return {*own, *(file.name for file in self.manifest.files)}
+        return {*own, *(e.name for e in files.pages()), *(e.name for e in files)}
 
     async def streams_of(self, file: DataFile) -> set[StreamId]:
         """Return the streams that have records in a data file. Raises StoreError."""
@@ -81,13 +83,13 @@ async def find_archive(
     """
     listings = [await store.sizes(cluster.hex()) for store in stores]
     names = {name for listing in listings for name in listing if number_in(name, cluster)}
-    found, problems = [], []
+    found, problems, loader = [], [], ManifestLoader()
     for name in sorted((name for name in names if name.endswith(MANIFEST)), reverse=True):
         for store, listing in zip(stores, listings, strict=True):
             try:
                 if name in listing:
                     data = await store.get(name, 0, listing[name])
-                    found.append(FoundArchive(stores, *_verified(name, data, cluster)))
+                    found.append(await _verified(stores, loader, name, data, cluster))
                     break
             except BadFileError as error:
                 problems.append(error)
@@ -127,17 +129,31 @@ def _may_be_refused(
     )
 
 
-def _verified(name: str, data: bytes, cluster: ClusterId) -> tuple[StoredFile, Manifest]:
+async def _verified(
+    stores: Sequence[ArchiveStore],
+    loader: ManifestLoader,
+    name: str,
+    data: bytes,
+    cluster: ClusterId,
+) -> FoundArchive:
     """Decode a manifest, whose name is the only record of its digest. Raises BadFileError."""
     file = StoredFile(name, len(data), xxh3_64_intdigest(data))
-    manifest = Manifest.decode(file, data)
+
+    async def read(each: StoredFile) -> bytes:
+        if each == file:
+            return data
+        if number_in(each.name, cluster) is None:
+            raise BadFileError(name, "is damaged: it names a file of no archive")
+        return await read_any_copy(stores, each)
+
+    manifest = await loader.load(file, read)
     # Earlier versions named a manifest by its digest alone.
     if file not in (
         manifest.stored(cluster)[0],
         stored_file(cluster, manifest.number, MANIFEST, data),
     ):
         raise BadFileError(name, "is damaged: it fails its digest")
-    return file, manifest
+    return FoundArchive(stores, file, manifest)
 
 
 def unexplained_trim(trim_mark: int) -> RecoveryError:

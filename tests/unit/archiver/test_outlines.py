@@ -8,6 +8,7 @@ from xxhash import xxh3_64_intdigest
 from corfu.archiver.catalog import Caches, Catalog
 from corfu.archiver.data_file import FileWriter, decode_summary
 from corfu.archiver.file_selection import describe_file
+from corfu.archiver.file_tree import FileTree
 from corfu.archiver.manifest import Fingerprint, Manifest, files_digest
 from corfu.archiver.outline import Outline, encode_streams
 from corfu.archiver.settings import ArchiverSettings
@@ -73,7 +74,7 @@ async def test_footer_is_found_although_the_records_contain_one(blocks):
 @pytest.mark.more
 async def test_index_of_many_files_and_streams_stays_within_its_memory():
     store, limit = _Files(), 400_000
-    files = tuple([await store.add(100 * n, range(100)) for n in range(300)])
+    files = FileTree([await store.add(100 * n, range(100)) for n in range(300)])
     caches = Caches(ArchiverSettings(cache_bytes=1000, summary_bytes=limit))
     indexer = Indexer(Catalog(store, caches, print), limit)
     tracemalloc.start()
@@ -82,8 +83,8 @@ async def test_index_of_many_files_and_streams_stays_within_its_memory():
         assert tracemalloc.get_traced_memory()[0] < 3 * limit
     finally:
         tracemalloc.stop()
-    assert sum(found.size for _, found in index.ranges[7]) == 3000
+    assert index.root.contents.streams[7].size == 3000
     read_first, caches.bytes_read = caches.bytes_read, 0
-    index = await indexer.index(files[1:])
-    assert sum(found.size for _, found in index.ranges[7]) == 2990
+    index = await indexer.index(files.edited((), files[:1]))
+    assert index.root.contents.streams[7].size == 2990
     assert caches.bytes_read < read_first / 5

@@ -6,6 +6,7 @@ import click
 
 from corfu.archiver.copies import read_file
 from corfu.archiver.manifest import DataFile, Manifest
+from corfu.archiver.manifest_loader import read_manifest
 from corfu.archiver.store import BadFileError, StoreError
 from corfu.client.archive import NO_ARCHIVER
 from corfu.client.log_client import LogClient
@@ -68,16 +69,21 @@ def abandon(name: str, opts: CommonOptions) -> None:
 async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
     """Return the manifest's entry for a file, after checking that no live archiver can read it.
 
-    Returns None if the file is the manifest itself.
+    Returns None if the file is the manifest itself, or one of its pages.
     """
     status = await log.archive.status(request_deadline(log))
     if not (archivers := [each.address for each in log.archive.archivers]):
         raise CommandError(NO_ARCHIVER, Status.UNAVAILABLE)
-    if status.manifest is not None and status.manifest.name == name:
-        copies = [await _read(log, archiver, status.manifest) for archiver in archivers]
-        if not any(copies):
+    try:
+        manifest = await _read_manifest(log, archivers, status.manifest)
+    except BadFileError as error:
+        if error.name == name:
             return None
-    manifest = await _read_manifest(log, archivers, status.manifest)
+        raise CommandError(
+            f"no archiver has the manifest {error.name}: try again in case it was just replaced, "
+            "or else run corfu archive rebuild",
+            Status.UNAVAILABLE,
+        ) from error
     if (file := next((each for each in manifest.files if each.name == name), None)) is None:
         raise CommandError(
             f"the archive has no data file {name!r}: use the name from the error of a read, or "
@@ -98,16 +104,13 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
 async def _read_manifest(
     log: LogClient, archivers: list[Address], file: StoredFile | None
 ) -> Manifest:
-    if file is None:
-        return Manifest()
-    for archiver in archivers:
-        if (data := await _read(log, archiver, file)) is not None:
-            return Manifest.decode(file, data)
-    raise CommandError(
-        f"no archiver has the manifest {file.name}: try again in case it was just replaced, or "
-        "else run corfu archive rebuild",
-        Status.UNAVAILABLE,
-    )
+    async def read(part: StoredFile) -> bytes:
+        for archiver in archivers:
+            if (data := await _read(log, archiver, part)) is not None:
+                return data
+        raise BadFileError(part.name, "is missing or damaged")
+
+    return Manifest() if file is None else await read_manifest(file, read)
 
 
 async def _read(log: LogClient, archiver: Address, file: StoredFile) -> bytes | None:

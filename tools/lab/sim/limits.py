@@ -135,6 +135,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "archiver.catalog.REQUESTS_IN_FLIGHT_MAX": (2, 4),
     "archiver.catalog.UNKNOWN_FILES_MAX": (1, 2),
     "archiver.file_selection.TAIL_BYTES": (200, 1000),
+    "archiver.file_tree.NODE_ITEMS_MAX": (3, 5),
     "archiver.follower.FORGOTTEN_MAX": (0, 1),
     "archiver.indexed_reads.ROWS_MAX": (1, 8),
     "archiver.indexed_reads.FIRST_BATCH_FILES": (1,),
