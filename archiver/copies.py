@@ -390,7 +390,7 @@ class Copies:
         """Delete the files that no later manifest can list (rule `garbage-by-number`)."""
         await self._known_sizes()
         self.local.follow(view)
-        garbage = list(self.local.unlisted)
+        garbage = sorted(self.local.unlisted, key=lambda name: not name.endswith(MANIFEST))
         if self.is_shared:
             # Another archiver may have built an index since the last listing.
             garbage = [key_index_name(name) for name in garbage if name.endswith(DATA)] + garbage

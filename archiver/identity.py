@@ -26,11 +26,14 @@ class ArchiverIdentity(NamedTuple):
     cluster: ClusterId
     id: Incarnation
 
+    def encode(self) -> bytes:
+        """Return the content of the identity file."""
+        return _FILE.pack(_MAGIC, _VERSION, xxh3_64_intdigest(b"".join(self)), *self)
+
 
 def write_identity(disk: Disk, identity: ArchiverIdentity) -> None:
     """Store the identity durably. This is all that a new folder needs."""
-    data = _FILE.pack(_MAGIC, _VERSION, xxh3_64_intdigest(b"".join(identity)), *identity)
-    execute_all(disk, replace_file(IDENTITY_NAME, data))
+    execute_all(disk, replace_file(IDENTITY_NAME, identity.encode()))
 
 
 def read_identity(disk: Disk) -> ArchiverIdentity | None:

@@ -155,6 +155,16 @@ async def stores_files(log: LogClient, timeout_s: float) -> bool:
     return status is not None and not status.config.store
 
 
+async def may_lack_folders(log: LogClient, deadline: float) -> bool:
+    """Return True if an archiver that is not running may have files of the archive."""
+    reply = await log.archive.report(deadline, WITH_MEMBERS)
+    if reply.status is None or reply.status.config.store:
+        return False
+    members = {each.id for each in (reply.members.placement or ArchivePlacement()).members}
+    live = {each.id for each in reply.archivers}
+    return len(live) < reply.status.config.copies or not members <= live
+
+
 async def retire_archivers(
     log: LogClient,
     addresses: Collection[Address],

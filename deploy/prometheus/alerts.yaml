@@ -79,7 +79,7 @@ groups:
         expr: corfu_archive_copies < corfu_archive_copies_wanted
         for: 15m
         annotations:
-          summary: Too few running archivers have every file of the archive (count {{ $value }}, see corfu status)
+          summary: Files of the archive may lack copies on running archivers (count {{ $value }}, see corfu status)
       - alert: CorfuArchiveBehind
         expr: corfu_archive_lag_seconds > 1200
         for: 5m

@@ -137,7 +137,7 @@ class ArchiveManager:
 
     async def _answer(self, request: SetArchive) -> Message:
         context, command = self._context, ConfigureArchive(request.config)
-        was_on = context.core.directory.has_archive
+        was_on, old = context.core.directory.has_archive, config_of(context.core.directory)
         refusal = command.problem(context.core.directory)
         if refusal is None and not was_on:
             refusal = await self._units_problem()
@@ -147,6 +147,8 @@ class ArchiveManager:
             epoch = context.state.active.epoch
             return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
         context.log(f"an operator has {'configured' if was_on else 'turned on'} the archive")
+        if old is not None and request.config.copies < old.copies:
+            self._members.on_fewer_expected()
         self._wake.set()
         return context.core.archive_handler.report(request.request, context.now())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Container, Sequence
 
 from msgspec.structs import replace
@@ -51,6 +52,7 @@ class ArchiveMembers:
     def __init__(self, context: TermContext) -> None:
         self._context = context
         self._seen_at: dict[Incarnation, float] = {}
+        self._shrinks_until = -math.inf
         self._warned = ""
 
     async def update(self) -> None:
@@ -71,11 +73,21 @@ class ArchiveMembers:
         expired = {id_ for id_, at in self._seen_at.items() if now - at > grace_s}
         new = replace(old, copies=max(config.copies, context.state.wanted_replicas))
         new = replace(new, members=next_members(new, live, expired))
+        running = replace(new, members=tuple(e for e in new.members if e.id in handler.reports))
+        if now < self._shrinks_until and len(running.active) >= config.copies:
+            new = running
         if new != old and (live or old.members):
             command = ReplacePlacement(replace(new, revision=old.revision + 1))
             if (await context.decide(command)).accepted:
                 addresses = ", ".join(str(each.address) for each in new.active)
                 context.log(f"each archive file is placed on {new.owner_count} of: {addresses}")
+
+    def on_fewer_expected(self) -> None:
+        """Record that an operator has lowered `ArchiveConfig.copies`, in order to stop archivers.
+
+        For one grace period, members that are down are then removed at once, down to that number.
+        """
+        self._shrinks_until = self._context.now() + self._context.settings.archiver_grace_s
 
     def replicated_until(self) -> Offset:
         """Return the offset up to which all owners are known to have the units' entries."""

@@ -33,6 +33,11 @@ def _decode(row: bytes) -> ArchivePlacement:
     return schema.unpack(ArchivePlacement, row)
 
 
+def has_placement(directory: Directory) -> bool:
+    """Return True if the files are placed whenever the archive is on, and in folders."""
+    return directory.get(Kind.ARCHIVE, _PLACEMENT) is not None
+
+
 def store_placement(directory: Directory, placement: ArchivePlacement) -> None:
     """Replace the placement."""
     directory.put(Kind.ARCHIVE, _PLACEMENT, schema.pack(placement))

@@ -14,6 +14,7 @@ UNSTRESSED = (
     "retirements=default",
     "first_offset=default",
     "copies_changes=default",
+    "archiver_changes=default",
     "full_chains=default",
     "replica_counts=default",
 )

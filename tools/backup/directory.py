@@ -15,6 +15,7 @@ from corfu.formats.labels import NO_STREAM
 from corfu.messages import (
     QUEUE_GROUP_SUFFIX,
     QUEUE_PREFIX,
+    ArchivePlacement,
     ArchiveRun,
     GuardedInfo,
     NamedStream,
@@ -29,6 +30,7 @@ from corfu.sequencer.state.archive import (
     config_of,
     store_progress,
 )
+from corfu.sequencer.state.archive_placement import store_placement
 from corfu.sequencer.state.deleted_streams import purge_stream
 from corfu.sequencer.state.directory import (
     ARCHIVE_CONFIG,
@@ -287,10 +289,14 @@ def replace_archive(
     archived: Offset,
     store: str,
     copies: int,
+    placement: ArchivePlacement | None = None,
 ) -> None:
     """Point the directory at the restored archive, and pause retention and compaction."""
     config = config_of(directory)
     assert config is not None
+    if placement is not None:
+        store_placement(directory, placement)
+        copies = 1 if config.store else min(copies, config.copies)
     config = replace(config, store=store, copies=copies, is_paused=True)
     directory.put(Kind.ARCHIVE, ARCHIVE_CONFIG, schema.pack(config))
     directory.put_number(Kind.ARCHIVE, ARCHIVED, archived)

@@ -6,18 +6,20 @@ separately, each on its own machine.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from corfu.archiver.file_tree import FileTree
+from corfu.archiver.identity import IDENTITY_NAME, ArchiverIdentity
 from corfu.archiver.manifest import MANIFEST, DataFile, Manifest, stored_file
+from corfu.archiver.placement import FilePlacement
 from corfu.archiver.store import ArchiveStore
 from corfu.cluster_features import ClusterFeature
 from corfu.display import size_text
 from corfu.errors import UsageError
-from corfu.messages import StoredFile
+from corfu.messages import ArchivePlacement, StoredFile
 from corfu.ports import Disk
 from corfu.rights import DEFAULT_LABEL
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
@@ -32,6 +34,7 @@ from corfu.storage_units.storage.loader import UnitLoader
 from corfu.types import ClusterId, Range, ReplicaId, Slot, UnitId
 
 from .archive_builder import ArchiveBuilder, OnFile
+from .archive_shares import restored_placement
 from .catalog import Progress
 from .directory import adapt_to_new_cluster, merge_later, replace_archive, turn_archive_on
 from .files import EntryRow, copy_of, read_checked, read_image
@@ -151,7 +154,7 @@ class Restorer:
             trim_mark=plan.trim_mark,
             lost=plan.lost(plan.trim_mark),
         )
-        directory = await self._directory(bootstrap.cluster, archive)
+        directory = await self._directory(bootstrap, archive)
         slot = RESTORED_SLOT if is_restored_state(RESTORED_SLOT, state, directory) else Slot(0)
         for replica in bootstrap.replicas:
             if replica.id in disks:
@@ -161,8 +164,8 @@ class Restorer:
                     AcceptorDoubt.BLANK, directory, required=required,
                 )  # fmt: skip
 
-    async def _directory(self, cluster: ClusterId, archive: tuple[str, int]) -> Directory:
-        plan = self.plan
+    async def _directory(self, bootstrap: Bootstrap, archive: tuple[str, int]) -> Directory:
+        plan, cluster = self.plan, bootstrap.cluster
         directory = await read_image(self._source, plan.point.image)
         if plan.later is not None:
             later = await read_image(self._source, plan.later.image)
@@ -181,27 +184,53 @@ class Restorer:
                 archived=plan.trim_mark if plan.rebuilds_archive else plan.point.archived,
                 store=archive[0],
                 copies=archive[1],
+                placement=None if archive[0] else await self._placement(bootstrap, archive[1]),
             )
             if old.partition_ends:
                 adopt_counts(directory)
         return directory
 
-    async def copy_archive(self, targets: Sequence[ArchiveStore], cluster: ClusterId) -> None:
-        """Copy the archive's files into each target, under the names of the new cluster."""
+    async def _placement(self, bootstrap: Bootstrap, archivers: int) -> ArchivePlacement | None:
+        directory = await read_image(self._source, self.plan.point.image)
+        return restored_placement(directory, bootstrap, archivers)
+
+    async def fill_archivers(
+        self, folders: Mapping[int, ArchiveStore], bootstrap: Bootstrap, archivers: int
+    ) -> None:
+        """Copy their shares into the folders of some of the archivers, which count from 0."""
+        cluster, targets = bootstrap.cluster, list(folders.values())
+        if (state := await self._placement(bootstrap, archivers)) is None:
+            await self.copy_archive(targets, cluster)
+            return
+        placement = FilePlacement(state)
+        ids = {folder: state.members[number].id for number, folder in folders.items()}
+        await self.copy_archive(targets, cluster, lambda to, name: placement.owns(ids[to], name))
+        for folder, id_ in ids.items():
+            await folder.put(IDENTITY_NAME, ArchiverIdentity(cluster, id_).encode())
+
+    async def copy_archive(
+        self,
+        targets: Sequence[ArchiveStore],
+        cluster: ClusterId,
+        owns: Callable[[ArchiveStore, str], bool] = lambda _target, _name: True,
+    ) -> None:
+        """Copy the archive's files to the targets that own them, under the new cluster's names."""
         present = [(target, await target.sizes(cluster.hex())) for target in targets]
 
         async def put_built(file: DataFile, data: bytes) -> None:
             name = _renamed(file.stored, cluster).name
             for target, sizes in present:
-                await target.put(name, data)
-                sizes[name] = len(data)
+                if owns(target, name):
+                    await target.put(name, data)
+                    sizes[name] = len(data)
 
         manifest, done = await self._manifest(put_built), 0
         total = size_text(sum(file.stored.size for file in manifest.files))
         for file in manifest.files:
             self._progress(f"restoring the archive: {size_text(done)} of {total}")
             new = _renamed(file.stored, cluster)
-            if lacking := [target for target, sizes in present if sizes.get(new.name) != new.size]:
+            owners = [each for each in present if owns(each[0], new.name)]
+            if lacking := [target for target, sizes in owners if sizes.get(new.name) != new.size]:
                 data = await read_checked(self._source, copy_of(file.stored))
                 for target in lacking:
                     await target.put(new.name, data)

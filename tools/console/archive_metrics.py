@@ -41,8 +41,15 @@ def _state_gauges(archive: ArchiveReport) -> list[Metric]:
         single("corfu_archive_lag_seconds", "Age of the oldest unarchived entry.", status.lag_s),
         single("corfu_archive_lag_offsets", "Closed offsets not archived.", lag_offsets(status)),
         single("corfu_archivers", "Number of live archivers.", running),
-        single("corfu_archive_copies", "Live archivers that have every file.", archive.copies),
-        single("corfu_archive_copies_wanted", "Archivers that should run.", status.config.copies),
+        single("corfu_archive_copies", "Lower bound on the live copies of a file.", archive.copies),
+        single(
+            "corfu_archive_copies_wanted", "Copies that a file should have.", archive.copies_wanted
+        ),
+        single(
+            "corfu_archive_copies_promised",
+            "Copies that the chains keep. Absent if the archive is in an object store.",
+            None if status.config.store else archive.members.chain_copies or None,
+        ),
         single(
             "corfu_archive_paused",
             "Whether retention and compaction are paused.",
@@ -70,6 +77,16 @@ def _archiver_gauges(archive: ArchiveReport) -> list[Metric]:
             "corfu_archiver_missing_files",
             "Files of which an archiver lacks an intact copy.",
             [(name, each.missing_files) for name, each in archivers],
+        ),
+        (
+            "corfu_archiver_surplus_files",
+            "Files that an archiver has yet to hand over to their owners.",
+            [(name, archive.surplus_files(each) or 0) for name, each in archivers],
+        ),
+        (
+            "corfu_archiver_stored_bytes",
+            "Size of an archiver's share. Absent if the archive is in an object store.",
+            [(n, each.stored_bytes) for n, each in archivers if not archive.status.config.store],
         ),
         (
             "corfu_archiver_free_bytes",

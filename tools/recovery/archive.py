@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from xxhash import xxh3_64_intdigest
 
@@ -26,11 +27,15 @@ from .servers import RecoveryError
 
 @dataclass(frozen=True)
 class FoundArchive:
-    """A manifest, and the stores with its files. `file` is None if nothing was archived yet."""
+    """A manifest, and the stores with its files. `file` is None if nothing was archived yet.
+
+    It `is_spread` if no single store has all the files that were found.
+    """
 
     stores: Sequence[ArchiveStore]
     file: StoredFile | None
     manifest: Manifest
+    is_spread: bool = False
 
     @property
     def names(self) -> set[str]:
@@ -102,14 +107,17 @@ async def find_archive(
         or not any(_may_be_refused(each, previous, listings) for previous in found)
     ]
     empty = FoundArchive(stores, None, Manifest())
+    copies = Counter(name for listing in listings for name in listing)
     copied = [
         each
         for each in (*found, empty)
         if suffices(each.manifest)
-        and sum(listing.keys() >= each.names for listing in listings) >= min(2, len(stores))
+        and all(copies[name] >= min(2, len(stores)) for name in each.names)
     ]
     complete = [each for each in found if names >= each.names]
-    return (copied or complete or found or [empty])[0]
+    chosen = (copied or complete or found or [empty])[0]
+    stored = chosen.names & names
+    return replace(chosen, is_spread=bool(stored) and not any(e.keys() >= stored for e in listings))
 
 
 def _may_be_refused(
@@ -125,7 +133,9 @@ def _may_be_refused(
     return (
         (after.number, after.end) == (before.number + 1, before.end)
         and (after.files, after.partition_cutoffs) != (before.files, before.partition_cutoffs)
-        and all(listing.keys() >= previous.names for listing in holders)
+        # Every archiver has the manifest, and deletes it before its share of the data files.
+        and all(previous.file is not None and previous.file.name in each for each in holders)
+        and all(any(name in listing for listing in listings) for name in previous.names)
     )
 
 

@@ -26,6 +26,7 @@ from corfu.messages import (
     PULSAR_CATALOG,
     PULSAR_GROUP,
     ArchiveConfig,
+    ArchivePlacement,
     GuardedInfo,
     GuardedKind,
     PolicyOwner,
@@ -44,6 +45,7 @@ from corfu.sequencer.state.archive import (
     progress_of,
     store_progress,
 )
+from corfu.sequencer.state.archive_placement import ReplacePlacement, has_placement
 from corfu.sequencer.state.directory import (
     ARCHIVE_CONFIG,
     STREAMS_REVISION,
@@ -172,6 +174,13 @@ class DirectoryUpdate:
             self._execute(enabling_command(ClusterFeature.ARCHIVE))
             new = ArchiveConfig(1, self._hints.store, _HOT_S, _HOT_BYTES, len(archive.stores))
             self._execute(ConfigureArchive(new))
+        if archive.is_spread and not has_placement(directory):
+            if not directory.is_enabled(ClusterFeature.CHAINS):
+                self._execute(enabling_command(ClusterFeature.CHAINS))
+            self._execute(ReplacePlacement(ArchivePlacement(revision=1), copies=1))
+            self.notes.append(
+                "no archiver has every file, so each file keeps as many copies as the chains have"
+            )
         progress = progress_of(directory)
         if manifest.number < progress.number:
             raise RecoveryError(

@@ -11,7 +11,7 @@ from corfu.tools.cli.reports.status_archive import read_archive
 
 
 def require_all_copies(cluster: str, key: str | None, timeout_s: float) -> None:
-    """Raise CommandError unless the archive is off, or enough archivers have every file."""
+    """Raise CommandError unless the archive is off, or every file has its copies."""
 
     async def check(client: AdminClient) -> None:
         health = await client.health(cluster, timeout_s)
@@ -22,8 +22,10 @@ def require_all_copies(cluster: str, key: str | None, timeout_s: float) -> None:
         archive = await read_archive(client, health, counts)
         if archive is None or archive.copies is None:
             raise CommandError("degraded: no leader reports the state of the archive", Status.NO)
-        if archive.copies < (wanted := archive.status.config.copies):
+        if archive.copies < (wanted := archive.copies_wanted):
             text = f"degraded: only {archive.copies} of {wanted} archivers have every file"
+            if archive.members.placement is not None:
+                text = f"degraded: archive files may have only {archive.copies} of {wanted} copies"
             raise CommandError(text, Status.NO)
 
     if key is not None:

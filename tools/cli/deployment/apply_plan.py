@@ -20,7 +20,17 @@ from corfu.types import UnitId
 
 from .apply_chains import fill_chains, freeing_replacement, shortened
 from .apply_inventory import MEMBER_ROLES, Phase, Server, was_removed, with_joined
-from .apply_status import Archiver, ClusterStatus, IdleArchive, Member, Segment, Wanted
+from .apply_status import (
+    Archive,
+    ArchiveMember,
+    ArchivePlacement,
+    Archiver,
+    ClusterStatus,
+    IdleArchive,
+    Member,
+    Segment,
+    Wanted,
+)
 from .deploy_plan import ClusterPlan
 
 _STEPS_PER_SERVER_MAX = 20
@@ -285,6 +295,8 @@ def _change_archive(servers: Sequence[Server], status: ClusterStatus) -> Step | 
     archivers = [each for each in servers if each.role == "archiver"]
     staying = [each for each in archivers if not each.is_leaving]
     archive = status.archive
+    if archive is not None and archive.placement is not None:
+        return _retire_archivers(archivers, status, archive, archive.placement)
     if archive is None or not archivers or len(archivers) == len(staying) == archive.copies_wanted:
         return None
     complete = {each.address for each in archive.archivers if each.complete}
@@ -308,6 +320,39 @@ def _wait_for_idle_archivers(staying: Sequence[Server], status: ClusterStatus) -
         return None
     predicted = replace(status, idle_archive=IdleArchive(tuple(e.address for e in archivers)))
     return Step(Action.WAIT, f"wait for a response from {_listed(silent)}", predicted)
+
+
+def _retire_archivers(
+    archivers: Sequence[Server], status: ClusterStatus, archive: Archive, old: ArchivePlacement
+) -> Step | None:
+    """Move the files of the leaving archivers. A new archiver takes its share by itself."""
+    members = {each.address: each for each in old.members}
+    staying = [each for each in archivers if not each.is_leaving]
+    if not (leaving := [each for each in archivers if each.is_leaving and each.address in members]):
+        return None
+
+    def predicted(servers: Sequence[Server], *, retiring: bool) -> ClusterStatus:
+        new = members | {each.address: ArchiveMember(each.address, retiring) for each in servers}
+        placement = replace(old, members=tuple(new.values()))
+        return replace(status, archive=replace(archive, placement=placement, archivers=()))
+
+    if joining := [each for each in staying if each.address not in members]:
+        text = f"wait until files are placed on {_listed(joining)}"
+        return Step(Action.WAIT, text, predicted(joining, retiring=False))
+    if not all(members[each.address].retiring for each in leaving):
+        text = f"move the archive's files off {_listed(leaving)}"
+        command = f"archive retire {' '.join(each.address for each in leaving)} --yes"
+        if len(staying) < old.copies:
+            text += f", which leaves {len(staying)} of their {old.copies} copies"
+            command += " --force"
+        return _command(text, command, predicted(leaving, retiring=True))
+    done = {e.address for e in archive.archivers if e.complete and e.surplus_files == 0}
+    if done >= {each.address for each in staying} | {each.address for each in archive.archivers}:
+        return None
+    left = sum(each.missing_files + (each.surplus_files or 0) for each in archive.archivers)
+    text = "wait until the archive's files have moved" + (f" ({left:,} left)" if left else "")
+    archive = replace(archive, archivers=tuple(Archiver(each.address, True) for each in staying))
+    return Step(Action.WAIT, text, replace(status, archive=archive))
 
 
 class _ChainPlanner:

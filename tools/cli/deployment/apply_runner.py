@@ -172,7 +172,7 @@ class Applier:
 
     def _submit(self, command: Sequence[str], *, may_retry: bool) -> bool:
         """Run a command. Return False if it has failed for a reason that may pass."""
-        no_wait = () if command[0] == "archive" else ("--no-wait",)
+        no_wait = () if tuple(command[:2]) == ("archive", "on") else ("--no-wait",)
         done = self._deployment.platform.corfu(*command, *no_wait)
         if done.status and (done.status == Status.USAGE or not may_retry):
             raise CommandError(f"corfu {' '.join(command)} failed: {done.error}", Status.NO)

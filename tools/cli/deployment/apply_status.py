@@ -62,10 +62,26 @@ class Keys(Struct, frozen=True):
 
 
 class Archiver(Struct, frozen=True):
-    """A running archiver. It is `complete` if it has every file."""
+    """A running archiver. It is `complete` if it has every file that it owns."""
 
     address: str
     complete: bool
+    missing_files: int = 0
+    surplus_files: int | None = 0
+
+
+class ArchiveMember(Struct, frozen=True):
+    """An archiver on which files are placed. It may be down."""
+
+    address: str
+    retiring: bool = False
+
+
+class ArchivePlacement(Struct, frozen=True):
+    """The wanted copies of each file, and the archivers that share them."""
+
+    copies: int
+    members: tuple[ArchiveMember, ...]
 
 
 class Archive(Struct, frozen=True):
@@ -75,6 +91,7 @@ class Archive(Struct, frozen=True):
     paused: bool
     copies_wanted: int
     archivers: tuple[Archiver, ...]
+    placement: ArchivePlacement | None = None
 
 
 class IdleArchive(Struct, frozen=True):

@@ -99,7 +99,7 @@ def format_server(
         OSError: The folder cannot be written.
     """
     if source is not None and source.fills_archivers and _ARCHIVER.fullmatch(server):
-        return _fill_archiver(bootstrap, folder, empty, source)
+        return _fill_archiver(bootstrap, int(server.rpartition("-")[2]), folder, empty, source)
     found = _SERVER.fullmatch(server)
     if found is None:
         raise CommandError(f"{server!r} is neither sequencer-N nor storage-N", Status.USAGE)
@@ -159,13 +159,15 @@ def write_atomically(file: Path, text: str) -> None:
 
 
 def _fill_archiver(
-    bootstrap: Bootstrap, folder: Path, empty: EmptyFolder, source: RestoreSource
+    bootstrap: Bootstrap, id_: int, folder: Path, empty: EmptyFolder, source: RestoreSource
 ) -> FormatResult:
     folder.mkdir(parents=True, exist_ok=True)
-    if empty is not EmptyFolder.FIRST_START or (folder / "identity").exists():
+    is_founding = empty is EmptyFolder.FIRST_START and 1 <= id_ <= source.archivers
+    if not is_founding or (folder / "identity").exists():
         text = f"{folder} needs no restore: an archiver copies missing files from the others"
         return FormatResult(done=False, spare=None, text=text)
-    restore_with(source, lambda each: each.copy_archive([SharedFolder(folder)], bootstrap.cluster))
+    folders = {id_ - 1: SharedFolder(folder)}
+    restore_with(source, lambda each: each.fill_archivers(folders, bootstrap, source.archivers))
     return FormatResult(done=True, spare=None, text=f"restored the archive into {folder}")
 
 

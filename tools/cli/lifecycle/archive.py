@@ -24,6 +24,7 @@ from corfu.tools.cli.completion import complete_stream
 
 from .archive_abandon import abandon
 from .archive_adopt import adopt
+from .archive_members import rebalance, retire
 from .archive_progress import wait_for_worker
 from .archive_rebuild import rebuild
 from .archive_serve import serve
@@ -53,7 +54,7 @@ _WARNING = (
     epilog="""\
 \b
 Examples:
-  corfu archive serve --data /data/archive     on each machine that is to keep a copy
+  corfu archive serve --data /data/archive     on each machine that is to store files
   corfu archive on --hot 1h,4G
   corfu archive show
   corfu archive run --purge clicks
@@ -67,7 +68,7 @@ def archive() -> None:
     """
 
 
-for _command in (serve, show, adopt, abandon, rebuild):
+for _command in (serve, show, adopt, abandon, rebuild, rebalance, retire):
     archive.add_command(_command)
 
 
@@ -97,7 +98,8 @@ option keeps its value, and retention and compaction resume if a restore has pau
     "--copies",
     type=click.IntRange(1, ARCHIVERS_MAX),
     metavar="N",
-    help="Expect N archivers to be running.  [default: the number that is running now]",
+    help="Expect N archivers to be running, and keep at least N copies of each file.  "
+    "[default: the number that is running now]",
 )
 @click.option(
     "--when-needed",

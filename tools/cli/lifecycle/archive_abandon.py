@@ -9,6 +9,7 @@ from corfu.archiver.manifest import DataFile, Manifest
 from corfu.archiver.manifest_loader import read_manifest
 from corfu.archiver.store import BadFileError, StoreError
 from corfu.client.archive import NO_ARCHIVER
+from corfu.client.archive_placement import may_lack_folders
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import StoredFile
@@ -96,7 +97,7 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
                 f"the archiver at {archiver} has an intact copy of {name}: nothing was abandoned",
                 Status.NO,
             )
-    if not status.config.store and len(archivers) < status.config.copies:
+    if await may_lack_folders(log, request_deadline(log)):
         warn("an archiver that is not running may have an intact copy")
     return file
 

@@ -8,6 +8,7 @@ import click
 
 from corfu.archiver.rebuild import ManifestRebuild, RebuildPlan, Source
 from corfu.archiver.store import ArchiveStore
+from corfu.client.archive_placement import may_lack_folders
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
 from corfu.escaping import escape_name
@@ -57,21 +58,22 @@ def rebuild(url: str | None, opts: CommonOptions, *, assume_complete: bool) -> N
 def rebuild_archive(opts: CommonOptions, url: str | None, *, assumes_complete: bool) -> None:
     """Plan a rebuild, have its risks confirmed, apply it and report it."""
 
-    async def make_plan(log: LogClient) -> tuple[RebuildPlan, list[str], int]:
+    async def make_plan(log: LogClient) -> tuple[RebuildPlan, list[str], bool]:
         backup = None if url is None else await backup_source(open_store(url), log.cluster)
         with progress_line() as progress:
             plan = await ManifestRebuild(log, backup, progress).plan(
                 assumes_complete=assumes_complete
             )
-        return plan, await _names(log, plan), len(log.archive.archivers)
+        return plan, await _names(log, plan), await may_lack_folders(log, request_deadline(log))
 
     async def apply(log: LogClient) -> None:
         backup = None if url is None else await backup_source(open_store(url), log.cluster)
         with progress_line() as progress:
             await ManifestRebuild(log, backup, progress).apply(plan)
 
-    plan, revived, running = opts.run(make_plan)
-    for risk in (risks := list(_risks(plan, revived, running, has_backup=url is not None))):
+    plan, revived, lacks_folders = opts.run(make_plan)
+    risks = list(_risks(plan, revived, lacks_folders=lacks_folders, has_backup=url is not None))
+    for risk in risks:
         warn(risk)
     if risks and not (opts.dry_run or opts.yes):
         if not on_terminal():
@@ -113,7 +115,7 @@ async def _names(log: LogClient, plan: RebuildPlan) -> list[str]:
 
 
 def _risks(
-    plan: RebuildPlan, revived: list[str], running: int, *, has_backup: bool
+    plan: RebuildPlan, revived: list[str], *, lacks_folders: bool, has_backup: bool
 ) -> Iterator[str]:
     status = plan.status
     if not plan.is_verified:
@@ -121,7 +123,7 @@ def _risks(
             "the files are not known to be those of the lost manifest: some may be missing, and "
             "some may have records that compaction has removed"
         )
-        if not status.config.store and running < status.config.copies:
+        if lacks_folders:
             yield "an archiver that is not running may have more files, and would delete them"
         if plan.unlisted:
             yield f"{counted(len(plan.unlisted), 'older file')} would be deleted as replaced"

@@ -11,7 +11,7 @@ from corfu.client.archive import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text, size_text
 from corfu.escaping import escape_name
-from corfu.messages import ArchiverInfo, PolicyOwner, StreamState
+from corfu.messages import WITH_MEMBERS, ArchiverInfo, PolicyOwner, StreamState
 from corfu.tools.cli.clients.stream_policy import (
     PAUSED,
     measure,
@@ -26,6 +26,9 @@ from corfu.tools.cli.reports.status_archive import (
     ArchiveSizes,
     StreamSize,
     archive_json,
+    copies_text,
+    placement_problems,
+    placement_remarks,
     sizes_of,
 )
 from corfu.types import StreamId
@@ -98,7 +101,7 @@ async def _read(log: LogClient) -> _Overview | tuple[dict[str, object], str]:
     """Return the overview, or the output of `_describe_off`."""
     if not await log.archive.is_on():
         await log.archive.require_support()
-    reply = await log.archive.report(request_deadline(log))
+    reply = await log.archive.report(request_deadline(log), WITH_MEMBERS)
     if reply.status is None:
         return await _describe_off(log, reply.archivers)
     states, usage = await read_states(log), await measure(log)
@@ -112,7 +115,9 @@ async def _read(log: LogClient) -> _Overview | tuple[dict[str, object], str]:
         if state is not None and state.owner is not PolicyOwner.NOBODY and not state.is_hidden:
             listed.setdefault(id_, StreamSize(id_, name, 0))
     streams = [(size, states.get(id_) or StreamState(id_)) for id_, size in listed.items()]
-    return _Overview(ArchiveReport(reply.status, reply.archivers), sizes, streams)
+    return _Overview(
+        ArchiveReport(reply.status, reply.archivers, members=reply.members), sizes, streams
+    )
 
 
 def _as_json(overview: _Overview) -> dict[str, object]:
@@ -164,7 +169,8 @@ def _print(overview: _Overview) -> None:
             f"{sizes.unindexed_files}"
         )
     complete = "can read every file" if config.store else "have a complete copy"
-    click.echo(f"archivers that {complete}: {report.copies} of {config.copies}")
+    title = "copies of each file" if report.members.placement else f"archivers that {complete}"
+    click.echo(f"{title}: {copies_text(report)}")
     _print_archivers(report)
     _print_streams(overview)
     for note in _notes(overview):
@@ -172,11 +178,15 @@ def _print(overview: _Overview) -> None:
 
 
 def _print_archivers(report: ArchiveReport) -> None:
-    table = plain_table("archiver", "state", "free disk", "version")
+    table = plain_table("archiver", "state", "free disk", "version", "stores>")
     for number, each in enumerate(report.archivers or ()):
         state = report.state_of(each) + ("" if number else ", worker")
         table.add_row(
-            name_cell(str(each.address)), state, size_text(each.free_bytes), name_cell(each.version)
+            name_cell(str(each.address)),
+            state,
+            size_text(each.free_bytes),
+            name_cell(each.version),
+            "" if report.status.config.store else size_text(each.stored_bytes),
         )
     print_sections(table)
 
@@ -198,6 +208,8 @@ def _notes(overview: _Overview) -> list[str]:
     ]
     if not archivers:
         notes.append(f"problem: {NO_ARCHIVER}")
+    notes += [f"problem: {each}" for each in placement_problems(overview.report)]
+    notes += [f"note: {each}" for each in placement_remarks(overview.report)]
     if status.config.is_paused:
         notes.append(f"note: {PAUSED}")
     if status.run.number > status.finished_run:

@@ -206,7 +206,8 @@ class _LocalRestore:
         if self.has_archive and self.store:
             await restore_archive_into(restorer, self.store, bootstrap.cluster)
         elif self.has_archive:
-            await restorer.copy_archive(self._archiver_folders(folder), bootstrap.cluster)
+            folders = dict(enumerate(self._archiver_folders(folder)))
+            await restorer.fill_archivers(folders, bootstrap, self.archivers)
         settings = UnitSettings(journal_file_bytes=shape.journal_mb << 20)
         with _new_disks(folder, "storage", map(UnitId, shape.unit_addresses())) as units:
             await restorer.format_units(units, bootstrap, settings, required=required)

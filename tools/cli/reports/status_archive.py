@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
@@ -15,7 +15,10 @@ from corfu.health import Health, lost_texts
 from corfu.messages import (
     EVERY_START,
     UNKNOWN_STREAM,
+    WITH_MEMBERS,
     ArchiveIs,
+    ArchiveMember,
+    ArchiveMembership,
     ArchiverInfo,
     ArchiveStatus,
     FindGuarded,
@@ -58,19 +61,51 @@ class ArchiveReport:
         status: The replicated state.
         archivers: The live archivers, the worker first. None if no leader has reported them.
         loss: What the archive has recorded as lost. None if no archiver was asked, or has replied.
+        members: The placement of files, and the archivers' reports.
     """
 
     status: ArchiveStatus
     archivers: tuple[ArchiverInfo, ...] | None
     loss: ArchiveLoss | None = None
+    members: ArchiveMembership = field(default_factory=ArchiveMembership)
 
     @property
     def copies(self) -> int | None:
-        """The number of live archivers that have every file, if known."""
-        return None if self.archivers is None else sum(map(self.has_every_file, self.archivers))
+        """A lower bound on the copies that live archivers have of any file, if known."""
+        if self.archivers is None:
+            return None
+        complete = [each.id for each in self.archivers if self.has_every_file(each)]
+        if (placement := self.members.placement) is None or not placement.members:
+            return len(complete)
+        return max(0, placement.owner_count - sum(e.id not in complete for e in placement.active))
+
+    @property
+    def copies_wanted(self) -> int:
+        """The copies that each file should have with the present archivers."""
+        placement = self.members.placement
+        return max(self.status.config.copies, 0 if placement is None else placement.owner_count)
+
+    @property
+    def down(self) -> list[ArchiveMember]:
+        """The members that own files and are not running."""
+        if self.archivers is None or (placement := self.members.placement) is None:
+            return []
+        return [each for each in placement.active if all(e.id != each.id for e in self.archivers)]
+
+    def is_retiring(self, archiver: ArchiverInfo) -> bool:
+        """Return True if an operator has retired an archiver."""
+        placement = self.members.placement
+        return placement is not None and placement.is_retiring(archiver.id)
+
+    def surplus_files(self, archiver: ArchiverInfo) -> int | None:
+        """Return how many files an archiver has yet to hand over; None until it reports that."""
+        placement, report = self.members.placement, self.members.report_of(archiver.id)
+        if placement is None:
+            return 0
+        return report.surplus_files if report and report.revision == placement.revision else None
 
     def has_every_file(self, archiver: ArchiverInfo) -> bool:
-        """Return True if an archiver has, or can read from the store, every current file."""
+        """Return True if an archiver has, or can read from the store, every file that it owns."""
         behind_max = 0 if archiver.problem else _MANIFESTS_BEHIND_MAX
         return not archiver.missing_files and self.status.number - archiver.manifest <= behind_max
 
@@ -80,6 +115,8 @@ class ArchiveReport:
             return f"lacks {counted(archiver.missing_files, 'file')}"
         if archiver.problem:
             return "has a problem"
+        if self.is_retiring(archiver):
+            return "retired" if self.surplus_files(archiver) == 0 else "retiring"
         return "up" if self.has_every_file(archiver) else "loading"
 
 
@@ -135,10 +172,12 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
     if not replicas:
         return None
     asked = leader if leader is not None and leader in replicas else replicas[0]
-    reply = await client.ask(asked, GetArchive(client.new_request(), False), SERVER_TIMEOUT_S)
+    request = GetArchive(client.new_request(), False, WITH_MEMBERS)
+    reply = await client.ask(asked, request, SERVER_TIMEOUT_S)
     if not isinstance(reply, ArchiveIs) or reply.status is None:
         return None
-    return ArchiveReport(reply.status, reply.archivers if asked == leader else None)
+    archivers = reply.archivers if asked == leader else None
+    return ArchiveReport(reply.status, archivers, members=reply.members)
 
 
 async def read_idle_archivers(
@@ -303,7 +342,7 @@ def with_archive(health: Health, archive: ArchiveReport | None) -> Health:
     """
     if archive is None:
         return health
-    remarks = health.remarks
+    remarks = (*health.remarks, *placement_remarks(archive))
     if archive.status.config.is_paused:
         remarks += (PAUSED,)
     lost = _lost_texts(health, archive)
@@ -322,9 +361,30 @@ def _lost_texts(health: Health, archive: ArchiveReport) -> tuple[str, ...]:
     return f"lost in the archive: {offset_range_text(*loss.ranges[0])}{more}", *on_units
 
 
+def placement_remarks(archive: ArchiveReport) -> Iterator[str]:
+    """Yield a remark if the archive has too few archivers for the chains' number of copies."""
+    promised, count = archive.members.chain_copies, archive.copies_wanted
+    if archive.members.placement is None:
+        count = max(count, len(archive.archivers or ()))
+    if not archive.status.config.store and count < promised:
+        yield (
+            f"archived records have only {count} of the {promised} copies that the chains keep: "
+            f"start {counted(promised - count, 'more archiver')} with corfu archive serve"
+        )
+
+
+def placement_problems(archive: ArchiveReport) -> Iterator[str]:
+    """Yield a problem for each member that is down."""
+    for each in archive.down:
+        yield (
+            f"archiver {each.address} is down, so its files lack a copy, and the units evict only "
+            f"what they must: start it, or run corfu archive retire {each.address}"
+        )
+
+
 def _problems(archive: ArchiveReport) -> Iterator[str]:
     status, archivers = archive.status, archive.archivers
-    wanted = status.config.copies
+    wanted = archive.copies_wanted
     if archivers == ():
         yield (
             "no archiver is running, so archived records cannot be read and the units fill up: "
@@ -336,6 +396,7 @@ def _problems(archive: ArchiveReport) -> Iterator[str]:
             f"only {len(archivers)} of {wanted} archivers {'is' if len(archivers) == 1 else 'are'} "
             f"running{', so nothing is archived' if is_stopped else ''}: start the others"
         )
+    yield from placement_problems(archive) if archivers else ()
     for each in archivers or ():
         if each.problem:
             yield _problem_text(each)
@@ -357,14 +418,26 @@ def _incomplete_text(archive: ArchiveReport, archiver: ArchiverInfo) -> str:
             f"archiver {archiver.address} finds {files} missing or damaged in the store: its log "
             "names them"
         )
-    remedy = "wait while it copies them" if archive.copies else "start an archiver that has them"
+    has_source = archive.copies if archive.members.placement is None else not archiver.problem
+    remedy = "wait while it copies them" if has_source else "start an archiver that has them"
     return f"archiver {archiver.address} lacks {files} of the archive: {remedy}"
+
+
+def copies_text(archive: ArchiveReport) -> str:
+    """Return how many of their copies the files have."""
+    if archive.copies is None:
+        return "unknown"
+    placement, text = archive.members.placement, f"{archive.copies} of {archive.copies_wanted}"
+    if placement is None or len(placement.active) <= placement.copies:
+        return text
+    bound = "at least " if archive.copies < archive.copies_wanted else ""
+    return f"{bound}{text}, spread over {len(placement.active)} archivers"
 
 
 def archive_summary(archive: ArchiveReport) -> str:
     """Return the archive's lag and copies in one line."""
     status = archive.status
-    copies = "unknown" if archive.copies is None else f"{archive.copies} of {status.config.copies}"
+    copies = copies_text(archive)
     return (
         f"archived below {status.archived:,}, lag {_seconds_text(status.lag_s)}, evicted below "
         f"{status.trim_mark:,}, {'archivers' if status.config.store else 'copies'}: {copies}"
@@ -410,7 +483,8 @@ def archive_json(
         "lag_s": status.lag_s,
         "lag_offsets": lag_offsets(status),
         "copies": archive.copies,
-        "copies_wanted": status.config.copies,
+        "copies_wanted": archive.copies_wanted,
+        "placement": _placement_json(archive),
         "archivers": [
             {
                 "id": each.id.hex(),
@@ -420,6 +494,8 @@ def archive_json(
                 "state": archive.state_of(each),
                 "complete": archive.has_every_file(each),
                 "missing_files": each.missing_files,
+                "surplus_files": archive.surplus_files(each),
+                "retiring": archive.is_retiring(each),
                 "stored_bytes": each.stored_bytes,
                 "free_bytes": each.free_bytes,
                 "problem": each.problem or None,
@@ -428,6 +504,21 @@ def archive_json(
         ],
         "size": None if sizes is None else _sizes_json(sizes, streams_max),
     }
+
+
+def _placement_json(archive: ArchiveReport) -> dict[str, object] | None:
+    if (placement := archive.members.placement) is None:
+        return None
+    members = [
+        {
+            "address": str(each.address),
+            "zone": each.zone or None,
+            "machine": each.machine,
+            "retiring": each.is_retiring,
+        }
+        for each in placement.members
+    ]
+    return {"copies": placement.copies, "members": members}
 
 
 def lag_offsets(status: ArchiveStatus) -> int:

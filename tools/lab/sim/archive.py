@@ -22,6 +22,7 @@ from .archive_clients import STREAMS, GroupReader, Reader, Writer, resume_positi
 from .archive_faults import ArchiveFaults
 from .archive_files import ArchiveFiles
 from .archive_model import ArchiveModel, Written
+from .archiver_changes import ArchiverOperator, MoveChecker
 from .archivers import archiver_host
 from .client_processes import open_log, start_task
 from .invariants import RuleBroken
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
 RULES = {
     "stored": "each file of the current manifest has its durable copies",
+    "moved": "no archiver deletes a copy before all owners of the file have durable ones",
     "manifest": "each manifest follows the previous one, and changes no record",
     "evicted": "the units drop only what the archive has",
     "deletion": "nothing is deleted unless a user or the policy in force allows it",
@@ -107,6 +109,8 @@ class SimulatedArchive:
             self._topic = ArchivedTopic(world, gateways, self.auditor)
             await self._topic.begin()
         writing = [self._admin.run(), *(writer.run() for writer in self._writers)]
+        if world.options.archiver_changes and self.object_store is None:
+            writing.append(ArchiverOperator(world, self._files, self.auditor).run())
         self._writing = [start_task(world, each, "archive writer") for each in writing]
         reading: list[Coroutine[object, object, None]] = [
             self._watch_copies(),
@@ -117,9 +121,12 @@ class SimulatedArchive:
         self._reading = [start_task(world, each, "archive reader") for each in reading]
 
     async def _watch_copies(self) -> None:
+        moves = MoveChecker(self._world, self._files, self.auditor)
         while True:
             await asyncio.sleep(_POLL_S)
             self.auditor.check_copies()
+            if self._files.placement.state is not None:
+                moves.check()
 
     def stop_writing(self) -> None:
         """Ask the admin and the writers to stop."""
@@ -186,7 +193,7 @@ class SimulatedArchive:
         return replace(final, trimmed_below=max(final.trimmed_below, 0, *starts))
 
     async def check_cleanup(self) -> None:
-        """Wait until each archiver has all files of the manifest, and no others."""
+        """Wait until each archiver has the files that it owns, and no others."""
         world = self._world
         self._check_warnings()
         until = world.loop.now + _CLEANUP_S
@@ -224,6 +231,7 @@ class SimulatedArchive:
             if extra := sorted(names - listed):
                 return f"garbage: {place} still has {extra[:3]} at manifest {self.auditor.number}"
         for file in self.auditor.files if files.store is None else ():
-            if len(files.holders(file)) < len(self._world.archiver_hosts):
-                return f"stored: not every archiver has an intact {file.name}"
+            owners = [e.name for e in self._world.archiver_hosts if files.owns(e, file.name)]
+            if (holders := [each.name for each in files.holders(file)]) != owners:
+                return f"stored: {file.name} is intact on {holders}, and belongs on {owners}"
         return None

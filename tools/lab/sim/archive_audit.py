@@ -19,6 +19,7 @@ from corfu.formats.generations import stream_of
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, PolicyOwner, Retention, StoredFile, StreamState
 from corfu.sequencer.state.archive import config_of, progress_of
+from corfu.sequencer.state.archive_placement import placement_of
 from corfu.sequencer.state.directory import STREAMS_REVISION, Directory, Kind
 from corfu.sequencer.state.idle_archive import was_activated
 from corfu.sequencer.state.marks import ARCHIVED, log_start_of, mark_of
@@ -139,9 +140,15 @@ class ArchiveAuditor:
         """Return a stream's current state."""
         return self.states.get(stream) or StreamState(stream)
 
+    @property
+    def may_lack_copies(self) -> bool:
+        """Whether a fault has destroyed copies of files."""
+        faults = self._world.faults.keys()
+        return self._files.has_lost_disk or not faults.isdisjoint(_COPY_DESTROYING_FAULTS)
+
     def check_copies(self) -> None:
         """Raise RuleBroken unless each file of the current manifest has its copies."""
-        files, is_reduced = self._files, self._world.faults.keys() & _COPY_DESTROYING_FAULTS
+        files, is_reduced = self._files, self.may_lack_copies
         for file in self.files:
             if files.store is not None or is_reduced:
                 count, needed = int(files.read(file) is not None), 1
@@ -179,6 +186,7 @@ class ArchiveAuditor:
             self._audit_activation(directory)
         if (config := config_of(directory)) is None or not states:
             return
+        self._files.on_placement(placement_of(directory))
         self._copies_min = min(config.copies, states[0].active.min_replicas)
         if (revision := directory.number(Kind.ARCHIVE, STREAMS_REVISION)) != self._revision:
             for new in states_after(directory, self._revision, revision):

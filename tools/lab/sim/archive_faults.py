@@ -11,7 +11,6 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from corfu.archiver.manifest import number_in
 from corfu.archiver.process import ArchiverProcess
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.store import StoreError
@@ -117,15 +116,7 @@ class ArchiveFaults(Faults):
     async def archiver_wiped(self, rng: random.Random) -> None:
         """Replace an archiver's disk, if others have its files that are or may be committed."""
         host, world = rng.choice(self._world.archiver_hosts), self._world
-        others = [each.disk for each in world.archiver_hosts if each is not host]
-        pending = [
-            name
-            for name in host.disk.names()
-            if (number_in(name, world.cluster) or 0) > self._auditor.number
-        ]
-        if all(any(disk.is_durable(name) for disk in others) for name in pending) and all(
-            self._has_other_copy(file, host) for file in self._auditor.files
-        ):
+        if self._files.can_lose(host, self._auditor.files, self._auditor.number):
             host.kill()
             world.note(host.name, "is wiped")
             host.disk = SimDisk()
@@ -136,7 +127,8 @@ class ArchiveFaults(Faults):
         """Flip a bit in one copy of a committed file that has another."""
         if self._auditor.files and self._files.store is None:
             file = rng.choice(self._auditor.files)
-            if len(holders := self._files.holders(file)) > 1:
+            holders = self._files.holders(file)
+            if holders := [each for each in holders if self._files.has_other_copy(file, each)]:
                 host = rng.choice(holders)
                 self._world.note(host.name, f"has a damaged {file.name}")
                 host.disk.flip(file.name, rng.randrange(file.size), rng.randrange(8))
@@ -213,6 +205,7 @@ class ArchiveFaults(Faults):
     def _replace_file(self, name: str, data: bytes | None, hosts: list[Host]) -> None:
         """Write or remove a file, and restart the archivers, so that no cache has it."""
         store = self._files.store
+        self._files.ever_hidden.add(name)
         for host in hosts:
             host.kill()
             files = {**host.disk.copy().files, name: data} if store is None else {}
@@ -242,10 +235,6 @@ class ArchiveFaults(Faults):
                 await asyncio.sleep(_absence_s(rng))
             finally:
                 store.outages -= 1
-
-    def _has_other_copy(self, file: StoredFile, host: Host) -> bool:
-        files = self._files
-        return files.store is not None or any(each is not host for each in files.holders(file))
 
     async def _busy_host(self, rng: random.Random) -> Host:
         """Return a worker that commits a step within a second, or else any archiver."""

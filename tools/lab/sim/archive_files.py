@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from corfu.archiver.data_file import decode_footer
 from corfu.archiver.entries import OpenEntry, describe
+from corfu.archiver.identity import read_identity
 from corfu.archiver.manifest import DataFile, PartitionKey, number_in
 from corfu.archiver.partition_sizes import partition_sizes
+from corfu.archiver.placement import FilePlacement
 from corfu.formats.archived_entry import Row, decode_rows
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.labels import NO_STREAM
-from corfu.messages import StoredFile
+from corfu.messages import ARCHIVERS_MAX, ArchivePlacement, StoredFile
 from corfu.types import Position, StreamId
 
 from .object_store import SimObjectStore
@@ -67,6 +69,10 @@ class ArchiveFiles:
     Attributes:
         store: The object store, or None if the archive is in folders.
         hidden: The content of the files that a fault has removed everywhere for a while.
+        ever_hidden: The names of all files that were ever hidden.
+        placement: The current placement.
+        owner_count_min: The fewest owners in any placement under which copies could be deleted.
+        has_lost_disk: Whether an archiver was lost permanently.
     """
 
     def __init__(self, world: World, store: SimObjectStore | None) -> None:
@@ -74,6 +80,37 @@ class ArchiveFiles:
         self._codec = EntryCodec(Compression())
         self.store = store
         self.hidden: dict[str, bytes] = {}
+        self.ever_hidden: set[str] = set()
+        self.placement = FilePlacement()
+        self.owner_count_min = ARCHIVERS_MAX
+        self.has_lost_disk = False
+
+    def on_placement(self, state: ArchivePlacement | None) -> None:
+        """Record the placement in the directory."""
+        if state != self.placement.state:
+            self.placement = FilePlacement(state)
+        if state is not None and len(state.members) > state.owner_count:
+            self.owner_count_min = min(self.owner_count_min, state.owner_count)
+
+    def owns(self, host: Host, name: str) -> bool:
+        """Return True if an archiver must store a file."""
+        if not self.placement.places(name):
+            return True
+        identity = read_identity(host.disk)
+        return identity is not None and self.placement.owns(identity.id, name)
+
+    def has_other_copy(self, file: StoredFile, host: Host) -> bool:
+        """Return True if a file outlives one copy. A surplus copy may be about to be deleted."""
+        others = [each for each in self.holders(file) if each is not host]
+        return self.store is not None or any(self.owns(each, file.name) for each in others)
+
+    def can_lose(self, host: Host, files: Iterable[StoredFile], number: int) -> bool:
+        """Return True if others have an archiver's files of manifest `number`, and later ones."""
+        world = self._world
+        others = [each.disk for each in world.archiver_hosts if each is not host]
+        pending = [n for n in host.disk.names() if (number_in(n, world.cluster) or 0) > number]
+        is_copied = all(any(disk.is_durable(name) for disk in others) for name in pending)
+        return is_copied and all(self.has_other_copy(file, host) for file in files)
 
     def holders(self, file: StoredFile) -> list[Host]:
         """Return the archivers that have an intact copy, which would survive a power cut."""

@@ -412,6 +412,9 @@ class Options:
     archivers: int = 0
     """Number of archivers. If nonzero, the archive is turned on, and has clients of its own."""
 
+    archiver_changes: int = 0
+    """How often an archiver is added, lost or retired. If nonzero, the files are placed."""
+
     archiver: ArchiverSettings = SMALL_ARCHIVER
     object_store: bool = False
     """Whether the archive is in an object store, instead of the archivers' folders."""

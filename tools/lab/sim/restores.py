@@ -31,8 +31,8 @@ async def restore_into(world: World, archivers: Sequence[Host], restorer: Restor
     await restorer.format_replicas(
         replicas, bootstrap, world._sequencer_settings(), ("", len(archivers)), required=required
     )
-    # One folder is enough, because the other archivers copy from it.
-    for host in archivers[:1]:
+    for number, host in enumerate(archivers):
         worker = SimDiskWorker(host.disk, world.loop, world.rng, world.options.latency, world.fail)
-        await restorer.copy_archive([FolderStore(host.disk, worker)], world.cluster)
+        folders = {number: FolderStore(host.disk, worker)}
+        await restorer.fill_archivers(folders, bootstrap, len(archivers))
     return bootstrap

@@ -165,6 +165,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "archive_groups": (False,),
         "backup_gap_s": (0.0,),
         "idle_archive": (False,),
+        "archiver_changes": (0, 1),
         "archive_late": (False,),
         "streams": (False,),
         "minority_stops": (False,),

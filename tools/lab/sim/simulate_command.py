@@ -26,6 +26,7 @@ from corfu.tools.cli.gateways.gateway import require_extra
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 
+from .archiver_changes import with_some_archiver_changes
 from .copies import with_some_copies_changes
 from .draw import (
     with_some_address_faults,
@@ -127,6 +128,7 @@ class SeedChoices:
         options = with_some_retirements(with_cancellations_and_bursts(options, seed), seed)
         options = with_some_high_offsets(with_some_partial_failures(options, seed), seed)
         options = with_some_replica_changes(options, seed)
+        options = with_some_archiver_changes(options, seed)
         options = with_some_full_chains(options, seed)
         options = with_some_copies_changes(options, seed)
         return replace(options, limits=draw_limits(options, seed))

@@ -543,6 +543,9 @@ class Host:
     stopping: ProcessTasks | None = None
     """The last process that was asked to stop cleanly."""
 
+    is_removed: bool = False
+    """Whether the machine is gone, so that a fault in progress cannot restart it."""
+
     starts: int = 0
     log: list[str] = field(default_factory=list)
     keys: tuple[ClusterKey, ...] = ()
@@ -587,7 +590,7 @@ class Host:
 
     def start(self) -> None:
         """Start the process unless one is running. A crash during recovery counts as a kill."""
-        if self.process is not None:
+        if self.process is not None or self.is_removed:
             return
         world = self.world
         self.starts += 1

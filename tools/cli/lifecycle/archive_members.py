@@ -1,0 +1,160 @@
+"""`corfu archive rebalance` and `corfu archive retire`: move files between archivers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from corfu.addresses import parse_reachable
+from corfu.client.archive_placement import (
+    MoveProgress,
+    OnProgress,
+    retire_archivers,
+    set_retiring,
+    start_placement,
+    stores_files,
+    wait_until_placed,
+    with_retired,
+)
+from corfu.client.log_client import LogClient
+from corfu.escaping import escape_name
+from corfu.keys import Role
+from corfu.messages import ARCHIVERS_MAX, WITH_MEMBERS, ArchiveIs
+from corfu.tools.cli.common.common_options import (
+    CommonOptions,
+    common_options,
+    request_deadline,
+    yes_option,
+)
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import require_role, warn
+from corfu.tools.cli.common.progress import progress_bars
+from corfu.tools.cli.common.prompts import confirm_or_fail
+from corfu.tools.cli.common.tables import counted
+
+_NO_FILES = "the archivers store no files, because the archive is not in use or is in S3"
+
+
+@click.command(
+    epilog="""\
+\b
+Examples:
+  corfu archive rebalance
+  corfu archive rebalance --copies 3    keep three copies of each file
+
+An archive from an earlier version keeps every file on every archiver until you run this command.
+Upgrade all replicas and archivers first. From then on, and in a new cluster, files move by
+themselves when archivers are added or lost, and this command only waits for that.
+
+If a problem stops the move for --timeout seconds, the command exits with status 4. After that, or
+after Ctrl-C, the files still move.
+"""
+)
+@click.option(
+    "--copies",
+    type=click.IntRange(1, ARCHIVERS_MAX),
+    metavar="N",
+    help="Keep N copies of each file, or as many as the chains have if that is more.  "
+    "[default: unchanged; at the first rebalance, as many as the chains have]",
+)
+@yes_option
+@common_options
+def rebalance(copies: int | None, opts: CommonOptions) -> None:
+    """Spread the archive's files over the archivers, and wait until they have moved."""
+    require_role(Role.ADMIN, "rebalancing the archive")
+    if (reply := opts.run(lambda log: _members(log, opts))) is None:
+        raise CommandError(_NO_FILES, Status.NO)
+    old, wanted = reply.members.placement, max(copies or 1, reply.members.chain_copies)
+    if copies and copies < wanted:
+        warn(f"the chains have {wanted} copies, so the archive keeps as many")
+    if opts.must_confirm and (old is None or (copies and wanted < old.copies)):
+        question = f"Keep each file on only {counted(wanted, 'archiver')}?"
+        confirm_or_fail(question, "the archive is unchanged")
+    opts.run(lambda log: start_placement(log, opts.timeout, copies))
+    with _progress() as show:
+        new = opts.run(lambda log: wait_until_placed(log, opts.timeout, show))
+    if new.owner_count < new.copies:
+        warn(f"{new.copies} copies need as many archivers: start more with corfu archive serve")
+    opts.report(
+        {"copies": new.owner_count, "archivers": len(new.active)},
+        f"each file is on {new.owner_count} of {counted(len(new.active), 'archiver')}",
+    )
+
+
+@click.command(
+    epilog="""\
+\b
+Examples:
+  corfu archive retire 10.0.0.7:9900           move its files; then stop it
+  corfu archive retire 10.0.0.7:9900 --undo    give it a share of the files again
+
+Use the addresses that `corfu status` shows. An archiver that is down can be retired too: the others
+then copy its files now, instead of after ten minutes.
+
+If a problem stops the move for --timeout seconds, the command exits with status 4. After that, or
+after Ctrl-C, the files still move: run the command again before you stop the archiver.
+"""
+)
+@click.argument("archivers", metavar="HOST:PORT...", nargs=-1, required=True)
+@click.option("--force", is_flag=True, help="Accept that fewer archivers than copies remain.")
+@click.option("--undo", is_flag=True, help="Cancel the retirement.")
+@click.option("--no-wait", is_flag=True, help="Return once the request is stored.")
+@click.option("--dry-run", is_flag=True, help="Run the checks, and change nothing.")
+@yes_option
+@common_options
+def retire(
+    archivers: tuple[str, ...], force: bool, undo: bool, no_wait: bool, opts: CommonOptions
+) -> None:
+    """Move the files of archivers to the others, so that they can be stopped permanently."""
+    require_role(Role.ADMIN, "retiring an archiver")
+    addresses = [parse_reachable(each) for each in archivers]
+    names = ", ".join(map(str, addresses))
+    report = {"dry_run": opts.dry_run, "archivers": list(map(str, addresses)), "retired": False}
+    if (reply := opts.run(lambda log: _members(log, opts))) is None:
+        opts.report(report, f"nothing needs to move: {_NO_FILES}")
+        return
+    new = with_retired(reply, addresses, force=force, undo=undo)
+    owners = f"{new.owner_count} of {counted(len(new.active), 'archiver')}"
+    if opts.dry_run:
+        opts.report(report, f"each file would be on {owners}")
+    elif undo:
+        opts.run(lambda log: set_retiring(log, addresses, opts.timeout, undo=True))
+        opts.report(report, f"files are placed on {names} again")
+    else:
+        if opts.must_confirm and new.owner_count < new.copies:
+            confirm_or_fail(f"Keep each file on only {owners}?", "nothing was retired")
+        if no_wait:
+            opts.run(lambda log: set_retiring(log, addresses, opts.timeout, force=force))
+            opts.report(report, f"files are moving off {names}: see corfu status")
+            return
+        with _progress() as show:
+            opts.run(
+                lambda log: retire_archivers(
+                    log, addresses, opts.timeout, force=force, on_progress=show
+                )
+            )
+        opts.report(report | {"retired": True}, f"{names} can be stopped: each file is on {owners}")
+
+
+async def _members(log: LogClient, opts: CommonOptions) -> ArchiveIs | None:
+    """Return the archive's state with its members; None if the archivers store no files."""
+    if not await stores_files(log, opts.timeout):
+        return None
+    return await log.archive.report(request_deadline(log), WITH_MEMBERS)
+
+
+@contextmanager
+def _progress() -> Iterator[OnProgress]:
+    with progress_bars() as bars:
+        task, total = bars.add_task("moving files", total=None), 0
+
+        def show(progress: MoveProgress) -> None:
+            nonlocal total
+            total = max(total, progress.files_left)
+            bars.update(task, completed=total - progress.files_left, total=total or None)
+            if progress.problem:
+                warn(escape_name(progress.problem))
+
+        yield show
