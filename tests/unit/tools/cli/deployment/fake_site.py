@@ -38,6 +38,7 @@ class FakeCluster:
         self.can_upgrade = self.is_idle = True
         self.archive = self.goal = None
         self.queries_left = 0
+        self.retiring = set()
         self.copying = {}
         """The number of status queries for which each new archiver lacks files."""
 
@@ -106,6 +107,9 @@ class FakeCluster:
                 self.min_replicas = least
             case ["archive", "on", "--copies", copies, "--yes"]:
                 self.archive["copies_wanted"] = copies
+            case ["archive", "retire", address, "--yes"]:
+                self.retiring.add(address)
+                self.copying = dict.fromkeys(self.copying, 6)
             case _:
                 raise AssertionError(self.goal)
         self.goal = None
@@ -120,6 +124,10 @@ class FakeCluster:
             for name, left in self.copying.items()
             if name in self.running
         ]
+        if self.archive and "placement" in self.archive:
+            self.archive["placement"]["members"] = [
+                each | {"retiring": each["address"] in self.retiring} for each in archivers
+            ]
         is_reply_lost = 3 in self.copying.values()
 
         def members(role, addresses):

@@ -169,6 +169,20 @@ def test_archiver_stops_only_when_its_successor_has_every_file(start):
     assert "archiver-1" not in site.cluster.running
 
 
+def test_archiver_with_a_share_is_retired_before_it_stops(start):
+    site = start(three(d="archiver = true"))
+    placement = {"copies": 1}
+    site.cluster.archive = {
+        "store": None,
+        "paused": False,
+        "copies_wanted": 1,
+        "placement": placement,
+    }
+    site.apply(three(e="archiver = true", f="archiver = true"))
+    assert site.cluster.commands == ["archive retire d:9900 --yes"]
+    assert not any(address == "d:9900" for address in site.cluster.running.values())
+
+
 def test_edits_on_a_machine_are_kept_or_else_refused(start):
     site = start(three())
     file = site.remote("a") / "compose.yaml"
