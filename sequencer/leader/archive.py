@@ -63,7 +63,7 @@ class ArchiveManager:
         self._sizes: dict[Range, int] = {}
         self._by_size = Offset(0)
         self._lags = CompactionLags()
-        self._members = ArchiveMembers(context)
+        self.members = ArchiveMembers(context)
         self._measured: tuple[object, ...] = ()
         self._capable: set[Incarnation] = set()
         """The spares that are known to support the archive."""
@@ -148,7 +148,7 @@ class ArchiveManager:
             return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
         context.log(f"an operator has {'configured' if was_on else 'turned on'} the archive")
         if old is not None and request.config.copies < old.copies:
-            self._members.on_fewer_expected()
+            self.members.on_fewer_expected()
         self._wake.set()
         return context.core.archive_handler.report(request.request, context.now())
 
@@ -176,7 +176,7 @@ class ArchiveManager:
         context = self._context
         while True:
             self._wake.clear()
-            await self._members.update()
+            await self.members.update()
             spares = context.state.registered
             self._capable &= {unit.incarnation for unit in spares}
             await self._check([unit for unit in spares if not self.may_join(unit)])
@@ -195,7 +195,7 @@ class ArchiveManager:
         wanted = min(archived, await self._wanted_mark(config, archived))
         allowed = current_holds(context).allowed(wanted)
         if allowed > context.state.trim_mark:
-            self._members.on_eviction()
+            self.members.on_eviction()
             await prepare_trim(context, allowed)
             await context.decide(RaiseTrimMark(current_holds(context).allowed(allowed)))
         # The worker requests the other checkpoints. Requesting all would never end, because each
@@ -217,7 +217,7 @@ class ArchiveManager:
         cold = max(ages.older_than(config.hot_s), self._by_size) if config.hot_s else archived
         return max(
             # Only a deletion or a lack of space overrides this (rule `evict-when-replicated`).
-            min(cold, self._members.replicated_until()),
+            min(cold, self.members.replicated_until()),
             context.core.archive_handler.requested_eviction,
             eviction_target(directory, ages),
             self._lags.eviction_target(directory, ages),

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
 from msgspec.structs import replace
 
 from corfu.messages import ARCHIVERS_MAX, ArchiveMember, ArchivePlacement
+from corfu.placement import UnitLocation
 from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
 from corfu.sequencer.state.archive import config_of
 from corfu.sequencer.state.archive_placement import ReplacePlacement, placement_of
@@ -51,6 +52,7 @@ class ArchiveMembers:
 
     def __init__(self, context: TermContext) -> None:
         self._context = context
+        self.unit_locations: Callable[[], Iterable[UnitLocation]] = tuple
         self._seen_at: dict[Incarnation, float] = {}
         self._shrinks_until = -math.inf
         self._warned = ""
@@ -62,10 +64,13 @@ class ArchiveMembers:
         context, now = self._context, self._context.now()
         handler, config = context.core.archive_handler, config_of(context.core.directory)
         assert config is not None
+        # An archiver that names no zone is in that of the units on its machine, as in Kubernetes.
+        zones = {each.machine: each.zone for each in old.members}
+        zones |= {each.machine: each.zone for each in self.unit_locations() if each.zone}
         live = [
-            ArchiveMember(info.id, 0, info.address, report.zone, report.machine)
-            for info in handler.archivers(now)
-            if (report := handler.reports.get(info.id)) is not None
+            ArchiveMember(e.id, 0, e.address, at.zone or zones.get(at.machine, ""), at.machine)
+            for e in handler.archivers(now)
+            if (at := handler.reports.get(e.id)) is not None
         ]
         self._seen_at = {each.id: self._seen_at.get(each.id, now) for each in old.members}
         self._seen_at |= {each.id: now for each in live}

@@ -357,6 +357,7 @@ class LeaderTerm:
         placement = PlacementRepair(context, self._wakeup.set)
         archive = self._archive = ArchiveManager(context, self._wake_retention)
         self._retention_manager = RetentionManager(context, archive.activator)
+        archive.members.unit_locations = lambda: placement.tracker.locations.values()
         archive.may_evict = self._may_evict
         self._network = NetworkMonitor(context, self._on_network_sample)
         self._transfer = LeadershipTransfer(context, lambda: self._network.shared_faults)

@@ -245,17 +245,19 @@ async def check_adoption(cluster, log):
 
 
 async def test_rebalance_and_retire_move_the_files(tmp_path):
-    async with archived_cluster(tmp_path, archivers=2) as cluster:
-        async with await corfu.connect(cluster.cluster) as log:
-            await log.stream("a").append(b"kept")
-            await run(cluster.cluster, "archive", "run", "--purge")
-            shown = await run_json(cluster.cluster, "archive", "show")
-            first, second = (each["address"] for each in shown["archivers"])
-            assert "only 1 of its 2 copies" in (await fails(cluster, "archive", "retire", first))[1]
-            moved = await run_json(cluster.cluster, "archive", "rebalance", "--copies=1", "--yes")
-            assert moved == {"copies": 1, "archivers": 2}
-            assert (await run_json(cluster.cluster, "archive", "retire", first))["retired"]
-            shown = await run_json(cluster.cluster, "archive", "show")
-            states = [(each["address"], each["state"]) for each in shown["archivers"]]
-            assert states == [(second, "up"), (first, "retired")]
-            assert await data_of(log, "a") == [b"kept"]
+    async with (
+        archived_cluster(tmp_path, archivers=2) as cluster,
+        corfu.connect(cluster.cluster) as log,
+    ):
+        await log.stream("a").append(b"kept")
+        await run(cluster.cluster, "archive", "run", "--purge")
+        shown = await run_json(cluster.cluster, "archive", "show")
+        first, second = (each["address"] for each in shown["archivers"])
+        assert "only 1 of its 2 copies" in (await fails(cluster, "archive", "retire", first))[1]
+        moved = await run_json(cluster.cluster, "archive", "rebalance", "--copies=1", "--yes")
+        assert moved == {"copies": 1, "archivers": 2}
+        assert (await run_json(cluster.cluster, "archive", "retire", first))["retired"]
+        shown = await run_json(cluster.cluster, "archive", "show")
+        states = [(each["address"], each["state"]) for each in shown["archivers"]]
+        assert states == [(second, "up"), (first, "retired")]
+        assert await data_of(log, "a") == [b"kept"]

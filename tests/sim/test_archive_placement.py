@@ -307,3 +307,11 @@ def test_restore_gives_each_archiver_only_its_share():
     restored = Restored(source, archivers=4, units_per_chain=2, **SHAPE)
     assert copy_counts(before := shares(restored)) == {2}
     restored.play(check)
+
+
+@pytest.mark.more
+@archive_test(archiver={"machine": "node"}, unit=replace(OPTIONS.unit, machine="node", zone="east"))
+async def test_archiver_without_a_zone_is_in_that_of_the_units_on_its_machine(scenario):
+    await start_placement(log := await scenario.archive_on(), 10)
+    await asyncio.sleep(3)
+    assert [each.zone for each in (await wait_until_placed(log, 10)).members] == ["east"]

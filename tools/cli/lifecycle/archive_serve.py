@@ -62,7 +62,8 @@ folder or port that cannot be used.
 @click.option(
     "--zone",
     type=ParsedType("name", checked_name),
-    help="Name the archiver's availability zone or rack. Each file is spread over zones.",
+    help="Name the archiver's availability zone or rack. Each file is spread over zones.  "
+    "[default: that of the units on its machine]",
 )
 @click.option(
     "--machine",

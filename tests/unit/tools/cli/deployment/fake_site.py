@@ -105,6 +105,12 @@ class FakeCluster:
                     chain[:] = chain[-copies:] + [spares.pop() for _ in range(copies - len(chain))]
                 self.copies = copies
                 self.min_replicas = least
+            case _:
+                self._change_archive()
+        self.goal = None
+
+    def _change_archive(self):
+        match self.goal:
             case ["archive", "on", "--copies", copies, "--yes"]:
                 self.archive["copies_wanted"] = copies
             case ["archive", "retire", address, "--yes"]:
@@ -112,7 +118,6 @@ class FakeCluster:
                 self.copying = dict.fromkeys(self.copying, 6)
             case _:
                 raise AssertionError(self.goal)
-        self.goal = None
 
     def _status(self):
         self.queries_left -= 1
