@@ -39,7 +39,7 @@ from .cut_pipeline import CutPipeline
 from .file_readers import BackgroundReader, QueryReader
 from .file_tree import FileTree
 from .follower import StateFollower, request_deadline
-from .handover import Handover
+from .handover import FileHandover
 from .inventory import Inventory
 from .kafka_offsets import CheckpointReader
 from .key_indexer import KeyIndexer
@@ -117,7 +117,7 @@ class Archive:
         self._rebuilds = ManifestRebuildHandler(log, follower, copies)
         self.is_worker = False
         self._usage_checkpoints = CheckpointReader(log, codec, problems.warn)
-        self.handover = Handover(copies, log.endpoint.now, problems.warn)
+        self.handover = FileHandover(copies, log.endpoint.now, problems.warn)
         self.complete_until: Offset | None = None
         """See `ArchiverReport`. It is None until the files are compared with a new placement."""
         self._listed_at = log.endpoint.now()

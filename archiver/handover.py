@@ -25,7 +25,7 @@ _WARNING_FAILURES = 5
 """Fewer failures in a row are normal while a new placement reaches the archivers."""
 
 
-class Handover:
+class FileHandover:
     """Both sides of the handover at one archiver. Every call may raise StoreError."""
 
     def __init__(

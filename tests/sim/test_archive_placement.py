@@ -310,8 +310,8 @@ def test_restore_gives_each_archiver_only_its_share():
 
 
 @pytest.mark.more
-@archive_test(archiver={"machine": "node"}, unit=replace(OPTIONS.unit, machine="node", zone="east"))
+@archive_test(archiver={"machine": "m0"}, machines=1, zones=1)
 async def test_archiver_without_a_zone_is_in_that_of_the_units_on_its_machine(scenario):
     await start_placement(log := await scenario.archive_on(), 10)
     await asyncio.sleep(3)
-    assert [each.zone for each in (await wait_until_placed(log, 10)).members] == ["east"]
+    assert [each.zone for each in (await wait_until_placed(log, 10)).members] == ["z0"]
