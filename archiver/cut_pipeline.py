@@ -41,7 +41,7 @@ class _Cut(Struct, eq=False):
 
 
 class CutPipeline:
-    """The uncommitted cuts, at most one for each archiver that gets tasks."""
+    """The uncommitted cuts. There are at most as many as archivers that get tasks."""
 
     def __init__(
         self,
@@ -121,8 +121,10 @@ class CutPipeline:
         return bool(cuts)
 
     def _count_max(self) -> int:
-        # During an outage of the store, further cuts would only load the units.
-        return self._scheduler.archiver_count if self._failure in (None, PeerFailedError) else 1
+        if self._failure not in (None, PeerFailedError):
+            # During an outage of the store, further cuts would only load the units.
+            return 1
+        return self._scheduler.archiver_count
 
     async def _due_end(self, status: ArchiveStatus, start: Offset) -> Offset:
         """Return the end of the cut that begins at `start`, or `start` if none is due."""

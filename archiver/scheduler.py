@@ -50,7 +50,9 @@ _STEP_S_MIN, _COMPACTION_STEP_S_MIN, _SLOW_FACTOR = 15.0, 60.0, 4
 """A peer's step may take this long, plus a multiple of the longest recent step of its type."""
 
 _DURATIONS_KEPT = 16
-_SUSPENSION_S_MIN, _SUSPENSION_S_MAX = 5.0, 300.0
+_SUSPENSION_S_MIN, _SUSPENSION_S_MAX = 0.5, 300.0
+"""A suspension doubles with each failure, and halves with each commit."""
+
 _LOAD_HALF_LIFE_S = 60.0
 
 
@@ -138,7 +140,7 @@ class Scheduler:
     def assign(
         self, kind: TaskKind, *, preferred: Container[Address | None] = (), is_local: bool = False
     ) -> Assignment:
-        """Open a task. Fewer than `archiver_count` of its kind may be open.
+        """Open a task. One of the `archiver_count` archivers must have a free slot.
 
         The `preferred` archivers have its input, and None stands for the worker. They are chosen
         unless they have worked one task longer than another archiver.
@@ -205,7 +207,7 @@ class Scheduler:
 
         view = await self._publisher.publish(edit, store)
         for task in tasks:
-            task.archiver.suspension_s = _SUSPENSION_S_MIN
+            task.archiver.suspension_s = max(task.archiver.suspension_s / 2, _SUSPENSION_S_MIN)
         return view
 
     async def run_all(
@@ -249,6 +251,7 @@ class Scheduler:
         if len(data := msgpack.encode(request)) > ENTRY_BYTES_MAX:
             self._suspend(peer, f"a request of {len(data):,} bytes does not fit in a message")
             return None
+        began = self._now()
         try:
             query = partial(task_query, data)
             result = await self._log.archive.connection.query(peer.address, query, limit_s)
@@ -257,6 +260,10 @@ class Scheduler:
             why = result.text if isinstance(result, ArchiveProblem) else f"it answered {result}"
         except UnansweredError:
             why = f"it did not answer within {limit_s:.0f} s"
+            if request.step is not None:
+                # Even if it stays slow, the worker waits for it only a small part of the time.
+                lost_s = (self._now() - began) * len(self._peers)
+                peer.suspension_s = max(peer.suspension_s, _SLOW_FACTOR * lost_s)
         except StoreError as error:
             why = str(error)
         self._suspend(peer, why)

@@ -30,6 +30,7 @@ async def archived_cluster(
     sequencers: int = 1,
     replicas: int = 1,
     archivers: int = 1,
+    copies: int = 0,
     gateways: int = 0,
     store: str = "",
     prepare: Callable[[LocalCluster], None] = lambda _: None,
@@ -49,7 +50,15 @@ async def archived_cluster(
         prepare(cluster)
         await cluster.start()
         where = ("--store", store) if store else ()
-        await run(cluster.cluster, "archive", "on", "--hot", "0", f"--copies={archivers}", *where)
+        await run(
+            cluster.cluster,
+            "archive",
+            "on",
+            "--hot",
+            "0",
+            f"--copies={copies or archivers}",
+            *where,
+        )
         yield cluster
     finally:
         await cluster.stop()
