@@ -58,7 +58,7 @@ async def test_no_archiver_uses_much_more_than_its_share_of_the_cpu_time(tmp_pat
         used = [cpu_s(pid) - earlier for pid, earlier in zip(pids, before, strict=True)]
         peak_mb = max(memory_bytes(pid, peak=True) for pid in pids) >> 20
         shares = sorted(round(each / sum(used), 3) for each in used)
-        print(f"{sum(used):.1f} CPU seconds, shares {shares}, peak memory {peak_mb} MiB")
+        print(f"{sum(used):.1f} CPU seconds, shares {shares}, peak memory {peak_mb} MiB")  # noqa: T201
         assert max(shares) <= SHARE_MAX
         for key in list(rows)[:100]:
             assert await log.table("rows").get(key) == rows[key]
