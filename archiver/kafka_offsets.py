@@ -91,7 +91,7 @@ class CheckpointReader:
         self.state: GatewayState | None = None
         self._is_released = False
         self._requested_at = math.inf
-        """When a checkpoint after the newest one was first requested."""
+        """When a checkpoint after the newest one was first requested during a release."""
 
     async def refresh(self) -> GatewayState | None:
         """Return the newest checkpoint; None if there is none, or it was lost."""
@@ -115,7 +115,8 @@ class CheckpointReader:
 
     async def request_checkpoint(self, offset: Offset) -> None:
         """Ask the gateways for a checkpoint that includes all entries below `offset`."""
-        self._requested_at = min(self._requested_at, self._log.endpoint.now())
+        if self._is_released:
+            self._requested_at = min(self._requested_at, self._log.endpoint.now())
         cell = Cell(REQUEST_CELL, offset, b"")
         await self._log.directory.raise_cell(cell, request_deadline(self._log))
 

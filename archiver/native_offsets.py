@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
+from msgspec.structs import replace
+
 from corfu.archive_counts import ALL_TOPICS
 from corfu.client.log_client import LogClient
 from corfu.config import ENTRY_BYTES_MAX
@@ -40,7 +42,7 @@ from .store import FileError
 
 PartitionEnds = Mapping[PartitionKey, int]
 
-_COMPLETE = {(ALL_TOPICS, 0): 0}
+NO_RECORDS = {(ALL_TOPICS, 0): 0}
 """Part of every `Manifest.partition_ends`, so that empty ones are known to have been dropped."""
 
 _PARTITIONS_KEPT = 4096
@@ -114,6 +116,13 @@ async def count_rows(rows: Sequence[Row], codec: EntryCodec) -> RangeCounts:
     return counts
 
 
+def with_counts(row: Row, offsets: KafkaOffsets) -> Row:
+    """Return a row with the Kafka offsets that `RangeCounts.offsets` has assigned, if any."""
+    if spans := offsets.spans.get(row.offset):
+        return Row(row.offset, replace(row.details, spans=tuple(spans)), row.entry)
+    return row
+
+
 def _count_entry(headers: bytes, count: int, codec: EntryCodec) -> _EntryCounts | None:
     """Count an entry as a gateway does. Return None if that needs a codec or dictionary."""
     if is_main(headers):
@@ -147,7 +156,7 @@ async def partition_ends(catalog: Catalog, manifest: Manifest) -> PartitionEnds:
     """
     if manifest.partition_ends:
         return manifest.partition_ends
-    ends = _COMPLETE | manifest.partition_starts
+    ends = NO_RECORDS | manifest.partition_starts
     async for _, summary in catalog.summaries(list(manifest.files)):
         if isinstance(summary, FileError):
             raise summary
@@ -158,7 +167,7 @@ async def partition_ends(catalog: Catalog, manifest: Manifest) -> PartitionEnds:
 
 def is_complete(ends: PartitionEnds) -> bool:
     """Return True for the ends of all partitions, and False for only those that a cut changes."""
-    return _COMPLETE.keys() <= ends.keys()
+    return NO_RECORDS.keys() <= ends.keys()
 
 
 def forget_deleted(starts: dict[PartitionKey, int], ends: dict[PartitionKey, int]) -> None:
@@ -176,4 +185,4 @@ async def ends_for_cut(
         return manifest.partition_ends
     if (counts := await enable_counts(log)) is None:
         return None
-    return await partition_ends(catalog, manifest) if counts.counted_until else _COMPLETE
+    return await partition_ends(catalog, manifest) if counts.counted_until else NO_RECORDS

@@ -195,12 +195,24 @@ def _is_released(directory: Directory) -> bool:
     return is_released(cell_of(directory, LIMIT_CELL)) and not has_running_gateway(directory)
 
 
-def adopt_counts(directory: Directory) -> None:
-    """Record that a restored manifest has counted offsets. It may be newer than the directory."""
+def incomplete_until(directory: Directory) -> Offset:
+    """Return the offset below which archived records may lack Kafka offsets."""
+    counts = ArchiveCounts.from_cell(cell_of(directory, COUNTS_CELL))
+    return counts.incomplete_until(mark_of(directory, UNCOUNTED_UNTIL))
+
+
+def adopt_counts(directory: Directory, *, is_counted: bool, missing_until: Offset) -> None:
+    """Record whether a restored archive, which may be newer than the directory, has Kafka offsets.
+
+    Those of the records below `missing_until` may be missing in any case.
+    """
     cell, archived = cell_of(directory, COUNTS_CELL), mark_of(directory, ARCHIVED)
-    missing = ArchiveCounts.from_cell(cell).incomplete_until(mark_of(directory, UNCOUNTED_UNTIL))
-    problem = ChangeCell(ArchiveCounts(missing, archived).to_cell(cell)).apply(directory)
-    assert problem is None, problem
+    if is_counted:
+        missing_until = min(archived, max(missing_until, incomplete_until(directory)))
+        problem = ChangeCell(ArchiveCounts(missing_until, archived).to_cell(cell)).apply(directory)
+        assert problem is None, problem
+    elif directory.has_gateways:
+        return
     directory.put_number(Kind.ARCHIVE, UNCOUNTED_UNTIL, archived)
 
 

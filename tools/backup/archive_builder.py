@@ -28,6 +28,7 @@ from .archive_reader import ArchiveReader
 from .catalog import Progress
 from .files import EntryRow
 from .plan import RestorePlan
+from .restored_offsets import RestoredOffsets
 from .rows import EntryLookup, is_part_row, parts_of_row, rows_in, value_of_row
 
 _SETTINGS = ArchiverSettings()
@@ -50,6 +51,7 @@ class ArchiveBuilder:
         self._codec = EntryCodec(Compression())
         self._lookup = EntryLookup(store, plan.entries)
         self._files: list[DataFile] = []
+        self.offsets = RestoredOffsets()
 
     async def build(self) -> Manifest:
         """Return the manifest. Raises StoreError and UsageError."""
@@ -57,15 +59,22 @@ class ArchiveBuilder:
         if plan.evicted is None or not plan.rebuilds_archive:
             return own.manifest
         source, (start, end) = own, plan.evicted
+        offsets, ends = self.offsets, own.manifest.partition_ends
         if plan.later is not None:
             source = await ArchiveReader.open(self._store, plan.later)
             self._files += own.manifest.files
-            await self._add_entries(source, start)
+            is_counted = bool(ends or source.manifest.partition_ends)
+            if is_counted:
+                await offsets.add_archive(own)
+            await self._add_entries(source, start, is_counted=is_counted)
+            if is_counted:
+                await offsets.add_next(source, start, end)
+                ends = offsets.ends
         for file in source.files(start, end):
-            if start <= file.start and file.end <= end:
+            if start <= file.start and file.end <= end and not offsets.shifts:
                 self._files.append(file)
             else:
-                rows = await source.file_rows(file, start, end)
+                rows = list(map(offsets.shifted, await source.file_rows(file, start, end)))
                 await self._add_file(source, rows, is_for_compaction=file.is_for_compaction)
         return replace(
             own.manifest,
@@ -73,18 +82,23 @@ class ArchiveBuilder:
             end=end,
             files=FileTree(self._files),
             compactions=_compactions(own.manifest, source.manifest, end),
+            partition_ends=ends,
         )
 
-    async def _add_entries(self, source: ArchiveReader, end: Offset) -> None:
+    async def _add_entries(self, source: ArchiveReader, end: Offset, *, is_counted: bool) -> None:
+        async def add(rows: list[Row]) -> None:
+            counted = await self.offsets.add_entries(rows, self._codec) if is_counted else rows
+            await self._add_file(source, counted, is_for_compaction=False)
+
         rows: list[Row] = []
         size = 0
         async for row in self._entry_rows(end):
             rows.append(row)
             size += len(row.entry) + _ROW_COST_BYTES
             if size >= _SETTINGS.file_bytes:
-                await self._add_file(source, rows, is_for_compaction=False)
+                await add(rows)
                 rows, size = [], 0
-        await self._add_file(source, rows, is_for_compaction=False)
+        await add(rows)
 
     async def _entry_rows(self, end: Offset) -> AsyncGenerator[Row, None]:
         """Yield the point's entries that are not in its archive, as the worker archives them."""

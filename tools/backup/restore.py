@@ -25,13 +25,13 @@ from corfu.rights import DEFAULT_LABEL
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.archive import adopt_counts
+from corfu.sequencer.state.archive import adopt_counts, incomplete_until
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state, is_restored_state
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.loader import UnitLoader
-from corfu.types import ClusterId, Range, ReplicaId, Slot, UnitId
+from corfu.types import ClusterId, Offset, Range, ReplicaId, Slot, UnitId
 
 from .archive_builder import ArchiveBuilder, OnFile
 from .archive_shares import restored_placement
@@ -61,6 +61,8 @@ class Restorer:
         self._source = source
         self._progress = progress
         self._archive_digest = archive_digest
+        self._missing_until = Offset(0)
+        """The built archive may lack the Kafka offsets of entries below this offset."""
         self._built: Manifest | None = None
 
     async def has_archive(self) -> bool:
@@ -166,11 +168,12 @@ class Restorer:
 
     async def _directory(self, bootstrap: Bootstrap, archive: tuple[str, int]) -> Directory:
         plan, cluster = self.plan, bootstrap.cluster
-        directory = await read_image(self._source, plan.point.image)
+        directory, missing_until = await read_image(self._source, plan.point.image), Offset(0)
         if plan.later is not None:
             later = await read_image(self._source, plan.later.image)
             if plan.rebuilds_archive:
                 turn_archive_on(directory, later, plan.point.trim_mark)
+                missing_until = incomplete_until(later)
             # Shapes must match the gateways' commands, and evicted ones are not restored.
             entries_end = plan.end if plan.evicted is None else plan.evicted.start
             merge_later(directory, later, entries_end, plan.end)
@@ -186,8 +189,10 @@ class Restorer:
                 copies=archive[1],
                 placement=None if archive[0] else await self._placement(bootstrap, archive[1]),
             )
-            if old.partition_ends:
-                adopt_counts(directory)
+            missing_until = max(missing_until, self._missing_until)
+            adopt_counts(
+                directory, is_counted=bool(old.partition_ends), missing_until=missing_until
+            )
         return directory
 
     async def _placement(self, bootstrap: Bootstrap, archivers: int) -> ArchivePlacement | None:
@@ -244,6 +249,7 @@ class Restorer:
         if self._built is None or on_file is not None:
             builder = ArchiveBuilder(self._source, self.plan, self._progress, on_file)
             self._built = await builder.build()
+            self._missing_until = builder.offsets.missing_until
         if self._archive_digest not in (None, _digest_of(self._built)):
             raise UsageError(
                 "this machine builds another archive than corfu deploy init did: install the same "

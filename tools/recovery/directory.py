@@ -196,8 +196,7 @@ class DirectoryUpdate:
                 )
             self._execute(RaiseLogStart(trim_mark))
         raise_mark(directory, ARCHIVED, manifest.end)
-        if manifest.partition_ends:
-            adopt_counts(directory)
+        adopt_counts(directory, is_counted=bool(manifest.partition_ends), missing_until=Offset(0))
         if manifest.number > progress.number:
             run = progress.run
             store_progress(

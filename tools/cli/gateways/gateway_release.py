@@ -32,9 +32,9 @@ Examples:
   corfu gateway release          asks first on a terminal
   corfu gateway release --yes
 
-Use this if the cluster no longer uses gateways. The command itself deletes nothing, and a gateway
-that starts later protects what is left. A running gateway does so with its next checkpoint, so this
-also lets you trim a disk that is too full for a checkpoint.
+Use this if the cluster runs neither gateways nor archivers, or to trim a disk that is too full for
+a checkpoint. The command itself deletes nothing. The next checkpoint of a gateway or an archiver
+protects what is left. An archiver first aborts the open transactions.
 """
 )
 @yes_option
@@ -50,7 +50,11 @@ def release(opts: CommonOptions) -> None:
     elif running is None:
         click.echo("nothing to release: no gateway has run in this cluster")
     else:
-        until = "a running gateway writes its next checkpoint" if running else "a gateway starts"
+        until = (
+            "a running gateway writes its next checkpoint"
+            if running
+            else "a gateway starts, or the archive needs a checkpoint"
+        )
         click.echo(f"released: trims and retention ignore the gateways' state until {until}")
 
 

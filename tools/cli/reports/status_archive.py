@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
+from corfu.archive_counts import COUNTS_CELL, missing_offsets_warning
 from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
 from corfu.display import duration_text, size_text
@@ -21,9 +22,11 @@ from corfu.messages import (
     ArchiveMembership,
     ArchiverInfo,
     ArchiveStatus,
+    CellsAre,
     FindGuarded,
     GetArchive,
     GetArchiveUsage,
+    GetCells,
     GuardedAre,
     ReadArchive,
 )
@@ -31,7 +34,7 @@ from corfu.ports import UnansweredError
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts
 from corfu.tools.cli.clients.stream_policy import PAUSED
 from corfu.tools.cli.common.tables import counted, offset_range_text
-from corfu.types import OFFSET_MAX, Offset, Range, RequestId, StreamId
+from corfu.types import OFFSET_MAX, Address, Offset, Range, RequestId, StreamId
 
 LAG_S_MAX = 20 * 60
 """A longer lag is a problem. An open Kafka transaction can hold back the archive for 15 minutes."""
@@ -62,12 +65,14 @@ class ArchiveReport:
         archivers: The live archivers, the worker first. None if no leader has reported them.
         loss: What the archive has recorded as lost. None if no archiver was asked, or has replied.
         members: The placement of files, and the archivers' reports.
+        kafka_warning: Names the archived records that Kafka's consumers may miss, if there are any.
     """
 
     status: ArchiveStatus
     archivers: tuple[ArchiverInfo, ...] | None
     loss: ArchiveLoss | None = None
     members: ArchiveMembership = field(default_factory=ArchiveMembership)
+    kafka_warning: str | None = None
 
     @property
     def copies(self) -> int | None:
@@ -177,7 +182,17 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
     if not isinstance(reply, ArchiveIs) or reply.status is None:
         return None
     archivers = reply.archivers if asked == leader else None
-    return ArchiveReport(reply.status, archivers, members=reply.members)
+    warning = await _kafka_warning(client, asked, reply.status)
+    return ArchiveReport(reply.status, archivers, members=reply.members, kafka_warning=warning)
+
+
+async def _kafka_warning(client: AdminClient, leader: Address, status: ArchiveStatus) -> str | None:
+    if not status.has_gateways or status.uncounted_until <= status.log_start:
+        return None
+    reply = await client.ask(leader, GetCells(client.new_request()), SERVER_TIMEOUT_S)
+    if not isinstance(reply, CellsAre):
+        return None
+    return missing_offsets_warning(status, {e.name: e for e in reply.cells}.get(COUNTS_CELL))
 
 
 async def read_idle_archivers(
@@ -345,6 +360,8 @@ def with_archive(health: Health, archive: ArchiveReport | None) -> Health:
     remarks = (*health.remarks, *placement_remarks(archive))
     if archive.status.config.is_paused:
         remarks += (PAUSED,)
+    if archive.kafka_warning is not None:
+        remarks += (archive.kafka_warning,)
     lost = _lost_texts(health, archive)
     problems = (*health.missing, *_problems(archive), *lost)
     return replace(health, problems=problems, remarks=remarks, lost=lost)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -48,6 +49,7 @@ RULES = {
     "kept": "a reader gets each kept record once and in order, or else an error",
     "abandoned": "an abandoned file gives LostError only to the readers of its own streams",
     "position": "a record keeps its position, its Kafka offset and its content",
+    "counted": "before the first gateway, each archived record gets a new Kafka offset",
     "revived": "no read gets a record after a trim or delete of it has returned",
     "garbage": "in the end, only the manifest's files are left, without deleted records",
 }
@@ -170,10 +172,11 @@ class SimulatedArchive:
             if not latest.issuperset(positions) and isinstance(view, int):
                 raise RuleBroken(f"garbage: a purge has left {key!r} at {positions}")
 
-    async def finish(self) -> None:
+    async def finish(self, gateways: SimulatedGateways | None) -> None:
         """Purge the archive, stop the readers, and read everything."""
         world = self._world
-        await self._purge()
+        async with nullcontext() if gateways is None else gateways.final_outage():
+            await self._purge()
         for task in self._reading:
             task.cancel()
         await asyncio.wait(self._reading)

@@ -27,6 +27,7 @@ from corfu.sequencer.state.policies import state_of, states_after
 from corfu.sequencer.state.retention import retention_of
 from corfu.types import Offset, Position, Slot, StreamId
 
+from .archive_counts import check_counts
 from .archive_files import ArchiveFiles, FileContents, StoredRecord
 from .invariants import RuleBroken
 from .world import World
@@ -294,6 +295,8 @@ class ArchiveAuditor:
         for position, record in self.records.items():
             if position.offset < self._manifest_end and old.get(position) != record:
                 raise RuleBroken(f"manifest: {old.get(position)} has become {record}")
+        if manifest.partition_ends:
+            check_counts(manifest, listed, self._manifest_end)
         self._manifest_end = manifest.end
         self.ever_stored |= dict.fromkeys(listed)
         for file in abandoned:

@@ -353,7 +353,7 @@ def _with_fewer_clients(options: Options, rng: random.Random) -> Options:
         kinds = tuple(k for k in kinds if "trim" not in k and "retention" not in k) or kinds
     return replace(
         options,
-        gateway_kinds=(*kinds, *["gateways_released"] * (rng.random() < 0.2)),
+        gateway_kinds=(*kinds, "gateways_absent", *["gateways_released"] * (rng.random() < 0.2)),
         archive_fault_share=min(0.5, options.archive_fault_share),
         archive_groups=False,
         archive_append_gap_s=0.6,

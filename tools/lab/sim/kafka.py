@@ -11,7 +11,7 @@ import asyncio
 import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from operator import lt
 from typing import TypeVar
@@ -164,6 +164,11 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         await self._trims.finish()
         await asyncio.gather(*self._tasks)
         self._world.check()
+
+    def final_outage(self) -> AbstractAsyncContextManager[None]:
+        """Return a context in which, for half of all seeds, no gateway runs."""
+        rng = generator("final outage", self._world.seed)
+        return self._outage(rng) if rng.random() < 0.5 else nullcontext()
 
     async def finish(self) -> None:
         """After `end_work`, read the whole topic, and stop the gateways."""

@@ -55,6 +55,7 @@ class TrimFaults:
             self.short_retention,
             self.gateway_state_trimmed,
             self.gateways_released,
+            self.gateways_absent,
         )
         return {step.__name__: step for step in steps}
 
@@ -94,6 +95,11 @@ class TrimFaults:
             await asyncio.sleep(rng.uniform(0, 2))
 
         await self._as_admin(self._outage(rng), release_and_wait)
+
+    async def gateways_absent(self, rng: random.Random) -> None:
+        """Keep all gateways down until about when the archivers write their checkpoints."""
+        async with self._outage(rng):
+            await asyncio.sleep(rng.uniform(3, 7))
 
     async def finish(self) -> None:
         """After healing, turn retention off, and record how far it may have trimmed."""

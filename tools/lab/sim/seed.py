@@ -359,13 +359,13 @@ async def _finish_table_users(
 async def _finish_services(
     gateways: SimulatedGateways | None, archive: SimulatedArchive | None
 ) -> None:
-    """Stop the clients of the gateways and of the archive. The archive needs running gateways."""
+    """Stop the clients of the gateways and of the archive."""
     if archive is not None:
         await archive.end_work()
     if gateways is not None:
         await gateways.end_work()
     if archive is not None:
-        await archive.finish()
+        await archive.finish(gateways)
     if gateways is not None:
         await gateways.finish()
     if archive is not None:
