@@ -28,7 +28,7 @@ from .follower import request_deadline
 from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
 from .large_rows import large_row
 from .manifest import PartitionKey
-from .native_offsets import RangeCounts, count_rows
+from .native_offsets import RangeCounts, count_rows, with_counts
 from .pacer import Pacer
 from .partition_sizes import measure_for
 from .publisher import ManifestEdit, OutdatedError
@@ -203,7 +203,7 @@ class Cutter:
         for stored in self._rows:
             if stored.offset >= end:
                 break
-            row = (_with_counts if state is None else _with_offsets)(stored, offsets)
+            row = (with_counts if state is None else _with_offsets)(stored, offsets)
             if row is not None and row.offset < view.deleted_until:
                 row = without_deleted(view, row, self._codec, starts)
                 deleted_bytes += len(stored.entry) - (0 if row is None else len(row.entry))
@@ -218,13 +218,6 @@ class Cutter:
             if pacer.is_due(len(row.entry), len(sizes)):
                 await asyncio.sleep(0)
         return await general.finish() + await compacted.finish(), deleted_bytes
-
-
-def _with_counts(row: Row, offsets: KafkaOffsets) -> Row | None:
-    """Return a row with the Kafka offsets that the cut itself has assigned, if any."""
-    if spans := offsets.spans.get(row.offset):
-        return Row(row.offset, replace(row.details, spans=tuple(spans)), row.entry)
-    return row
 
 
 def _with_offsets(row: Row, offsets: KafkaOffsets) -> Row | None:
