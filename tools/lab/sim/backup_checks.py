@@ -19,7 +19,7 @@ from corfu.tools.lab.history.operations import Append, Operation
 from corfu.tools.lab.workload.records import key_of
 from corfu.types import Offset, Position
 
-from .archive_model import ArchiveModel, Written
+from .archive_model import PLAIN, ArchiveModel, Written
 from .archivers import archiver_host
 from .backups import SimulatedBackups
 from .client_processes import open_log
@@ -214,6 +214,9 @@ class BackupChecker:
         if _is_named(found.gaps, at.offset, known) or self._has_losses:
             return True
         start = max(plan.point.log_start, self._start_of(known, made))
+        if model is not None and known.written is None:
+            # The log's retention also deletes the plain records of the availability check.
+            start = max(start, model.start_of(PLAIN, made))
         if at.offset < start and not plan.is_rewound:
             return True
         if model is None or (written := known.written) is None:
