@@ -70,7 +70,7 @@ def test_archiver_refuses_a_locked_folder_a_foreign_one_and_a_missing_key(tmp_pa
     with dev(folder.parent, *free_shape(), "--archive") as first:
         status, error = serve(first.cluster, folder)
         assert (status, "in use by another process" in error) == (5, True)
-    with dev(tmp_path / "second", *free_shape()) as second:
+    with dev(tmp_path / "second", *free_shape(), "--no-archive") as second:
         status, error = serve(second.cluster, folder)
         assert (status, "belongs to cluster" in error) == (5, True)
         status, error = serve(second.cluster, folder.parent / "storage-1")
@@ -194,9 +194,10 @@ def fill_topic(servers, name, configs):
 
 
 async def test_guide_runs_as_written_and_old_configs_delete_only_after_adoption(tmp_path):
-    text = "".join(blocks("retention.md", "sh"))
-    script = text[: text.index("corfu archive adopt events\n")]
-    async with local_cluster(tmp_path, **SMALL_SHAPE, gateways=1) as cluster:
+    script = "".join(blocks("retention.md", "sh"))
+    # Only a cluster that has started without an archive has topics to adopt.
+    settings = ("idle_archive=false",)
+    async with local_cluster(tmp_path, **SMALL_SHAPE, gateways=1, settings=settings) as cluster:
         async with corfu.connect(cluster.cluster) as log:
             # The guide trims at offset 1700.
             while await log.tail() < 1700:

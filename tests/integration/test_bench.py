@@ -267,7 +267,7 @@ def test_idle_reports_the_usage_of_each_process_and_cleans_up(folder: Path) -> N
     assert list(folder.iterdir()) == []
     found = json.loads(result.stdout)
     names = [each["process"] for each in found["processes"]]
-    assert names == ["storage-1", "storage-2", "sequencer-1", "corfu dev"]
+    assert names == ["storage-1", "storage-2", "sequencer-1", "archiver-1", "corfu dev"]
     assert 0 < found["all"]["processor_percent"] < 100 * len(names)
     assert found["all"]["wakeups_per_s"] > 0
 

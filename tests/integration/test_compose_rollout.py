@@ -58,7 +58,7 @@ def test_runbook_upgrades_each_container_while_appends_succeed(tmp_path, monkeyp
         (tmp_path / name).chmod(0o755)
     (tmp_path / "clicks.toml").write_text(
         "keys = true\ntogether = true\njournal_mb = 4\nreplica_port = 7700\nunit_port = 7710\n"
-        f'[machines]\n"{HOST}" = {{replica = true, units = 3}}'
+        f'[machines]\n"{HOST}" = {{replica = true, units = 3, archiver = false}}'
     )
     output_of(None, "deploy", "init", "clicks.toml", "--for", "compose")
     machine, request = tmp_path / "clicks" / HOST, tmp_path / "recreate"
@@ -103,7 +103,7 @@ def test_runbook_upgrades_each_container_while_appends_succeed(tmp_path, monkeyp
 
 
 def test_probes_fail_for_a_hung_gateway_and_for_a_missing_copy_of_the_archive(tmp_path):
-    with small_cluster(tmp_path / "log") as cluster:
+    with small_cluster(tmp_path / "log", "--no-archive") as cluster:
         with gateway(cluster, "kafka", *ANY_PORT) as (process, address):
             probe = tcp_probe(parse_address(address))
             assert subprocess.call([sys.executable, "-c", probe]) == 0

@@ -17,6 +17,7 @@ from tests.integration.running import (
     environment,
     healthy_status,
     json_of,
+    output_of,
     remove_journals,
 )
 
@@ -82,4 +83,29 @@ def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, mon
     options = [each.read_text() for each in machines.glob("*/upper/corfu/storage-*.env")]
     assert [f"--sequencers {result['cluster']} " in each for each in options] == [True] * 3
     assert len(list(machines.glob("*/lib/corfu/*/identity"))) == 11
+    remove_journals(machines)
+
+
+@pytest.mark.long
+def test_default_archivers_move_with_their_machines_and_keep_the_records(tmp_path, monkeypatch):
+    file, folder, machines = (tmp_path / each for each in ("shop.toml", "shop", "machines"))
+    hosts = [f"{NETWORK}{number}" for number in range(111, 114)]
+    describe(file, "copies = 1", hosts[:1], hosts)
+    output_of(None, "deploy", "init", file)
+    monkeypatch.setenv("CORFU_KEY", str(folder / "admin.key"))
+    with loopback_machines(machines, hosts) as ssh:
+        shutil.copytree(folder / hosts[0], machines / hosts[0] / "corfu")
+        subprocess.run([ssh, hosts[0], "sh corfu/install.sh"], check=True)
+        healthy_status(cluster := f"{hosts[0]}:9700")
+        apply = "deploy", "apply", file, "--ssh", ssh
+        describe(file, "copies = 1", hosts[:2], hosts[:1])
+        json_of(None, *apply, seconds=APPLY_S_MAX)
+        assert len(healthy_status(cluster)["idle_archive"]["archivers"]) == 2
+        output_of(cluster, "append", "--stream", "kept", stdin=b"record\n")
+        output_of(cluster, "archive", "run", "--purge")
+        describe(file, "copies = 1", hosts[2:], hosts)
+        cluster = json_of(None, *apply, seconds=APPLY_S_MAX)["cluster"]
+        assert {host for host, _ in running_servers(machines)} == {hosts[2]}
+        assert healthy_status(cluster)["archive"]["evicted_until"] > 0
+        assert output_of(cluster, "read", "--stream", "kept") == "record\n"
     remove_journals(machines)

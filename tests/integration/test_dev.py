@@ -23,6 +23,7 @@ from tests.integration.running import (
     dev,
     environment,
     free_shape,
+    run_dev,
     shape_options,
     wait_until_gone,
 )
@@ -42,8 +43,37 @@ def test_dev_with_a_command_exits_with_its_status_and_leaves_no_process(tmp_path
     assert first == seen["cluster"]
     assert json.loads(second)["records"] == 1
     assert result.returncode == 7
-    assert [process["role"] for process in seen["processes"]] == ["storage", "sequencer"]
+    assert [each["role"] for each in seen["processes"]] == ["storage", "sequencer", "archiver"]
     assert not [p["pid"] for p in seen["processes"] if alive(p["pid"])]
+
+
+TRIM = "corfu table put users ada 1; corfu status; corfu trim $(corfu tail) --yes"
+
+
+@pytest.mark.more
+def test_new_folder_has_an_idle_archive_that_keeps_tables_in_a_trim(tmp_path):
+    folder, script = tmp_path / "log", f"{TRIM}; corfu table get users ada"
+    output = run_dev(folder, *free_shape(), "--", "sh", "-ec", script)
+    assert "archive: idle until it is needed; 1 archiver" in output
+    assert output.splitlines()[-1] == "1"
+    assert "omit --no-archive" in complaint(corfu("dev", "--data", folder, "--no-archive"))
+
+
+@pytest.mark.long(cpu_s=10)
+def test_folder_without_an_archive_stays_so_and_trims_tables_only_by_force(tmp_path):
+    run_dev(tmp_path / "log", *free_shape(), "--no-archive", "--", "true")
+    script = f"{TRIM} 2>&1 || corfu trim $(corfu tail) --yes --force"
+    output = run_dev(tmp_path / "log", "--", "sh", "-ec", script)
+    assert re.search(r"archive: off.*rows of tables \(users\).*trimmed below", output, re.S)
+    assert not [*tmp_path.glob("log/archiver*")]
+
+
+@pytest.mark.long(cpu_s=8)
+def test_archivers_beyond_three_add_capacity_instead_of_copies(tmp_path):
+    status = "corfu", "status", "-o", "json"
+    output = run_dev(tmp_path / "log", *free_shape(), "--archivers", "4", "--", *status)
+    archive = json.loads(output)["archive"]
+    assert (archive["copies_wanted"], len(archive["archivers"])) == (3, 4)
 
 
 @pytest.mark.more

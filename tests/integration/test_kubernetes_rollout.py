@@ -26,6 +26,7 @@ c = {replica = true, units = 1, zone = "c"}
 """
 
 EVERYTHING = """ipv6 = true
+archive = false
 copies = 1
 console_tls = true
 backup_store = "s3://bucket/backup"

@@ -20,6 +20,7 @@ from tests.integration.running import DEADLINE_S, corfu, eventually
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 DESCRIPTION = """
+archive = false
 copies = 2
 journal_mb = 4
 [machines]

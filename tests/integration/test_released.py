@@ -315,11 +315,12 @@ def test_folders_with_guarded_streams_open_with_their_tables_and_mirror(tmp_path
     folder, expected = unpacked("bb2762d", tmp_path), "b'3'\n[(b'n', b'2')]\nchanged\n"
     argv = [sys.executable, "-c", WITH_TABLES, str(folder / "embedded")]
     assert subprocess.check_output(argv, text=True, timeout=DEADLINE_S) == expected
-    script = '"$0" -c "$1" && corfu mirror promote east && corfu trim $(corfu tail) --dry-run 2>&1'
+    script = '"$0" -c "$1" && corfu mirror promote east'
+    script += " && corfu trim $(corfu tail) --force --dry-run 2>&1"
     output = run_dev(folder / "cluster", "--", "sh", "-c", script, sys.executable, WITH_TABLES)
     assert output.startswith(expected)
     assert "group east.seller is ready" in output
-    assert "a trim cuts tables" in output
+    assert "a forced trim cuts tables" in output
 
 
 def test_folder_with_a_tenant_opens_with_its_rules_quotas_and_marks(tmp_path):

@@ -135,7 +135,7 @@ async def test_sleeping_clients_notice_a_drop_whose_marker_is_deleted(scenario, 
             await scenario.run_archive(log)
         assert b"secret" not in scenario.stored_bytes()
     else:
-        await log.trim(corfu.LATEST, force=True)
+        await log.trim(corfu.LATEST)
     assert await reader.table("t").items() == []
     assert await asyncio.wait_for(anext(changes), 5) == (b"old", None)
     await changes.aclose()

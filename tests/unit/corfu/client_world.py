@@ -349,7 +349,7 @@ class FakeCluster:
             case _:
                 raise AssertionError(message)
 
-    def answer_replica(self, to: Address, message: Message) -> Message:
+    def answer_replica(self, to: Address, message: Message) -> Message:  # noqa: C901 - one case each
         epoch = self.layout.epoch
         match message:
             case GetLayout():

@@ -47,8 +47,9 @@ def next_steps(
     archive = []
     if plan.archive_store:
         archive += _s3_steps(plan, how, folder.name, "archivers", plan.hosts_with("archiver"))
-    # A restored archive is already on.
-    if placement.archivers and plan.replica_options and not (source and source.archivers):
+    # Scripts for files that list their archivers run the printed command. A restored archive is on.
+    has_command = plan.replica_options or not plan.places_archivers
+    if placement.archivers and has_command and not (source and source.archivers):
         archive += _archive_steps(plan, placement, how, folder)
     if source is not None:
         archive += restore_steps(source, how, folder, plan.kubernetes.namespace)
@@ -188,7 +189,9 @@ def _archive_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Pa
     if how == "kubernetes":
         command = f"{kubectl} exec {folder.name}-archiver-1 -c server -- {command} --yes"
     return [
-        "once the cluster runs, turn on the archive, which cannot be undone:",
+        "once the cluster runs, turn on the archive, which cannot be undone:"
+        if plan.replica_options
+        else "the archive becomes active when it is needed, or earlier with:",
         f"  {command}",
     ]
 

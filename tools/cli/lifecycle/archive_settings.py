@@ -26,6 +26,9 @@ _HEARTBEAT_WAIT_S = 2.5
 _CHECK_STORE_S_MIN = 30.0
 """Time for an archiver to check a store. It retries failed requests before it reports an error."""
 
+COPIES_DEFAULT_MAX = 3
+"""In a new cluster, further archivers add capacity. Longer chains still raise the copies."""
+
 
 class HotLimits(NamedTuple):
     """How long, and up to which size, the units keep archived entries. A size of 0 is no limit."""
@@ -141,10 +144,9 @@ async def plan_change(log: LogClient, change: ArchiveChange, timeout_s: float) -
             Status.NO,
         )
     await _check_store(log, archivers, store, max(timeout_s, _CHECK_STORE_S_MIN))
-    hot, copies = (
-        change.hot or HotLimits(chosen.hot_s, chosen.hot_bytes),
-        change.copies or len(archivers),
-    )
+    hot = change.hot or HotLimits(chosen.hot_s, chosen.hot_bytes)
+    copies_max = len(archivers) if idle is None or store else max(COPIES_DEFAULT_MAX, chosen.copies)
+    copies = change.copies or min(len(archivers), copies_max)
     return ArchivePlan(None, ArchiveConfig(1, store, *hot, copies), archivers)
 
 

@@ -35,6 +35,7 @@ from corfu.tools.cli.gateways.gateway_pulsar import (
     require_pulsar_extra,
 )
 from corfu.tools.cli.lifecycle.archive_settings import (
+    COPIES_DEFAULT_MAX,
     ArchiveChange,
     HotLimits,
     apply_plan,
@@ -266,6 +267,8 @@ def _add_archivers(
     if count:
         cluster.store_archivers(count)
         cluster.add_archivers(count)
+    if cluster.has_default_archive() and not change.store:
+        count = min(count, COPIES_DEFAULT_MAX)
     return replace(change, copies=count) if is_wanted else None
 
 

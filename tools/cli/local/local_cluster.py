@@ -192,6 +192,10 @@ class LocalCluster:
             )
         return count
 
+    def has_default_archive(self) -> bool:
+        """Return True if the folder was created with an idle archive and an archiver."""
+        return json.loads((self.folder / "dev.json").read_text()).get("archive") is True
+
     def store_archivers(self, count: int) -> None:
         """Store the number of archivers that later runs on this folder should start."""
         path = self.folder / "dev.json"
@@ -575,7 +579,7 @@ def _format(folder: Path, shape: Shape, restore: Restore | None, *, archive: boo
             key=key,
         )
     if archive is not None and not stored.get("archivers"):
-        stored |= {"archivers": 1} if archive else {"archive": False}
+        stored |= {"archivers": int(archive), "archive": archive}
     _write_json(folder / "dev.json", {**stored, "formatted": True})
 
 
