@@ -46,7 +46,7 @@ from .key_indexer import KeyIndexer
 from .key_indexes import KeyIndexCache, KeyIndexReader
 from .maintenance import Maintenance, pending_run
 from .maintenance_tasks import MaintenanceTasks
-from .manifest import number_in
+from .manifest import digest_in, number_in
 from .native_offsets import partition_ends
 from .partition_reads import PartitionReader
 from .peers import CHUNK_BYTES
@@ -282,10 +282,17 @@ class Archive:
         async def step() -> float:
             if (view := self._follower.latest) is None:
                 return self._settings.heartbeat_s / 20
-            pause_s = await self._key_indexer.step(view, is_worker=self.is_worker)
+            pause_s = await self._key_indexer.step(view, self._builds_index)
             return self._settings.heartbeat_s if pause_s is None else pause_s
 
         await self._repeat("key index", step)
+
+    def _builds_index(self, name: str) -> bool:
+        """Divide the missing indexes among the healthy archivers. A duplicate only wastes work."""
+        ids = sorted(each.id for each in self._log.archive.archivers if not each.problem)
+        if not (ids and self._follower.is_upgraded):
+            return self.is_worker
+        return ids[digest_in(name) % len(ids)] == self.copies.own_id
 
     async def scrub(self) -> None:
         """Verify all files periodically, until cancelled."""

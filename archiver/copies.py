@@ -319,6 +319,7 @@ class Copies:
             return None
 
         left = [e for e in self.remote.ranked(file.name) if not placement.is_retiring(e.id)]
+        left.sort(key=self.remote.is_slow)
         wanted, problems = max(copies_min, placement.state.copies), list[str | None]()
         self._staged.append(staged := (file.name, data))
         try:
@@ -366,14 +367,24 @@ class Copies:
     async def replicate(
         self, files: Sequence[StoredFile], copies_min: int, *, frees_space: bool
     ) -> None:
-        """Have every live peer copy new files that are stored here and belong on all archivers."""
+        """Have the live peers copy new files that are stored here and belong on all archivers.
+
+        Slow peers are asked only if the placement's copies need them. They fetch the files later.
+        """
         if self.is_shared:
             return
-        peers = [each for each in self.remote.ranked(files[0].name) if each.id != self.own_id]
-        asks = [self.remote.ask_to_copy(each, files, frees_space=frees_space) for each in peers]
-        problems = dict(zip([each.id for each in peers], await asyncio.gather(*asks), strict=True))
-        problems[self.own_id] = None
-        counted = [each for id_, each in problems.items() if not self.placement.is_retiring(id_)]
+        remote, placement = self.remote, self.placement
+        peers = [each for each in remote.ranked(files[0].name) if each.id != self.own_id]
+        slow = [each for each in peers if placement.state and remote.is_slow(each)]
+        problems: dict[Incarnation, str | None] = {self.own_id: None}
+        for group in ([each for each in peers if each not in slow], slow):
+            asks = [remote.ask_to_copy(each, files, frees_space=frees_space) for each in group]
+            problems.update(zip([e.id for e in group], await asyncio.gather(*asks), strict=True))
+            counted = [why for id_, why in problems.items() if not self.placement.is_retiring(id_)]
+            if not placement.state or counted.count(None) >= max(
+                copies_min, placement.state.copies
+            ):
+                break
         self._require_copies(counted, copies_min)
 
     def _require_copies(self, problems: list[str | None], copies_min: int) -> None:

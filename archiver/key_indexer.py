@@ -1,8 +1,8 @@
 """Builds the key indexes of data files, and loads the newest ones before reads need them.
 
-The worker indexes a new file before its commit. Any other missing index is built in the background:
-by each owner of the data file, or by the worker for an object store. A damaged one is built again
-by the owner that finds the damage.
+A task indexes its new file before the commit. Any other missing index is built in the background:
+by each owner of the data file, or by one archiver for an object store. A damaged one is built
+again by the owner that finds the damage.
 """
 
 from __future__ import annotations
@@ -99,8 +99,10 @@ class KeyIndexer:
         self._cache.on_built(file, len(index))
         return stored
 
-    async def step(self, view: ArchiveView, *, is_worker: bool) -> float | None:
+    async def step(self, view: ArchiveView, builds: Callable[[str], bool]) -> float | None:
         """Load new indexes, and build a missing one. Return the pause after a build, or None.
+
+        `builds` selects the files of an object store whose missing indexes this archiver builds.
 
         Raises:
             StoreError: The store cannot be listed or written.
@@ -115,8 +117,8 @@ class KeyIndexer:
         await self._load()
         if is_complete or self._now() < self._build_at:
             return None
-        builds_missing = is_worker or not copies.is_shared
         for name, file in reversed(cache.lacking.items()):
+            builds_missing = not copies.is_shared or builds(name)
             is_wanted = (builds_missing or name in cache.damaged) and name not in self._failed
             is_here = is_wanted and name not in copies.local.missing and copies.local.owns(name)
             if is_here and file in self._files:

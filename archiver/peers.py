@@ -26,6 +26,9 @@ _FIRST_BUDGET_S, _CHUNK_BUDGET_S = 0.4, 5.0
 _COPY_BUDGET_S = 60.0
 """Time for a peer to copy and sync new files. The wait ends sooner if its heartbeats stop."""
 
+_SLOW_COPY_S, _SLOW_S = 10.0, 300.0
+"""A peer whose copy of a new file exceeds the first time counts as slow for the second."""
+
 _POLL_S = 0.5
 _SILENT_S = 10.0
 """A peer that has not answered a read is asked last for this long."""
@@ -61,6 +64,11 @@ class Peers:
         self._local = local
         self._own_id = own_id
         self._own = own
+        self._slow_until: dict[Incarnation, float] = {}
+
+    def is_slow(self, peer: ArchiverInfo) -> bool:
+        """Return True if a peer has recently delayed a commit, for example by a stalled disk."""
+        return peer.id in self._slow_until and self._log.endpoint.now() < self._slow_until[peer.id]
 
     def ranked(self, name: str) -> list[ArchiverInfo]:
         """Return the live archivers, including this one, with the owners of a file first.
@@ -96,6 +104,7 @@ class Peers:
             CopyArchiveFiles, source=self._own(), files=tuple(files), frees_space=frees_space,
             owner=() if as_owner_in is None else ((peer.id, as_owner_in),),
         )  # fmt: skip
+        began = self._log.endpoint.now()
         asking = asyncio.ensure_future(archive.connection.query(address, make, _COPY_BUDGET_S))
         try:
             while not asking.done() and any(e.address == address for e in archive.archivers):
@@ -105,6 +114,8 @@ class Peers:
             result = None
         finally:
             asking.cancel()
+            if as_owner_in is None and (now := self._log.endpoint.now()) - began > _SLOW_COPY_S:
+                self._slow_until[peer.id] = now + _SLOW_S
         if isinstance(result, Completed):
             return None
         if isinstance(result, ArchiveProblem):

@@ -185,6 +185,7 @@ class Scheduler:
         else:
             result = await self._run_at_peer(task, request, self._time_limit_s(step))
         if not isinstance(result, expected):
+            self._on_declined(task)
             raise PeerFailedError(f"the archiver at {archiver.address} answered {result}")
         elapsed_s = self._now() - began
         if not isinstance(result, Built) or result.edit is not None:
@@ -269,12 +270,22 @@ class Scheduler:
         self._suspend(peer, why)
         return None
 
+    def _on_declined(self, task: Assignment) -> None:
+        """Keep a peer that declines all tasks from getting them all, as the least loaded one."""
+        task.archiver.load_s = max(each.load_s for each in self._ready())
+        # Maintenance also fails at a healthy archiver, in every pass, while a file is unreadable.
+        if task.kind is TaskKind.CUT:
+            self._stop_assigning(task.archiver)
+
     def _suspend(self, peer: _Archiver, why: str) -> None:
         text = f"the tasks of the archiver at {peer.address} are reassigned: {why}"
         for task in peer.tasks.values():
             if not task.failure.done():
                 task.failure.set_result(text)
                 self._warn(text)
+        self._stop_assigning(peer)
+
+    def _stop_assigning(self, peer: _Archiver) -> None:
         peer.is_ready = False
         if self._now() >= peer.suspended_until:
             peer.suspended_until = self._now() + peer.suspension_s
@@ -298,7 +309,8 @@ class Scheduler:
 
     async def _renew_at(self, peer: _Archiver) -> None:
         is_probe = not peer.is_ready and self._now() >= peer.suspended_until
-        if is_probe or peer.has_ended_tasks or (peer.is_ready and peer.tasks):
+        has_tasks = any(not task.failure.done() for task in peer.tasks.values())
+        if is_probe or has_tasks or peer.has_ended_tasks:
             peer.has_ended_tasks = False
             if await self._ask(peer, self._renewal(peer), _RENEWAL_BUDGET_S) is not None:
                 peer.is_ready |= is_probe

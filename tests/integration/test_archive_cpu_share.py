@@ -60,5 +60,8 @@ async def test_no_archiver_uses_much_more_than_its_share_of_the_cpu_time(tmp_pat
         shares = sorted(round(each / sum(used), 3) for each in used)
         print(f"{sum(used):.1f} CPU seconds, shares {shares}, peak memory {peak_mb} MiB")  # noqa: T201
         assert max(shares) <= SHARE_MAX
+        stored = sum(each.stored_bytes for each in (await report_of(log)).archivers)
+        usage = await log.archive.usage(log.endpoint.now() + DEADLINE_S)
+        assert round(stored / usage.stored_bytes) == 3
         for key in list(rows)[:100]:
             assert await log.table("rows").get(key) == rows[key]

@@ -8,9 +8,11 @@ from functools import partial
 import pytest
 from msgspec import msgpack
 
+from corfu.archiver.cut_pipeline import CutPipeline
 from corfu.archiver.cutter import Cutter
+from corfu.archiver.key_indexer import KeyIndexer
 from corfu.archiver.range_planner import RangePlanner
-from corfu.archiver.store import StoreError
+from corfu.archiver.store import FileError, StoreError
 from corfu.archiver.task_runner import EXPIRY_S, TaskRunner
 from corfu.archiver.tasks import (
     BuildCut,
@@ -25,7 +27,9 @@ from corfu.archiver.tasks import (
     decode_task_result,
     task_query,
 )
+from corfu.client.archive_placement import start_placement, wait_until_placed
 from corfu.formats.archive_results import FileChunk
+from corfu.messages import ArchiveConfig
 from tests.sim.archive import ArchiveScenario, archive_test, read
 from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
@@ -245,3 +249,59 @@ async def test_repeated_late_and_malformed_requests_run_no_step(scenario):
     assert host.process.archive.tasks.open_count == 1
     await asyncio.sleep(2 * EXPIRY_S)
     assert host.process.archive.tasks.open_count == 0
+
+
+@pytest.mark.more
+@archive_test(archivers=3, archiver=SMALL)
+async def test_archiver_that_declines_every_cut_is_rarely_asked(scenario, monkeypatch):
+    peer = None
+
+    async def decline(runner, _step):
+        nonlocal peer
+        peer = peer or next(each.tasks for each in archives(scenario) if not each.is_worker)
+        if runner is peer:
+            raise FileError("manifest", "the manifest cannot be read")
+        await asyncio.sleep(0.1)
+
+    log = await scenario.archive_on()
+    await asyncio.sleep(5)
+    before_steps(monkeypatch, decline)
+    await append(log, 300, "a")
+    await scenario.run_archive(log)
+    assert 0 < peer.started < 8
+
+
+@pytest.mark.more
+@archive_test(archivers=3, archiver=SMALL)
+async def test_stalled_disk_delays_only_the_first_commits(scenario):
+    log = await scenario.log()
+    await log.archive.configure(ArchiveConfig(1, "", 0, 0, copies=2), scenario.deadline())
+    await start_placement(log, 10)
+    await wait_until_placed(log, 10)
+    stalled = next(each for each in archives(scenario) if not each.is_worker)
+    stalled.copies.store.put = lambda *_, **__: asyncio.Event().wait()
+
+    async def is_archived_within(seconds):
+        end = (await append(log, 60, "a"))[-1].position.offset
+        return await log.archive.wait_for(lambda s: s.archived > end, scenario.deadline(seconds))
+
+    assert await is_archived_within(150)
+    assert await is_archived_within(45)
+
+
+@pytest.mark.more
+@bucket_test(archivers=3, archiver=SMALL)
+async def test_archivers_divide_the_deferred_indexes_of_an_object_store(scenario, monkeypatch):
+    build, builders = KeyIndexer._build, []
+
+    async def note_builder(self, file):
+        builders.append(self)
+        await build(self, file)
+
+    monkeypatch.setattr(KeyIndexer, "_build", note_builder)
+    monkeypatch.setattr(CutPipeline, "_has_backlog", lambda *_: True)
+    await append(await scenario.bucket_on(), 200, "a")
+    await asyncio.sleep(45)
+    kinds = [name.rpartition(".")[2] for name in scenario.bucket.objects]
+    assert kinds.count("keys") == kinds.count("data") > len(builders) - 3
+    assert len(set(builders)) == 3

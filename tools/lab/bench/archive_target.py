@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Sequence
+from operator import sub
 
 import msgspec
 
@@ -49,14 +50,6 @@ class ArchiveTarget:
     def deadline(self) -> float:
         """The deadline of a request that starts now."""
         return self.log.endpoint.now() + TIMEOUT_S
-
-    async def worker(self) -> Process:
-        """Return the archiver that is the worker."""
-        first = (await self.log.archive.report(self.deadline)).archivers[:1]
-        for process in self.archivers:
-            if first and process.program.address == first[0].address:
-                return process
-        raise CommandError("no archiver is running", Status.UNAVAILABLE)
 
     async def usage(self, archivers: Iterable[Process]) -> ArchiverUsage:
         """Return what these archivers have used together since they started."""
@@ -117,17 +110,18 @@ class ArchiveTarget:
             trimming.cancel()
 
     async def wait_until_idle(self) -> None:
-        """Wait until the worker has done the rewrites and compactions that it finds due."""
-        worker, now = await self.worker(), self.log.endpoint.now
+        """Wait until the archivers have done the rewrites and compactions that are due."""
+        now = self.log.endpoint.now
         number, changed_at = -1, now()
         while now() - changed_at < STALL_S_MAX:
-            before_s = _cpu_s(worker)
+            before_s = list(map(_cpu_s, self.archivers))
             await asyncio.sleep(_IDLE_S)
+            used_s = max(map(sub, map(_cpu_s, self.archivers), before_s))
             status = await self.log.archive.status(self.deadline)
             self.show_status(f"applying the policies: manifest {status.number}")
             if status.number != number:
                 number, changed_at = status.number, now()
-            elif _cpu_s(worker) - before_s < _IDLE_CPU_SHARE * _IDLE_S:
+            elif used_s < _IDLE_CPU_SHARE * _IDLE_S:
                 return
         raise CommandError(
             f"the worker has committed nothing for {STALL_S_MAX:.0f} s", Status.UNAVAILABLE

@@ -93,19 +93,21 @@ async def measure_latency(spec: ClusterSpec, sizes: Sizes, show_status: StatusCa
 
 
 async def measure_worker(found: ArchiveTarget, sizes: Sizes) -> Figures:
-    """Measure the worker's CPU time for entries of one record, while it follows the tail."""
+    """Measure the archivers' CPU time for entries of one record, while they follow the tail."""
 
     async def archive(size: int, count: int) -> tuple[int, float]:
         """Return the number of new entries, and the CPU seconds that they cost."""
         # The smallest target keeps the client from packing several records into one entry.
         async with open_log(found.target, entry_bytes_target=1024) as log:
             records = _random_records(await _new_stream(log, "worker"), size)
-            first, before = await log.tail(), await found.usage([worker])
+            first, before = await log.tail(), await found.usage(found.archivers)
             await found.append(([each] for each in islice(records, count)), count, log)
             await found.evict_all()
-            return await log.tail() - first, (await found.usage([worker])).since(before).cpu_s
+            return await log.tail() - first, (await found.usage(found.archivers)).since(
+                before
+            ).cpu_s
 
-    worker, large_bytes = await found.worker(), 32 * RECORD_BYTES
+    large_bytes = 32 * RECORD_BYTES
     large_count = _entry_count(sizes.megabytes, large_bytes)
     _, large_s = await archive(large_bytes, large_count)
     entries, small_s = await archive(RECORD_BYTES, sizes.entries)
@@ -213,7 +215,7 @@ class History:
 
 async def measure_compaction(found: ArchiveTarget, sizes: Sizes) -> Figures:
     """Measure what remains of updates of random keys, once the worker is idle."""
-    stream, worker = await _new_stream(found.log, "table"), await found.worker()
+    stream = await _new_stream(found.log, "table")
     await stream.retain(compact=True)
     records = [stream.record(os.urandom(UPDATE_BYTES), key=b"%08d" % n) for n in range(sizes.keys)]
     rng, written = random.Random(0), set[bytes | None]()  # noqa: S311 - only picks keys
@@ -229,7 +231,7 @@ async def measure_compaction(found: ArchiveTarget, sizes: Sizes) -> Figures:
     await found.append(calls(), len(starts))
     await found.evict_all()
     await found.wait_until_idle()
-    used = await found.usage([worker])
+    used = await found.usage(found.archivers)
     keys = [record.key async for batch in stream.scan_batches() for record in batch]
     require_count(len(set(keys)), len(written), "keys")
     return {

@@ -13,6 +13,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from corfu.archiver.manifest import DATA, MANIFEST, key_index_name
+from corfu.archiver.process import ArchiverProcess
+from corfu.archiver.scheduler import SLOTS
 from corfu.archiver.starts_file import starts_name
 from corfu.client.log_client import LogClient
 from corfu.tools.lab.history.operations import FinalLog
@@ -51,6 +53,7 @@ RULES = {
     "position": "a record keeps its position, its Kafka offset and its content",
     "counted": "before the first gateway, each archived record gets a new Kafka offset",
     "revived": "no read gets a record after a trim or delete of it has returned",
+    "tasks": "an archiver has no more open tasks than slots, which bounds its memory",
     "garbage": "in the end, only the manifest's files are left, without deleted records",
 }
 
@@ -127,8 +130,15 @@ class SimulatedArchive:
         while True:
             await asyncio.sleep(_POLL_S)
             self.auditor.check_copies()
+            self._check_tasks()
             if self._files.placement.state is not None:
                 moves.check()
+
+    def _check_tasks(self) -> None:
+        for host in self._world.archiver_hosts:
+            archive = host.process.archive if isinstance(host.process, ArchiverProcess) else None
+            if archive is not None and archive.tasks.open_count > sum(SLOTS.values()):
+                raise RuleBroken(f"tasks: {host.name} has {archive.tasks.open_count} open tasks")
 
     def stop_writing(self) -> None:
         """Ask the admin and the writers to stop."""
