@@ -42,6 +42,7 @@ class ClusterLimit(enum.Enum):
     LOST_RANGES = "ranges of lost offsets", "trim the log past them, or abandon their chain"
     ARCHIVERS = "archivers", "start no further ones"
     ABANDONED_FILES = "archive files waiting to be abandoned", "start an archiver"
+    ERASURES = "unfinished erasures", "run corfu archive run --purge, which names any obstacle"
     KINESIS_GATEWAYS = "listed Kinesis gateways", "start no further ones"
     PULSAR_GATEWAYS = "listed Pulsar gateways", "start no further ones"
 

@@ -7,6 +7,7 @@ from corfu.limits import PARTITIONS_CELL, ClusterLimit, Usage
 from corfu.messages import (
     ARCHIVERS_MAX,
     CELLS_MAX,
+    ERASURES_MAX,
     GROUPS_MAX,
     GUARDED_MAX,
     HIDDEN_STREAMS_MAX,
@@ -52,6 +53,7 @@ def limit_usage(
         ClusterLimit.LOST_RANGES: Usage(len(state.lost), LOST_RANGES_MAX),
         ClusterLimit.ARCHIVERS: Usage(archivers, ARCHIVERS_MAX),
         ClusterLimit.ABANDONED_FILES: Usage(len(progress_of(directory).abandoned), ABANDONED_MAX),
+        ClusterLimit.ERASURES: Usage(len(directory.entries(Kind.ERASURE)), ERASURES_MAX),
         ClusterLimit.KINESIS_GATEWAYS: Usage(kinesis, REPORTS_MAX),
         ClusterLimit.PULSAR_GATEWAYS: Usage(pulsar, REPORTS_MAX),
     }

@@ -98,14 +98,13 @@ async def test_group_and_queue_skip_erased_records(scenario):
     await write_both(log)
     async with log.group("g", streams=["a"]):
         pass
-    queue = log.queue("q", streams=["a"])
-    async with queue:
+    async with log.queue("q", streams=["a"]):
         pass
-    assert (await queue.stats()).waiting == 2
+    assert (await log.queue_stats("q")).waiting == 2
     await log.stream("a").erase_key("ann")
     async with log.group("g", streams=["a"]) as member:
         assert (await anext(aiter(member))).data == b"kept"
-    assert (await queue.stats()).waiting == 1
+    assert (await log.queue_stats("q")).waiting == 1
 
 
 @more

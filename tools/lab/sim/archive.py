@@ -54,6 +54,8 @@ RULES = {
     "counted": "before the first gateway, each archived record gets a new Kafka offset",
     "revived": "no read gets a record after a trim or delete of it has returned",
     "tasks": "an archiver has no more open tasks than slots, which bounds its memory",
+    "erased": "a finished erasure leaves no record of its key below its offset",
+    "purged": "after a purge, no server's folder has an erased value",
     "garbage": "in the end, only the manifest's files are left, without deleted records",
 }
 
@@ -157,6 +159,7 @@ class SimulatedArchive:
         """Have everything archived, evicted and purged, and check that it is."""
         world = self._world
         async with await open_log(world) as log:
+            await self.auditor.erasures.check_purge(log, self.auditor.ever_stored)
             deadline = log.endpoint.now() + world.options.settle_s
             run = await log.archive.request_run(deadline, purges=True)
             while (await log.archive.status(deadline)).finished_run < run.number:

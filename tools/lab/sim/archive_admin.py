@@ -17,7 +17,7 @@ from corfu.policy_arguments import checked_policy
 from corfu.types import StreamId
 
 from .archive_audit import ArchiveAuditor
-from .archive_clients import STREAMS
+from .archive_clients import KEYS, STREAMS
 from .archive_model import ArchiveModel
 from .archive_table import TrimmedTable
 from .client_processes import open_log
@@ -178,6 +178,13 @@ class ArchiveAdmin:
         self._expect(name, StreamPolicy())
         if self._rng.random() < 0.5:
             await log.stream(name).create(timeout=_TIMEOUT_S)
+
+    async def erase_key(self, log: LogClient) -> None:
+        """Erase a key that the writers go on using, sometimes with a purge."""
+        name, key = self._rng.choice(STREAMS), self._rng.choice([*filter(None, KEYS)])
+        purge = self._rng.random() < 0.3
+        until = await log.stream(name).erase_key(key, purge=purge, timeout=_TIMEOUT_S)
+        self._model.erasures.append((self._world.loop.now, name, key, until))
 
     async def trim_log(self, log: LogClient) -> None:
         """Delete a prefix of the whole log."""

@@ -28,6 +28,7 @@ from corfu.sequencer.state.retention import retention_of
 from corfu.types import Offset, Position, Slot, StreamId
 
 from .archive_counts import check_counts
+from .archive_erasures import ErasureAuditor
 from .archive_files import ArchiveFiles, FileContents, StoredRecord
 from .invariants import RuleBroken
 from .world import World
@@ -91,7 +92,7 @@ class ArchiveAuditor:
         files: The current manifest's own file, and those that it lists.
         records: The records in those files, including those below their stream's start.
         ever_stored: The records of all manifests so far.
-        compacted_at: When compaction removed each record.
+        compacted_at: When compaction or an erasure removed each record.
         maybe_compacted_at: Removal times of records that both deletion and compaction explain.
         losses: The abandoned files.
         lost: The records that they had.
@@ -102,6 +103,7 @@ class ArchiveAuditor:
         self._files = files
         self._earlier_hook = world.on_chosen
         world.on_chosen = self._on_chosen
+        self.erasures = ErasureAuditor(world)
         self.permits: list[Permit] = []
         self.audited: set[StreamId] = {NO_STREAM}
         self.states: dict[StreamId, StreamState] = {}
@@ -197,6 +199,7 @@ class ArchiveAuditor:
         if progress.manifest is not None and [progress.manifest] != self.files[:1]:
             self._on_commit(progress.number, progress.manifest)
         self._abandoned = progress.abandoned
+        self.erasures.follow(directory, self.records.values(), self.trim_mark.last)
         archived = min(mark_of(directory, ARCHIVED), max(self._manifest_end, self.log_start.last))
         if self.trim_mark.last > archived:
             raise RuleBroken(f"evicted: the trim mark has passed the archive's end at {archived}")
@@ -337,6 +340,10 @@ class ArchiveAuditor:
             return
         staying, going = self.by_key(list(self.records.values())), self.by_key(removed)
         for record in removed:
+            if self.erasures.covers(record.stream, record.key, record.position.offset):
+                self.compacted_at[record] = self._world.loop.now
+                self._world.count("records erased")
+                continue
             state = self.state_of(record.stream)
             is_allowed = state.policy.compacts and state.owner is not PolicyOwner.UNADOPTED
             if self.is_deleted(record):

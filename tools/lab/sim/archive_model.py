@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 
 from corfu.errors import LostError, TrimmedError
 from corfu.formats.labels import NO_STREAM
@@ -80,6 +81,7 @@ class ArchiveModel:
         self.ids: dict[str, StreamId] = {PLAIN: NO_STREAM}
         self.written: dict[bytes, Written] = {}
         self.deletions: list[tuple[float, str, int]] = []
+        self.erasures: list[tuple[float, str, bytes, int]] = []
         self.scans: list[Scan] = []
         self._at: dict[Position, Written] = {}
 
@@ -110,6 +112,9 @@ class ArchiveModel:
                     f"revived: a read at {began:.3f} s gets {name!r} at {record.position}, "
                     f"but {stream} was deleted below {start} at {returned:.3f} s"
                 )
+        for returned, stream, key, until in self.erasures:
+            if returned < began and (stream, key) == sent[:2] and record.position.offset < until:
+                raise RuleBroken(f"erased: a read at {began:.3f} s gets {record}")
         return written
 
     def start_of(self, stream: str, time: float = math.inf) -> int:
@@ -226,10 +231,12 @@ class ArchiveModel:
         assert last.position is not None
         assert scan.ended is not None
         start = self.start_of(last.stream, scan.ended)
+        is_erased = partial(self._auditor.erasures.covers, self.ids[last.stream], last.key)
         for position, written in self._at.items():
             is_same = (written.stream, written.key) == (last.stream, last.key)
             is_gone = position.offset < start or (written.data is None and position in compacted)
             is_gone = is_gone or position in self._auditor.lost
+            is_gone = is_gone or (is_same and is_erased(position.offset))
             if is_same and position >= last.position and is_gone:
                 return
         raise RuleBroken(f"table: {scan} gets nothing for {last.key!r} from {last.position} on")

@@ -137,6 +137,7 @@ ARCHIVE_STEPS = (
     "limit_log",
     "trim_stream",
     "delete_stream",
+    "erase_key",
     "trim_log",
     "request_run",
     "change_hot",
