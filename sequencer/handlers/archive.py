@@ -16,6 +16,7 @@ from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
     ARCHIVERS_MAX,
+    ERASURES_MAX,
     INCLUDE_IDLE,
     NAMES_PER_MESSAGE_MAX,
     STATES_PER_MESSAGE_MAX,
@@ -375,9 +376,10 @@ class ArchiveHandler:
         erasures = command.erasures
         if any(each.until > each.tail for each in erasures):
             self._directory.refuse(message, sender, "an erasure must end at or below its tail")
+        elif len(erasures) > ERASURES_MAX:
+            self._directory.refuse(message, sender, f"more than {ERASURES_MAX} erasures")
         elif (
-            self._fits(message, sender, erasures)
-            and self._is_granted(message, sender, max(each.tail for each in erasures))
+            self._is_granted(message, sender, max(each.tail for each in erasures))
             and self._directory.admits(message, sender)
             and self._directory.require(ClusterFeature.CHAINS, message, sender, now)
         ):
