@@ -377,6 +377,7 @@ class Copies:
         peers = [each for each in remote.ranked(files[0].name) if each.id != self.own_id]
         slow = [each for each in peers if placement.state and remote.is_slow(each)]
         problems: dict[Incarnation, str | None] = {self.own_id: None}
+        counted: list[str | None] = []
         for group in ([each for each in peers if each not in slow], slow):
             asks = [remote.ask_to_copy(each, files, frees_space=frees_space) for each in group]
             problems.update(zip([e.id for e in group], await asyncio.gather(*asks), strict=True))

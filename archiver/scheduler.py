@@ -237,7 +237,7 @@ class Scheduler:
         if not task.failure.done():
             asking = asyncio.ensure_future(self._ask(task.archiver, request, limit_s))
             try:
-                await asyncio.wait([asking, task.failure], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((asking, task.failure), return_when=asyncio.FIRST_COMPLETED)
             finally:
                 asking.cancel()
             if asking.done() and (result := asking.result()) is not None:

@@ -8,10 +8,13 @@ import pytest
 
 import corfu
 from corfu.tools.lab.bench.stats.usage import cpu_s, memory_bytes
+from tests.integration import s3
 from tests.integration.archived_cluster import archived_cluster, evict_all, report_of
 from tests.integration.running import DEADLINE_S
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(900)]
+
+seaweed, bucket = s3.seaweed, s3.bucket
 
 ROUNDS, SHARE_MAX = 120, 0.35
 
@@ -35,11 +38,24 @@ def produce(producer, rng):
     assert not producer.flush(DEADLINE_S)
 
 
-@pytest.mark.parametrize("is_mixed", [False, True], ids=["events", "mixed"])
-async def test_no_archiver_uses_much_more_than_its_share_of_the_cpu_time(tmp_path, is_mixed):
+@pytest.fixture
+def store(request):
+    """The URL of the archive's store, or "" for the archivers' folders."""
+    return request.getfixturevalue("bucket") if request.param == "s3" else ""
+
+
+@pytest.mark.parametrize(
+    ("load", "store"),
+    [("events", "folders"), ("mixed", "folders"), ("mixed", "s3")],
+    indirect=["store"],
+)
+async def test_no_archiver_uses_much_more_than_its_share_of_the_cpu_time(tmp_path, load, store):
+    is_mixed = load == "mixed"
     rng, rows = random.Random(1), {}
     async with (
-        archived_cluster(tmp_path, archivers=6, copies=3, gateways=int(is_mixed)) as cluster,
+        archived_cluster(
+            tmp_path, archivers=6, copies=3, gateways=int(is_mixed), store=store
+        ) as cluster,
         corfu.connect(cluster.cluster) as log,
     ):
         await report_of(log, lambda report: len(report.archivers) == 6)
@@ -62,6 +78,6 @@ async def test_no_archiver_uses_much_more_than_its_share_of_the_cpu_time(tmp_pat
         assert max(shares) <= SHARE_MAX
         stored = sum(each.stored_bytes for each in (await report_of(log)).archivers)
         usage = await log.archive.usage(log.endpoint.now() + DEADLINE_S)
-        assert round(stored / usage.stored_bytes) == 3
+        assert store or round(stored / usage.stored_bytes) == 3
         for key in list(rows)[:100]:
             assert await log.table("rows").get(key) == rows[key]

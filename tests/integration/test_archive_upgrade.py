@@ -9,9 +9,9 @@ import pytest
 
 import corfu
 from corfu.sync import connect
-from corfu.tools.cli.local.processes import Process, Program
+from corfu.tools.cli.local.processes import Process, Program, stop_all
 from corfu.types import Address
-from tests.integration.archived_cluster import archived_cluster
+from tests.integration.archived_cluster import archived_cluster, evict_all
 from tests.integration.releases import mixed_cluster, old_environment, on_free_ports, unpacked
 from tests.integration.running import (
     DEADLINE_S,
@@ -154,3 +154,27 @@ def test_archive_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(t
         assert len(list(folder.glob("archiver-1/*.keys"))) >= 2
         compare()
     remove_journals(tmp_path)
+
+
+async def test_tasks_run_beside_an_archiver_of_a_release(tmp_path):
+    old = await asyncio.to_thread(old_environment, "8c6af613", tmp_path / "old")
+    async with (
+        archived_cluster(tmp_path / "log", archivers=2) as cluster,
+        corfu.connect(cluster.cluster) as log,
+    ):
+        serve = "archive", "serve", "--data", str(tmp_path / "a"), "--listen", "127.0.0.1:0"
+        variables = [f"{name}={old[name]}" for name in ("PYTHONPATH", "PYTHONSAFEPATH")]
+        argv = "env", *variables, *command(*serve), "--cluster", cluster.cluster
+        program = Program("archiver", 3, Address("127.0.0.1", 0), tmp_path / "a", argv)
+        archiver = Process(program, tmp_path / "archiver.log")
+        try:
+            await archiver.ready()
+            records = [b"%06d" % n * 80_000 for n in range(60)]
+            for data in records:
+                await log.stream("s").append(data)
+            await evict_all(log)
+            assert [record.data async for record in log.stream("s").scan()] == records
+            assert archiver.status is None, archiver.output()
+            assert "are reassigned" not in "".join(each.output() for each in cluster.processes)
+        finally:
+            await stop_all([archiver])
