@@ -91,6 +91,8 @@ class ArchiveClient:
         self._preferred: Address | None = None
         self._first_budget_s = _QUERY_BUDGET_S
         self._is_on = self._was_idle = False
+        self._asking_idle = asyncio.Lock()
+        self._idle_asked_in: int | None = None
         self._epoch = self._off_in_epoch = 0
         self._silent = 0, 0.0
         """The epoch in which no replica has answered a survey, and until when that is valid."""
@@ -192,9 +194,18 @@ class ArchiveClient:
         deadline = self._endpoint.now() + self._cluster.settings.timeout_s
         return await self.idle_status(deadline) is not None
 
-    async def has_policies(self) -> bool:
-        """Return True if the archive is on or idle, so that gateways must store their policies."""
-        return self._was_idle or await self.is_on() or await self.is_idle() or self._is_on
+    async def has_policies(self, *, fresh: bool = True) -> bool:
+        """Return True if the archive is on or idle, so that gateways must store their policies.
+
+        Only a new cluster becomes idle, so that is asked once per epoch. See `is_on` for `fresh`.
+        """
+        if self._was_idle or await self.is_on(fresh=fresh):
+            return True
+        async with self._asking_idle:
+            if self._idle_asked_in != (epoch := self._cluster.layout.epoch):
+                await self.is_idle()
+                self._idle_asked_in = epoch
+        return self._was_idle or self._is_on
 
     async def planned_status(self, deadline: float) -> ArchiveStatus:
         """Like `status`, but also for an idle archive that has an archiver. It stays idle."""

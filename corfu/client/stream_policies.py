@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corfu.client.archive import NO_ARCHIVER, ArchiveClient
 from corfu.errors import UnavailableError, UsageError
-from corfu.messages import PolicyOwner, StreamChange, StreamPolicy, StreamState
+from corfu.messages import PolicyOwner, StreamChange, StreamPolicy, StreamState, TopicPolicy
 from corfu.types import Offset, StreamId
 
 
@@ -37,6 +37,15 @@ async def set_gateway_policy(
     as_admin = old.owner is not PolicyOwner.GATEWAY or not is_time_limit
     change = StreamChange(old.stream, old.version, owner, policy)
     return await archive.change_stream(change, deadline, as_admin=as_admin)
+
+
+async def discard_idle_policy(archive: ArchiveClient, stream: StreamId, deadline: float) -> bool:
+    """Remove a policy that a gateway without the mark cannot update. That needs an idle archive."""
+    if await archive.is_on():
+        return False
+    request = TopicPolicy(stream, 0, StreamPolicy(), protects_only=True)
+    (state,) = await archive.set_topic_policies([request], deadline)
+    return state.owner is PolicyOwner.NOBODY
 
 
 async def store_deletion(

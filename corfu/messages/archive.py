@@ -348,7 +348,8 @@ class TopicPolicy(Struct, frozen=True):
     """The policy that a topic's configs had in the gateway state at the log offset `revision`.
 
     A `start` above 0 means that the topic was deleted at that offset. With `protects_only`, a
-    stream that is not `PolicyOwner.UNADOPTED` or `PolicyOwner.NOBODY` stays unchanged.
+    stream that is not `PolicyOwner.UNADOPTED` or `PolicyOwner.NOBODY` stays unchanged, except
+    that an idle archive discards its policy.
     """
 
     stream: StreamId

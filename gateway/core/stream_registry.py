@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from corfu.client.deleted_streams import DeletedStreamList, remove_deleted_streams
 from corfu.client.log_client import LogClient
-from corfu.client.stream_policies import set_gateway_policy, store_deletion
+from corfu.client.stream_policies import discard_idle_policy, set_gateway_policy, store_deletion
 from corfu.cluster_features import ClusterFeature
 from corfu.errors import NotMarkedError, UnavailableError, UsageError
 from corfu.messages import ARCHIVE_IS_OFF, KEEP_FOREVER, PolicyOwner, StreamPolicy, StreamState
@@ -144,12 +144,16 @@ class StreamRegistry:
     async def set_idle_policy(self, name: str, policy: StreamPolicy, deadline: float) -> None:
         """Store a retention in an idle archive, which applies it once it is due."""
         if (stream := await self._owned_while_idle(name, deadline)) and stream.state is not None:
-            with _conflict_as_unavailable():
-                await set_gateway_policy(self.log.archive, stream.state, policy, deadline)
+            try:
+                with _conflict_as_unavailable():
+                    await set_gateway_policy(self.log.archive, stream.state, policy, deadline)
+            except NotMarkedError:
+                if not await discard_idle_policy(self.log.archive, stream.state.stream, deadline):
+                    raise
 
     async def _owned_while_idle(self, name: str, deadline: float) -> StreamOwnership | None:
         """Return a stream with its stored state, if this interface sets its policy."""
-        if not await self.log.archive.has_policies():
+        if not await self.log.archive.has_policies(fresh=False):
             return None
         stream = await self.ownership(name, deadline)
         if stream.id is None or stream.owner is not self.interface:

@@ -377,6 +377,9 @@ class ChangeTopicPolicies(DirectoryCommand, frozen=True):
         existing = set(directory.entries(Kind.STREAM).values())
         for topic in self.topics:
             old = state_of(directory, topic.stream)
+            if directory.has_idle_archive and topic.protects_only and not old.is_hidden:
+                store_state(directory, StreamState(topic.stream, old.revision, old.version))
+                continue
             is_new = _key(topic.stream) in directory.entries(Kind.NEW_TOPIC)
             if is_new and not topic.protects_only:
                 directory.remove(Kind.NEW_TOPIC, _key(topic.stream))

@@ -6,16 +6,18 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.client.keys import KeyAdmin
+from corfu.client.stream_policies import set_gateway_policy
 from corfu.errors import AccessError, UnknownStreamError, UsageError
 from corfu.keys import Role, parse_key
 from corfu.messages import DEFAULT_ARCHIVE, Cell, EnableFeatures, PolicyOwner, StreamPolicy
 from corfu.refusals import RetentionSetError
 from corfu.sequencer.leader.archive_activation import SETUP_S
 from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.backup.restore import Restorer
 from corfu.tools.lab.sim.object_store import STORE_URL, SimObjectStore
 from corfu.trim_holds import TOPICS_CELL
 from tests.sim.archive import ArchiveScenario, archive_test, read
-from tests.sim.backup import Restored, Source
+from tests.sim.backup import Restored, Source, ignore
 from tests.sim.cluster import FIRST_USE
 from tests.sim.interfaces import PROTOCOLS, site_test
 
@@ -274,3 +276,37 @@ async def test_retention_change_by_an_older_gateway_discards_the_stored_policies
     cell = (await directory.cells(deadline))[TOPICS_CELL]
     await directory.raise_cell(Cell(TOPICS_CELL, cell.number + 1, cell.value), deadline)
     assert await site.admin["native"].retention("s") is None
+
+
+@pytest.mark.more
+@idle_site
+async def test_gateway_that_has_lost_its_mark_discards_the_policy_that_it_cannot_change(site):
+    await create_with_record(site, "Kinesis", "s")
+    await site.log.tenants.mark_gateway("gateway", site.scenario.deadline(), marked=False)
+    assert await site.admin["Kinesis"].retain("s", 48)
+    assert await site.admin["native"].retention("s") is None
+
+
+@pytest.mark.more
+def test_policies_of_a_restored_idle_archive_are_paused():
+    async def write(source):
+        log = await source.log()
+        await log.archive.create_gateway_stream("s", source.deadline())
+        await log.stream("s").append(b"x")
+        state = await log.archive.state_of(log.directory.known["s"], source.deadline())
+        await set_gateway_policy(log.archive, state, StreamPolicy(False, 1), source.deadline())
+        await choose(source, log, store=STORE_URL)
+        await source.back_up()
+
+    async def check(restored):
+        log = await restored.log()
+        await asyncio.sleep(DUE_S)
+        assert await Restorer(restored.store, restored.plan, ignore).has_paused_idle_archive()
+        assert not (await log.archive.idle_status(restored.deadline())).config.store
+        await choose(restored, log, is_paused=False)
+        await asyncio.sleep(5)
+        assert await log.archive.is_on()
+
+    source = Source(archivers=0, **IDLE)
+    source.play(write)
+    Restored(source, **IDLE).play(check)

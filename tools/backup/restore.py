@@ -27,6 +27,7 @@ from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.archive import adopt_counts, incomplete_until
 from corfu.sequencer.state.directory import Directory, Kind
+from corfu.sequencer.state.idle_archive import ConfigureIdleArchive, idle_config_of
 from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state, is_restored_state
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity
@@ -64,6 +65,13 @@ class Restorer:
         self._missing_until = Offset(0)
         """The built archive may lack the Kafka offsets of entries below this offset."""
         self._built: Manifest | None = None
+
+    async def has_paused_idle_archive(self) -> bool:
+        """Return True if the restored cluster's archive is idle, with paused policies."""
+        if await self.has_archive():
+            return False
+        idle = idle_config_of(await self._directory(ClusterId(bytes(8)), ("", 1)))
+        return idle is not None and idle.is_paused
 
     async def has_archive(self) -> bool:
         """Return True if the restored cluster has its archive on."""
@@ -178,6 +186,9 @@ class Restorer:
             entries_end = plan.end if plan.evicted is None else plan.evicted.start
             merge_later(directory, later, entries_end, plan.end)
         adapt_to_new_cluster(directory, plan.end)
+        if (idle := idle_config_of(directory)) is not None:
+            # The original's bucket and its number of archivers do not apply to the new cluster.
+            ConfigureIdleArchive(replace(idle, store=archive[0], copies=1)).apply(directory)
         if directory.has_archive:
             old = await self._manifest()
             replace_archive(

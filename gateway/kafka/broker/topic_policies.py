@@ -14,6 +14,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
+from corfu.client.stream_policies import discard_idle_policy
 from corfu.errors import NotMarkedError
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.ownership import Limits, RetentionRight, StreamOwnership, limits_in_force
@@ -184,7 +185,9 @@ async def _set_policy(log: LogClient, wanted: TopicPolicy) -> None:
             nearest = replace(wanted, protects_only=True)
         elif state.is_new_topic and wanted.policy == StreamPolicy():
             nearest = TopicPolicy(wanted.stream, 0, wanted.policy)
-        elif wanted.policy == state.policy and not wanted.start:
+        elif (wanted.policy == state.policy and not wanted.start) or await discard_idle_policy(
+            log.archive, wanted.stream, request_deadline(log)
+        ):
             return
         else:
             raise RefusedError(Code.POLICY_VIOLATION, str(refusal)) from refusal

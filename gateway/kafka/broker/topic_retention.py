@@ -128,6 +128,6 @@ async def publish_retention(log: LogClient, state: GatewayState) -> None:
         number, summary = 1 + (0 if published is None else published.number), TopicRetentions()
     else:
         summary = topic_retentions(state)
-        name = IDLE_TOPICS_CELL if await log.archive.has_policies() else name
+        name = IDLE_TOPICS_CELL if await log.archive.has_policies(fresh=False) else name
     cell = Cell(name, number, schema.pack(summary))
     await log.directory.raise_cell(cell, request_deadline(log))

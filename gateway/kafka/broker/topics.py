@@ -317,7 +317,7 @@ async def check_configs(
     is_new = policy_of(after, partitions) != policy_of(before, partitions)
     if not has_archive:
         await check_retention(log, topic.name, before, after, dry_run=dry_run)
-        return after, is_new and await log.archive.has_policies()
+        return after, is_new and await log.archive.has_policies(fresh=False)
     right = stream.retention_right(registry.actor())
     if is_new and right is RetentionRight.ENFORCED:
         await require_mark(log, f"change what the topic {topic.name} keeps")
@@ -384,7 +384,7 @@ async def _publish(
     deleted_at: int = 0,
 ) -> None:
     """Tell the sequencer of a change in a topic's retention, before the client learns of it."""
-    if await broker.log.archive.has_policies():
+    if await broker.log.archive.has_policies(fresh=False):
         await store_policy(broker.log, broker.state, stream, deleted_at)
     is_changed = topic_retention("", before) != topic_retention("", after)
     if is_changed and not await broker.log.archive.is_on(fresh=False):
