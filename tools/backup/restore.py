@@ -27,7 +27,11 @@ from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.archive import adopt_counts, incomplete_until
 from corfu.sequencer.state.directory import Directory, Kind
-from corfu.sequencer.state.idle_archive import ConfigureIdleArchive, idle_config_of
+from corfu.sequencer.state.idle_archive import (
+    ConfigureIdleArchive,
+    idle_config_of,
+    pause_idle_archive,
+)
 from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state, is_restored_state
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity
@@ -70,8 +74,11 @@ class Restorer:
         """Return True if the restored cluster's archive is idle, with paused policies."""
         if await self.has_archive():
             return False
-        idle = idle_config_of(await self._directory(ClusterId(bytes(8)), ("", 1)))
-        return idle is not None and idle.is_paused
+        plan = self.plan
+        directory = await read_image(self._source, plan.point.image)
+        if plan.later is not None and directory.has_idle_archive:
+            merge_later(directory, await read_image(self._source, plan.later.image), plan.end)
+        return pause_idle_archive(directory)
 
     async def has_archive(self) -> bool:
         """Return True if the restored cluster has its archive on."""

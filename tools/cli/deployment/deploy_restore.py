@@ -118,7 +118,7 @@ async def choose_restore(
         url if folder is None else str(folder.absolute()),
         restorer.plan.point.time_ms,
         restorer.plan.end,
-        (plan.archive_store or "") if has_archive else "",
+        plan.archive_store or "",
         len(placement.archivers) if has_archive else 0,
         archive_digest,
         plan.keys is False,
@@ -159,5 +159,5 @@ def restore_with(
 
 def restore_store(source: RestoreSource, cluster: ClusterId) -> None:
     """Copy the archive into the new cluster's object store, if it has one."""
-    if source.store:
+    if source.store and source.archivers:
         restore_with(source, lambda restorer: restore_archive_into(restorer, source.store, cluster))

@@ -110,7 +110,10 @@ async def plan_restore(url: str, end: RestoreEnd | None, progress: Progress) -> 
     progress("")
     for text in found.warnings:
         warn(text)
-    return Restorer(store, found.plan, progress)
+    restorer = Restorer(store, found.plan, progress)
+    if await restorer.has_paused_idle_archive():
+        warn(f"{PAUSED_TEXT} --when-needed")
+    return restorer
 
 
 def plan_text(plan: RestorePlan) -> str:
