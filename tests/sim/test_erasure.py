@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from corfu.archiver.erased_records import ErasedRecords
 from corfu.client.archive_placement import start_placement
 from corfu.client.erasures import ErasureClient, Waiter
 from corfu.client.settings import ClientSettings
@@ -12,15 +13,18 @@ from corfu.errors import AccessError, ConflictError, TrimmedError, UnavailableEr
 from corfu.formats.batches import Codec
 from corfu.keys import Role
 from corfu.link.access import role_needed
-from corfu.messages import ERASURES_MAX, ErasedKey, Erasure, LeaseArchiveFiles, Scrub
+from corfu.messages import ERASURES_MAX, ErasedKey, Erasure, LeaseArchiveFiles, PurgeStage, Scrub
 from corfu.sequencer.state.directory import Kind
+from corfu.storage_units.storage.purge import JournalPurge
 from corfu.tools.lab.sim.archivers import archiver_host
 from corfu.tools.lab.sim.kafka_transactions import TOPIC
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.mirror.state import MirrorSpec
+from tests.planted.archive import archive_options
 from tests.sim.archive import SETTINGS, archive_test, dictionary_client, fill, read
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source
+from tests.sim.harness import passing_run
 from tests.sim.kafka_transactions import started
 from tests.sim.mirrors import catch_up, data_of, mirror_test
 
@@ -265,3 +269,20 @@ async def test_mirror_keeps_what_it_has_copied_until_that_is_erased_too(east, we
     await catch_up(east, west)
     assert await data_of(copy, "a") == [b"kept", b"kept", b"later"]
     assert not holders(west)
+
+
+@pytest.mark.long(cpu_s=10)
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "rule"),
+    [
+        (ErasedRecords, "_is_later", lambda *_: True, "erased"),
+        (ErasedRecords, "_kept", lambda *_: [], "deletion"),
+        (JournalPurge, "request", lambda *_: PurgeStage.DONE, "purged"),
+    ],
+)
+def test_simulator_finds_a_faulty_erasure(monkeypatch, owner, name, bug, rule):
+    options = archive_options(steps=("erase_key",), archive_append_gap_s=0.05, seconds=4.0)
+    assert "records erased" in passing_run(0, options).faults
+    monkeypatch.setattr(owner, name, bug)
+    with pytest.raises(AssertionError, match=f"{rule}: "):
+        passing_run(0, options)

@@ -4,18 +4,24 @@ import asyncio
 import random
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from corfu.archiver.data_file import FileWriter
 from corfu.archiver.entries import OpenEntry, UnreadableError, describe, keys_by_stream
+from corfu.archiver.erased_records import ErasedRecords
+from corfu.archiver.manifest import Manifest
+from corfu.archiver.native_offsets import count_rows, with_counts
 from corfu.archiver.partition_sizes import partition_sizes
+from corfu.archiver.view import ArchiveView
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.batches import Codec, make_batch
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import BATCH_COPY, BatchLabel, Label, encode_batch_headers, encode_headers
 from corfu.formats.large import LargeAppend
+from corfu.messages import ErasedKey, Erasure
 
 CODEC = EntryCodec(Compression())
 
@@ -50,10 +56,15 @@ def mutated(rng, entry):
 
 
 async def archive(entries):
-    """Store, index and thin each entry as the worker does. Return how many were thinned."""
+    """Count, index, thin and store each entry as the worker does. Return how many were thinned."""
     writer, thinned = FileWriter(4000, partial(partition_sizes, codec=CODEC)), 0
+    view = ArchiveView(SimpleNamespace(log_start=0), Manifest(), {}, 0)
+    erasures = [Erasure(ErasedKey.of(stream, b"k0"), 10**6, 10**6) for stream in (1, 5)]
+    erased = ErasedRecords(view, CODEC, erasures)
     for offset, entry in enumerate(entries):
         row = Row(offset, NO_DETAILS, entry)
+        row = with_counts(row, await (await count_rows([row], CODEC)).offsets({}))
+        erased.remove_from(row)
         with suppress(UnreadableError):
             keys_by_stream(row, CODEC)
         describe(row, CODEC)
@@ -66,7 +77,7 @@ async def archive(entries):
     return thinned
 
 
-@pytest.mark.parametrize("count", [2000, pytest.param(100_000, marks=pytest.mark.long(cpu_s=25))])
+@pytest.mark.parametrize("count", [2000, pytest.param(100_000, marks=pytest.mark.long(cpu_s=40))])
 def test_mutated_entries_are_archived(count):
     rng, entries = random.Random(count), valid_entries()
     thinned = asyncio.run(archive(mutated(rng, rng.choice(entries)) for _ in range(count)))
