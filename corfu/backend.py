@@ -28,8 +28,6 @@ from corfu.messages import (
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, State, StreamId
 
-_NO_POLICIES = "an embedded log has no retention or deletion by stream: use `trim`, or a cluster"
-
 
 class Edges(NamedTuple):
     """The two ends of a log: its trim mark, and the first offset not yet granted."""
@@ -284,6 +282,34 @@ class Backend(abc.ABC):
         """Delete the records below `end`, which is at most the tail. See `Log.trim`."""
 
     @abc.abstractmethod
+    async def hidden_streams(self, deadline: float) -> set[StreamId]:
+        """Return the streams that were deleted, and have had no record since."""
+
+    @abc.abstractmethod
+    async def deletions(self, streams: Sequence[StreamId], deadline: float) -> Deletions:
+        """Return what the policies of some streams have deleted."""
+
+    @abc.abstractmethod
+    async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
+        """Give an existing stream its own policy. See `Stream.retain`."""
+
+    @abc.abstractmethod
+    async def delete_below(
+        self, stream: str, start: Offset, deadline: float, *, hides: bool
+    ) -> Offset:
+        """Delete a stream's records below `start`, which is at most the tail. Return its start."""
+
+    @abc.abstractmethod
+    async def erase_key(
+        self, stream: str, key: bytes, until: Offset, deadline: float, *, purges: bool
+    ) -> None:
+        """Remove a key's records below `until` from a stream or table. See `Stream.erase_key`."""
+
+    @abc.abstractmethod
+    async def purge(self, stream: str | None, deadline: float) -> None:
+        """Apply all policies, and remove deleted records from all files. See `Log.purge`."""
+
+    @abc.abstractmethod
     async def close(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for appends, then fail all waiting calls and free resources."""
 
@@ -388,30 +414,6 @@ class Backend(abc.ABC):
     async def seek_archived(self, end: Offset, time_us: int, deadline: float) -> Offset:
         """Return the first archived offset that is not older than `time_us`, or else `end`."""
         return end
-
-    async def hidden_streams(self, deadline: float) -> set[StreamId]:
-        """Return the streams that were deleted, and have had no record since."""
-        return set()
-
-    async def deletions(self, streams: Sequence[StreamId], deadline: float) -> Deletions:
-        """Return what the policies of some streams have deleted."""
-        return Deletions({})
-
-    async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
-        """Give an existing stream its own policy. See `Stream.retain`."""
-        raise UsageError(_NO_POLICIES)
-
-    async def delete_below(
-        self, stream: str, start: Offset, deadline: float, *, hides: bool
-    ) -> Offset:
-        """Delete a stream's records below `start`, which is at most the tail. Return its start."""
-        raise UsageError(_NO_POLICIES)
-
-    async def erase_key(
-        self, stream: str, key: bytes, until: Offset, deadline: float, *, purges: bool
-    ) -> None:
-        """Remove a key's records below `until` from a stream or table. See `Stream.erase_key`."""
-        raise UsageError(_NO_POLICIES)
 
     async def fill(self, offset: Offset, deadline: float) -> State:
         """Fill an offset below the tail if it is unwritten, and return its final state."""

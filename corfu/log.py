@@ -803,6 +803,18 @@ class Log(abc.ABC):
             await self.internals.trim_end(offset, deadline), deadline, force=force
         )
 
+    async def purge(self, stream: str | None = None, *, timeout: float | None = None) -> None:
+        """Apply all policies now, and remove the deleted records from the log's files.
+
+        With `stream`, the deleted records of other streams may stay. This has the requirements of
+        `Stream.retain`. It does not change backups or mirrors.
+
+        Raises:
+            UnavailableError: Files may still have deleted records. It is safe to repeat the call.
+        """
+        name = None if stream is None else self.stream(stream).name
+        await self.internals.backend.purge(name, self.internals.deadline(timeout))
+
     async def close(self, *, timeout: float | None = None) -> None:
         """Wait up to `timeout` seconds for in-flight appends, then close the log.
 

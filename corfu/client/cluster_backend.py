@@ -490,6 +490,12 @@ class ClusterBackend(Backend):
         if purges:
             await self._run(client.purge())
 
+    async def purge(self, stream: str | None, deadline: float) -> None:
+        """See `Backend`."""
+        id_ = None if stream is None else await self._prepare_change(stream, deadline)
+        client = ErasureClient(self.archive, Waiter(self._endpoint.now, deadline))
+        await self._run(client.purge_deleted(id_))
+
     async def read_in_burst(self, offset: Offset) -> Value | None:
         """See `FilteredReader`. Returns None without the fast path or far from the cluster."""
         fast_path = self.appender.fast_path

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from corfu.client.archive import NO_ARCHIVER, ArchiveClient
-from corfu.errors import ConflictError, UnavailableError
+from corfu.errors import ConflictError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, Completed
 from corfu.messages import (
     WITH_MEMBERS,
@@ -68,6 +68,19 @@ class ErasureClient:
         erasures = tuple(Erasure(key, until, tail) for key, until in own.items())
         await self._archive.add_erasures(erasures, self._deadline())
         await self._wait_until_erased(lambda each: each.key in own)
+
+    async def purge_deleted(self, stream: StreamId | None) -> None:
+        """Apply all policies, and return once no folder has what a stream, or any, has deleted."""
+        archive = self._archive
+        if (await archive.activate(self._deadline())).config.is_paused:
+            raise UsageError("cannot purge while retention is paused: see `corfu archive show`")
+        run = await archive.request_run(self._deadline(), purges=True, stream=stream)
+        with _unfinished("the purge is stored, but files may still hold deleted records"):
+            while (await archive.status(self._deadline())).finished_run < run.number:
+                await self._pause("rewriting the archive's files", self._archive_problem())
+        keys = {each.key for each in (await archive.erasures(self._deadline())).pending}
+        await self._wait_until_erased(lambda e: e.key in keys and stream in (None, e.key.stream))
+        await self.purge()
 
     async def purge_erased(self, stream: StreamId | None, wiped: Collection[str] = ()) -> None:
         """Wait for the erasures of a stream or of all, and `purge`, if a key was ever erased."""

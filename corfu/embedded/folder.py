@@ -13,8 +13,17 @@ from typing import NamedTuple
 
 import xxhash
 
+from corfu.embedded.disk_reserve import RESERVE_NAME
 from corfu.embedded.group_file import read_groups
+from corfu.embedded.manifest import (
+    MANIFEST_NAME,
+    SEGMENT_PREFIX,
+    Manifest,
+    encode_manifest,
+    read_manifest,
+)
 from corfu.embedded.names import read_names
+from corfu.embedded.segment import read_segment
 from corfu.embedded.store import LocalReplayer, LocalStore
 from corfu.errors import CorruptionError, UsageError
 from corfu.fastpath import native
@@ -31,7 +40,7 @@ from corfu.journal.format import (
 )
 from corfu.journal.planner import replace_file
 from corfu.journal.recovery import Recovered, allocate_spares, create, recover
-from corfu.ports import Disk
+from corfu.ports import Disk, DiskOperation
 from corfu.types import ClusterId, Incarnation, Offset
 
 LOCK_NAME = "lock"
@@ -44,6 +53,9 @@ _IDENTITY = struct.Struct(">8sHB5x8s16sQ")
 _MAGIC = b"CORFULOG"
 _VERSION = 2
 """Format version. Version 1 had different records, which `LocalReplayer` still reads."""
+
+_MANIFEST_VERSION = 3
+"""The version from the manifest's first change on. Older programs would serve deleted records."""
 
 _FORMATTING, _FORMATTED = 0, 1
 
@@ -91,12 +103,42 @@ def open_store(
                 disk.remove(name)
         return _format(disk, path, settings, folder.identity)
     streams, groups = read_names(disk, path), read_groups(disk, path)
+    has_manifest = folder.version == _MANIFEST_VERSION
+    manifest = read_manifest(disk, path) if has_manifest else Manifest()
+    _remove_unlisted(disk, manifest)
     try:
         store = _recover(disk, settings, folder)
     except JournalError as error:
         raise CorruptionError(path, str(error)) from error
     store.streams, store.groups = streams, groups
+    store.manifest = manifest
+    store.segments = [read_segment(disk, each) for each in manifest.segments]
+    store.upgrade = () if has_manifest else _upgrade(folder.identity)
+    store.cleans_by_default, store.has_reserve = MANIFEST_NAME in names, RESERVE_NAME in names
+    for stream in [stream for stream, each in manifest.streams.items() if each.has_unreadable]:
+        # This process may have the library or the dictionary that was missing.
+        manifest.update(stream, compacted_until=0, has_unreadable=False)
     return store
+
+
+def _remove_unlisted(disk: Disk, manifest: Manifest) -> None:
+    """Remove the segments that were being written or replaced when the last process ended."""
+    # That process may have ended between renaming the manifest and syncing the folder.
+    disk.sync_folder()
+    listed = {each.name for each in manifest.segments}
+    for name in disk.names():
+        if name.startswith(SEGMENT_PREFIX) and name not in listed:
+            disk.remove(name)
+
+
+def _empty_manifest() -> tuple[DiskOperation, ...]:
+    return replace_file(MANIFEST_NAME, encode_manifest(Manifest()))
+
+
+def _upgrade(identity: JournalIdentity) -> tuple[DiskOperation, ...]:
+    """Return the operations for `_MANIFEST_VERSION`, in which a missing manifest is an error."""
+    data = _encode_identity(identity, _FORMATTED, _MANIFEST_VERSION)
+    return *_empty_manifest(), *replace_file(IDENTITY_NAME, data)
 
 
 def _format(
@@ -108,15 +150,19 @@ def _format(
         journal = create(disk, identity, settings, replayer.opening, native())
     except JournalError as error:
         raise CorruptionError(path, str(error)) from error
+    execute_all(disk, _empty_manifest())
     # Written last, so that a formatted folder without a journal is known to have lost it.
     _write_identity(disk, identity, _FORMATTED)
-    return replayer.local_store(Recovered(journal, (), journal.doubt, (), clean=True))
+    recovered = Recovered(journal, (), journal.doubt, (), clean=True)
+    store = replayer.local_store(recovered, settings.file_bytes)
+    store.upgrade = _upgrade(identity)
+    return store
 
 
 def _recover(disk: Disk, settings: JournalSettings, folder: IdentityFile) -> LocalStore:
     identity = folder.identity
     replayer = LocalReplayer(disk, identity, native())
-    is_marked = folder.version == _VERSION
+    is_marked = folder.version >= _VERSION
 
     def opening() -> list[JournalRecord]:
         nonlocal is_marked
@@ -136,7 +182,7 @@ def _recover(disk: Disk, settings: JournalSettings, folder: IdentityFile) -> Loc
         skip=replayer.skip,
         native=native(),
     )
-    store = replayer.local_store(recovered)
+    store = replayer.local_store(recovered, settings.file_bytes)
     journal = store.journal
     if not store.has_state_room():
         # Recovery's rewrite used the last spare, and a crash lost the others.
@@ -206,8 +252,8 @@ def _mark_version(disk: Disk, identity: JournalIdentity) -> None:
         disk.sync(IDENTITY_NAME)
 
 
-def _encode_identity(identity: JournalIdentity, state: int) -> bytes:
-    fields = _IDENTITY.pack(_MAGIC, _VERSION, state, identity.cluster, identity.incarnation, 0)[:-8]
+def _encode_identity(identity: JournalIdentity, state: int, version: int = _VERSION) -> bytes:
+    fields = _IDENTITY.pack(_MAGIC, version, state, identity.cluster, identity.incarnation, 0)[:-8]
     return fields + struct.pack(">Q", xxhash.xxh3_64_intdigest(fields))
 
 
@@ -219,8 +265,8 @@ def _read_identity(disk: Disk, path: str) -> IdentityFile:
     magic, version, state, cluster, incarnation, digest = _IDENTITY.unpack(data)
     if magic != _MAGIC or digest != xxhash.xxh3_64_intdigest(data[:-8]):
         raise CorruptionError(name, "its digest is wrong")
-    if not 1 <= version <= _VERSION:
-        known = f"this program knows up to {_VERSION}"
+    if not 1 <= version <= _MANIFEST_VERSION:
+        known = f"this program knows up to {_MANIFEST_VERSION}"
         raise CorruptionError(name, f"format version {version}; {known}")
     identity = JournalIdentity(ClusterId(cluster), OWNER_KIND, 0, Incarnation(incarnation))
     return IdentityFile(identity, state, version)

@@ -17,12 +17,14 @@ _HEAD = b"CORFUGRP\0\1"
 _DIGEST_BYTES = 8
 
 
-class StoredGroup(Struct, frozen=True):
+class StoredGroup(Struct, frozen=True, omit_defaults=True):
     """A group's streams, its highest fence, and each run of slots as its length and cursor."""
 
     streams: tuple[str, ...]
     fence: int
     cursors: tuple[tuple[int, Position], ...]
+    revision: int = 0
+    """The manifest's revision when the group was created. It skips what was deleted until then."""
 
 
 def encode_groups(groups: Mapping[str, StoredGroup]) -> bytes:

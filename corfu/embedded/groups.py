@@ -41,6 +41,7 @@ class LocalGroup:
 
     def __init__(self, stored: StoredGroup) -> None:
         self.streams = stored.streams
+        self.revision = stored.revision
         self.member_ids: set[MemberId] = set()
         self._fence = stored.fence
         self._cursors = [cursor for length, cursor in stored.cursors for _ in range(length)]
@@ -53,7 +54,7 @@ class LocalGroup:
     def stored(self) -> StoredGroup:
         """The state that survives the process."""
         runs = tuple((len(list(slots)), cursor) for cursor, slots in groupby(self._cursors))
-        return StoredGroup(self.streams, self._fence, runs)
+        return StoredGroup(self.streams, self._fence, runs, self.revision)
 
     @property
     def has_members(self) -> bool:
@@ -109,7 +110,11 @@ class LocalGroup:
 class LocalCoordinator:
     """The groups of an embedded log, and their file."""
 
-    def __init__(self, stored: Mapping[str, StoredGroup], worker: DiskWorker) -> None:
+    def __init__(
+        self, stored: Mapping[str, StoredGroup], worker: DiskWorker, revision: Callable[[], int]
+    ) -> None:
+        """`revision` returns that of the current manifest."""
+        self._revision = revision
         self.closed = False
         """Whether the worker has stopped accepting writes."""
         self._groups = {name: LocalGroup(group) for name, group in stored.items()}
@@ -120,7 +125,8 @@ class LocalCoordinator:
     def open(self, name: str, streams: tuple[str, ...], start: Position) -> LocalGroup:
         """Return a group, which is created if necessary. Raises UsageError if streams differ."""
         if name not in self._groups:
-            self._groups[name] = LocalGroup(StoredGroup(streams, 0, ((GROUP_SLOTS, start),)))
+            stored = StoredGroup(streams, 0, ((GROUP_SLOTS, start),), self._revision())
+            self._groups[name] = LocalGroup(stored)
         group = self._groups[name]
         if set(group.streams) != set(streams):
             raise UsageError(
@@ -128,6 +134,10 @@ class LocalCoordinator:
                 "pass the same streams, or use another group name"
             )
         return group
+
+    def revision_of(self, name: str) -> int:
+        """Return `StoredGroup.revision`, or 0 if there is no such group."""
+        return self._groups[name].revision if name in self._groups else 0
 
     def reader_of(self, stream: str) -> str | None:
         """Return the name of a group that reads a stream; None if there is none."""

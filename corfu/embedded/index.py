@@ -42,12 +42,12 @@ class LocalIndex:
         self._durable_until, self._appended_at = store.next, -math.inf
         self._final_until = Offset(0)
 
-    async def forward(self, only: Filter, offsets: range, timeout_s: float) -> Candidates:
+    async def forward(
+        self, only: Filter, offsets: range, timeout_s: float, most: int = _CANDIDATES_MAX
+    ) -> Candidates:
         """See `IndexSearch.forward`."""
         search = IndexSearch(self._index, only)
-        return await self._look_up(
-            search, lambda: search.forward(offsets, _CANDIDATES_MAX), timeout_s
-        )
+        return await self._look_up(search, lambda: search.forward(offsets, most), timeout_s)
 
     async def backward(self, only: Filter, offsets: range, timeout_s: float) -> Candidates:
         """See `IndexSearch.backward`."""

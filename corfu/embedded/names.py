@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import xxhash
@@ -24,6 +24,7 @@ from corfu.errors import (
 )
 from corfu.journal.planner import replace_file
 from corfu.messages import (
+    HIDDEN_STREAMS_MAX,
     STREAMS_MAX,
     GuardedInfo,
     GuardedKind,
@@ -47,7 +48,7 @@ _DIGEST_BYTES = 8
 _ID_MAX = 2**32 - 1
 
 _DROPPED_PREFIX = "dropped:"
-"""With its id, the name of a dropped table. This reserves the id until its start is trimmed."""
+"""With its id, the name of a dropped table. This reserves the id while it has records."""
 
 
 class StoredNames(NamedTuple):
@@ -104,8 +105,10 @@ def read_names(disk: Disk, path: str) -> StoredNames:
 class LocalNames:
     """The embedded log's implementation of `corfu.client.appends.stream_resolver.StreamNames`."""
 
-    def __init__(self, stored: StoredNames, worker: DiskWorker) -> None:
-        """`stored` holds the existing streams, and `worker` writes the names file."""
+    def __init__(
+        self, stored: StoredNames, worker: DiskWorker, count_deleted: Callable[[], int]
+    ) -> None:
+        """`worker` writes the file. `count_deleted` counts streams that the limit ignores."""
         known = self.known = dict(stored.ids)
         self.guarded = dict(stored.guarded)
         self.permanent = {name: id_ for name, id_ in known.items() if name not in self.guarded}
@@ -116,11 +119,35 @@ class LocalNames:
         """All ids, including those that are not durable yet."""
         self._taken = set(known.values())
         self._dropped = {name for name in known if name.startswith(_DROPPED_PREFIX)}
+        self._dropping: list[GuardedInfo] = []
+        self._count_deleted = count_deleted
         self.on_dropped: list[Callable[[GuardedInfo], None]] = []
         self._worker = worker
         self._writing: asyncio.Future[OSError | None] | None = None
         self.closed = False
         """Whether the worker has stopped accepting writes."""
+
+    @property
+    def tables(self) -> list[GuardedInfo]:
+        """The tables that exist, including those whose drop is not durable yet."""
+        tables = (each for each in self.guarded.values() if each.kind is GuardedKind.TABLE)
+        return [*(each for each in tables if each.name not in self._dropped), *self._dropping]
+
+    @property
+    def dropped(self) -> list[GuardedInfo]:
+        """The durably dropped tables. All records of each are below its `start`."""
+        return [self.guarded[name] for name in sorted(self._dropped) if name in self.guarded]
+
+    def forget_dropped(self, ids: Iterable[StreamId]) -> None:
+        """Leave dropped tables, whose records are gone, out of the next file."""
+        for name in self._dropped & {f"{_DROPPED_PREFIX}{each}" for each in ids}:
+            self._forget(name)
+
+    def _forget(self, name: str) -> None:
+        del self._ids[name], self._guarded[name]
+        self._dropped.discard(name)
+        self.known.pop(name, None)
+        self.guarded.pop(name, None)
 
     async def stream_ids(
         self, names: Sequence[str], deadline: float, *, create: bool
@@ -153,11 +180,10 @@ class LocalNames:
         name = f"{_DROPPED_PREFIX}{table.id}"
         if self._guarded.get(table.name) == table:
             trimmed = [n for n in self._dropped if self._guarded[n].start <= edges.trim_mark]
-            self._dropped = self._dropped.difference(trimmed) | {name}
             for old in (table.name, *trimmed):
-                del self._ids[old], self._guarded[old]
-                self.known.pop(old, None)
-                self.guarded.pop(old, None)
+                self._forget(old)
+            self._dropped.add(name)
+            self._dropping.append(table)
             self._ids[name] = table.id
             self._guarded[name] = GuardedInfo(name, table.id, table.kind, edges.tail)
             for callback in self.on_dropped:
@@ -178,7 +204,8 @@ class LocalNames:
                 raise UnavailableError(f"{doing}: {error.strerror or error}", "unknown")
 
     def _add(self, name: str) -> None:
-        if len(self._ids) - len(self._dropped) >= STREAMS_MAX:
+        excess = len(self._ids) - len(self._dropped) - STREAMS_MAX
+        if excess >= 0 and excess >= min(HIDDEN_STREAMS_MAX, self._count_deleted()):
             raise LimitError("streams", STREAMS_MAX)
         id_ = xxhash.xxh3_64_intdigest(name.encode()) % _ID_MAX + 1
         while id_ in self._taken:
@@ -198,6 +225,7 @@ class LocalNames:
             if error is None:
                 # A table may have been dropped during the write.
                 kept = {name: id_ for name, id_ in ids.items() if self._ids.get(name) == id_}
+                self._dropping = [e for e in self._dropping if guarded.get(e.name) == e]
                 self.known.update(kept)
                 self.guarded.update(each for each in guarded.items() if each[0] in kept)
                 self.permanent.update(each for each in ids.items() if each[0] not in guarded)

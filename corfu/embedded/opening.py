@@ -118,8 +118,8 @@ def local(
 
     Args:
         path: The folder.
-        file_bytes: Size of a journal file; larger values are capped at 128 MiB. A trim frees space
-            in whole files.
+        file_bytes: Size of a journal file; larger values are capped at 128 MiB. The folder takes
+            about five of them more than its records need.
         compression: See `corfu.connect`.
         dictionary: See `corfu.connect`.
         tracing: See `corfu.connect`.

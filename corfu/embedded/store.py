@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from types import ModuleType
 
 from corfu.embedded.group_file import StoredGroup
+from corfu.embedded.manifest import Manifest
 from corfu.embedded.names import StoredNames
+from corfu.embedded.segment import Segment
 from corfu.journal.format import (
     SECTOR_BYTES,
     DamagedRecordError,
@@ -33,6 +35,7 @@ from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.index import (
     FILE_BYTES_MAX,
     INDEX_BLOCK_OFFSETS,
+    SERIAL_AT,
     cell_length,
     cell_limit,
     cell_location,
@@ -110,7 +113,7 @@ class LocalReplayer(Replayer):
                 return
         self._last_progress_at = place.serial, place.position
 
-    def local_store(self, recovered: Recovered) -> LocalStore:
+    def local_store(self, recovered: Recovered, file_bytes: int) -> LocalStore:
         """Return the store, after all records have been replayed."""
         store = self.store(recovered, UnitSettings(cache_bytes_max=0))
         unit_state = store.unit_state
@@ -118,7 +121,7 @@ class LocalReplayer(Replayer):
         if self._unknown:
             next_ = max(next_, Offset(unit_state.window_end + _RESERVE))
         unit_state.closed_until = next_
-        return LocalStore(store, self._disk, self._native)
+        return LocalStore(store, self._disk, self._native, file_bytes)
 
     # Records that an embedded log handles differently from a storage unit.
 
@@ -166,8 +169,11 @@ class LocalReplayer(Replayer):
 class LocalStore:
     """Assigns offsets and appends journal records, which take effect when committed."""
 
-    def __init__(self, store: Store, disk: Disk, native: ModuleType | None) -> None:
+    def __init__(
+        self, store: Store, disk: Disk, native: ModuleType | None, file_bytes: int
+    ) -> None:
         self._store = store
+        self.file_bytes = file_bytes
         self.free_bytes = disk.free_bytes
         self.stream_index = PostingIndex(store, UnitSettings(), LOG.warning, native)
         self.stream_index.open(disk)
@@ -175,7 +181,17 @@ class LocalStore:
         """The streams that the folder had when it was opened."""
         self.groups: dict[str, StoredGroup] = {}
         """The consumer groups that the folder had when it was opened."""
+        self.manifest = Manifest()
+        self.segments: list[Segment] = []
+        """The manifest and the segments that the folder had when it was opened."""
+        self.upgrade: Sequence[DiskOperation] = ()
+        """The operations that must precede the first change of the manifest."""
+        self.cleans_by_default = True
+        """Whether tables are compacted although the manifest has never changed."""
+        self.has_reserve = False
+        """Whether the folder had the file of a `DiskReserve`."""
         self._reserved_durable = store.unit_state.window_end
+        self._freed_at_serial = store.journal.serial
 
     @property
     def journal(self) -> Journal:
@@ -184,8 +200,15 @@ class LocalStore:
 
     @property
     def trim_mark(self) -> Offset:
-        """Offsets below this have been trimmed."""
+        """Offsets below this have been trimmed, or moved to segments."""
         return self._store.unit_state.trim_mark
+
+    @property
+    def log_start(self) -> Offset:
+        """The log's trim mark. Use this only before the first change of the folder."""
+        # Only a trim of the log takes the journal's mark beyond that of a durable manifest.
+        is_trimmed = self.trim_mark > self.manifest.journal_start
+        return self.trim_mark if is_trimmed else self.manifest.log_start
 
     @property
     def next(self) -> Offset:
@@ -274,13 +297,14 @@ class LocalStore:
     @property
     def freeing(self) -> bool:
         """Whether `free` has more work to do."""
-        return self._store.reclaiming
+        return self._store.reclaiming or self._freed_at_serial != self.journal.serial
 
     def free(self) -> None:
         """Release journal files that hold no entry above the durable trim mark.
 
         Works for a few milliseconds, and may leave the rest for the next call.
         """
+        self._freed_at_serial = self.journal.serial
         self._store.reclaim()
 
     def next_index(self) -> tuple[int, tuple[DiskOperation, ...]] | None:
@@ -301,6 +325,17 @@ class LocalStore:
     def holds(self, offset: Offset) -> bool:
         """Return True if the index has an entry at `offset`. The entry may be damaged."""
         return offset >= self.trim_mark and bool(self._store.index.get(offset))
+
+    def first_file(self, offsets: range) -> tuple[int, Offset, int]:
+        """Return the serial of a range's first file, the range's end in it, and about its bytes."""
+        serial = size = 0
+        for offset in offsets:
+            if cell := self._store.index.get(offset):
+                serial = serial or cell >> SERIAL_AT
+                if cell >> SERIAL_AT != serial:
+                    return serial, Offset(offset), size
+                size += cell_length(cell)
+        return serial, Offset(offsets.stop), size
 
     def run(self, offsets: Sequence[int], bytes_max: int) -> list[int]:
         """Return the index cells of as many of these ascending offsets as one disk read covers.

@@ -91,6 +91,10 @@ class Spares:
         """The error of the last allocation, or None if it succeeded."""
         self.written = True
         """Whether the next spare is filled with zeros or only has its space reserved."""
+        self.grows = True
+        """Whether the pool grows while commits are large."""
+        self.is_paused = False
+        """Whether the pool gets no file beyond its first, because the owner needs the space."""
         self.replaces_recycled = False
         """Whether new spares are allocated as if the recycled ones did not exist."""
         self.recycles_from = 0
@@ -122,9 +126,11 @@ class Spares:
 
     @property
     def _count_wanted(self) -> int:
+        if self.is_paused:
+            return 0
         settings = self._settings
         # After a failed allocation the disk may be nearly full, so ask only for what is needed.
-        if self.written or self.refused is not None:
+        if self.written or self.refused is not None or not self.grows:
             return settings.spares_wanted
         bulk = min(_BULK_SPARES_MAX, _BULK_SPARE_BYTES // settings.file_bytes)
         return max(settings.spares_wanted, bulk)

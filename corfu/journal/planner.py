@@ -104,6 +104,7 @@ class Journal:
         self._is_compact = start.has_version_file
         self._spares = Spares(settings, start.spares, start.next_spare, self.version_wanted)
         # For the caller that allocates spares; see `Spares`.
+        self.spare_pool = self._spares
         self.spare_wanted = self._spares.wanted
         self.spare_failed = self._spares.failed
         self._releases = Releases()

@@ -489,6 +489,10 @@ class SyncLog:
         """See `Log.trim`."""
         return self._thread.call(self._log.trim(offset, force=force, timeout=timeout))
 
+    def purge(self, stream: str | None = None, *, timeout: float | None = None) -> None:
+        """See `Log.purge`."""
+        self._thread.call(self._log.purge(stream, timeout=timeout))
+
     def close(self, *, timeout: float | None = None) -> None:
         """See `Log.close`. This also stops the background thread."""
         self._close(timeout, None)

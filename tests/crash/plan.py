@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tests.crash.campaign import DAMAGES
+from tests.crash.cleaner_subject import CleanerSubject
 from tests.crash.journal_subject import JournalSubject
 from tests.crash.local_subject import LocalSubject
 from tests.crash.process_subjects import ReplicaSubject, UnitSubject
@@ -15,6 +16,7 @@ SUBJECTS: dict[str, Callable[[], Subject]] = {
     "unit": UnitSubject,
     "replica": ReplicaSubject,
     "local": LocalSubject,
+    "cleaner": CleanerSubject,
 }
 
 SHARES: dict[tuple[str, str], int] = {
@@ -38,6 +40,7 @@ SHARES: dict[tuple[str, str], int] = {
     ("local", "flip"): 22_000,
     ("local", "sector"): 1_500,
     ("local", "cut"): 1_000,
+    ("cleaner", "crash"): 8_000,
 }
 """States per subject in a full campaign. Most go to the journal, which all servers use and which
 recovers fastest. The others cover how whole processes interpret their journals and other files.

@@ -63,7 +63,8 @@ def touched(step: Step) -> str:
 def kind_of(name: str) -> str:
     """Return the kind of file that a name stands for."""
     base = name.removesuffix(".tmp")
-    for prefix in ("journal", "spare", "index", "identity", "snapshot", "directory"):
+    embedded = "manifest", "segment"
+    for prefix in ("journal", "spare", "index", "identity", "snapshot", "directory", *embedded):
         if base.startswith(prefix):
             return prefix
     return "folder"

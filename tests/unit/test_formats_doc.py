@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 
+import msgspec
 import pytest
 from xxhash import xxh3_64_intdigest
 
@@ -23,7 +24,10 @@ import corfu.types
 from corfu import codec, schema
 from corfu.config import LinkSettings
 from corfu.embedded.group_file import StoredGroup, encode_groups, read_groups
+from corfu.embedded.manifest import Manifest, encode_manifest, read_manifest
 from corfu.embedded.names import StoredNames, encode_names, read_names
+from corfu.embedded.segment import SegmentEncoder
+from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.batches import check_batch, encode_batches, open_batch
 from corfu.formats.compression import CodecName, Compression, EntryCodec
 from corfu.formats.labels import batch_labels
@@ -51,7 +55,7 @@ CHECKED = {
     *("written", "get-tail", "fragments", "probe", "ack", "bodies", "layout", "entry", "journal"),
     *("index", "unit-identity", "replica-identity", "embedded-identity", "commands", "votes"),
     *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "entry-batches", "embedded-streams"),
-    "embedded-groups",
+    *("embedded-groups", "embedded-manifest", "embedded-segment"),
 }
 """Names of the examples that the tests below check."""
 
@@ -276,6 +280,20 @@ def test_groups_of_an_embedded_log_example_agrees() -> None:
     disk.write("groups", 0, data)
     assert read_groups(disk, "log") == groups
     assert encode_groups(groups) == data
+
+
+def test_manifest_of_an_embedded_log_example_agrees() -> None:
+    disk, data = FakeDisk(), 2 * hex_of("embedded-manifest")
+    disk.write("manifest", 0, data)
+    manifest = msgspec.convert(value_of("embedded-manifest"), Manifest)
+    assert (read_manifest(disk, "log"), encode_manifest(manifest)) == (manifest, data)
+
+
+def test_segment_of_an_embedded_log_example_agrees() -> None:
+    (offset, entry, sizes), encoder = value_of("embedded-segment"), SegmentEncoder(1)
+    encoder.add(Row(offset, NO_DETAILS, hex_of(entry)), sizes)
+    encoder.finish()
+    assert encoder.take().data == hex_of("embedded-segment")
 
 
 def test_commands_examples_of_every_command_agree() -> None:

@@ -34,6 +34,8 @@ import corfu.storage_units.storage.records
 import corfu.storage_units.storage.state
 import corfu.types
 from corfu import codec, config, schema
+from corfu.embedded.disk_reserve import RESERVE_NAME
+from corfu.embedded.manifest import MANIFEST_NAME, segment_name
 from corfu.messages import KINDS
 from corfu.runtime import key_manager
 from corfu.runtime.known_replicas import REPLICAS_NAME
@@ -255,6 +257,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
     assert {
         f"`{journal.journal_name(1)}`",
         f"`{journal.VERSION_NAME}`",
+        *(f"`{name}`" for name in (MANIFEST_NAME, segment_name(1), RESERVE_NAME)),
         f"`{journal.spare_name(2**63)}`",
         f"`{corfu.storage_units.storage.index_file.index_name(1)}`",
         f"`{corfu.sequencer.paxos.storage.IDENTITY_NAME}`",

@@ -26,6 +26,9 @@ def posting_files(disk):
 async def filled_disk():
     """Return a folder with a key's two records and a row, among 70 large entries."""
     disk = FakeDisk()
+    await fake_log(disk)[0].close()
+    # In a folder of an earlier version, all entries stay in the journal.
+    disk.remove("manifest")
     async with fake_log(disk)[0] as log:
         await log.table("t").put("row", b"value")
         for number in range(70):
@@ -81,7 +84,7 @@ async def test_trim_between_two_indexed_entries_is_reported_and_removes_the_file
     async with fake_log(disk)[0] as log:
         records = log.stream("s").scan(key="cold")
         assert (await anext(records)).data == b"3"
-        await log.trim(corfu.LATEST)
+        await log.trim(corfu.LATEST, force=True)
         with pytest.raises(corfu.TrimmedError):
             await listed(records)
     assert not posting_files(disk)

@@ -404,8 +404,8 @@ def test_store_of_a_newer_version_is_refused_by_name() -> None:
     disk = FakeDisk()
     open_(disk)
     data = bytearray(disk.read(IDENTITY_NAME, 0, 48))
-    data[9] = 3
+    data[9] = 4
     data[40:] = xxhash.xxh3_64_digest(data[:40])
     disk.write(IDENTITY_NAME, 0, bytes(data))
-    with pytest.raises(CorruptionError, match="format version 3; this program knows up to 2"):
+    with pytest.raises(CorruptionError, match="format version 4; this program knows up to 3"):
         open_(disk)

@@ -31,7 +31,7 @@ async def test_conditions_and_tables_survive_reopening(tmp_path):
             await log.stream("orders").append(b"x")
         with pytest.raises(UsageError, match="only a new stream"):
             await log.table("plain").put("a", "1")
-        await log.trim(corfu.LATEST)
+        await log.trim(corfu.LATEST, force=True)
     async with corfu.local(tmp_path, **SMALL) as log:
         with pytest.raises(TrimmedError, match="may have had rows"):
             await log.table("t").get("a")

@@ -1,0 +1,121 @@
+"""The policies, trims, deletions and erasures of an embedded log, under a cluster's rules.
+
+Each is one change of the manifest, which readers apply at once. The cleaner frees the space later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from corfu.embedded.cleaner import TABLE_POLICY
+from corfu.embedded.manifest import Erasure, Manifest, key_digest
+from corfu.embedded.names import LocalNames
+from corfu.embedded.row_reader import RowReader
+from corfu.embedded.rows import stream_sizes
+from corfu.errors import UsageError
+from corfu.formats.filters import Filter
+from corfu.formats.labels import NO_STREAM
+from corfu.formats.record_keys import key_hash
+from corfu.messages import StreamPolicy
+from corfu.types import Offset, StreamId
+
+_IS_TABLE = "the stream is a table, which keeps each row until that row is deleted"
+
+
+class StreamChanges:
+    """The operations on streams. See `Catalog.commit` for their errors and cancellation."""
+
+    def __init__(self, reader: RowReader, names: LocalNames) -> None:
+        self._reader = reader
+        self._catalog = reader.catalog
+        self._names = names
+
+    def _is_table(self, stream: StreamId) -> bool:
+        return any(each.id == stream for each in self._names.tables)
+
+    async def set_policy(self, stream: StreamId, policy: StreamPolicy) -> None:
+        """See `Backend`."""
+        if self._is_table(stream) and replace(policy, lag_s_max=0) != TABLE_POLICY:
+            raise UsageError(_IS_TABLE)
+
+        def edit(manifest: Manifest) -> None:
+            if policy != manifest.state_of(stream).policy:
+                manifest.update(stream, policy=policy, is_hidden=False)
+
+        await self._catalog.commit(edit)
+
+    async def delete(self, stream: StreamId, tail: Offset, group: str | None) -> None:
+        """Delete a stream's records and policy, and hide it. `group` is one that reads it."""
+        if self._is_table(stream):
+            raise UsageError(_IS_TABLE)
+        if group is not None:
+            raise UsageError(
+                f"the group {group} reads the stream: delete the records with "
+                "stream.trim(corfu.LATEST) instead"
+            )
+
+        def edit(manifest: Manifest) -> None:
+            manifest.raise_starts([stream], tail)
+            manifest.update(stream, policy=StreamPolicy(), is_hidden=True)
+
+        await self._catalog.commit(edit)
+
+    async def trim_stream(self, stream: StreamId, start: Offset) -> None:
+        """Delete a stream's records below `start`."""
+        if self._is_table(stream):
+            raise UsageError(_IS_TABLE)
+        await self.reveal_written([stream], start)
+        await self._catalog.commit(lambda manifest: manifest.raise_starts([stream], start))
+
+    async def trim_log(self, log_start: Offset, end: Offset) -> None:
+        """Delete all records below `log_start`, and all below `end` that are not in a table."""
+        tables = {each.id for each in self._names.tables}
+        others = [each for each in (NO_STREAM, *self._names.known.values()) if each not in tables]
+
+        def edit(manifest: Manifest) -> None:
+            manifest.raise_log_start(log_start)
+            manifest.raise_starts(others if end > log_start else (), end)
+
+        await self._catalog.commit(edit)
+
+    async def erase_key(self, stream: StreamId, key: bytes, until: Offset) -> None:
+        """See `Backend`."""
+        erasure, end = Erasure(stream, key_digest(key), key_hash(key), until), Offset(0)
+        async for row in self._reader.find_erased(erasure):
+            end = Offset(row.offset + 1)
+
+        def edit(manifest: Manifest) -> None:
+            manifest.erasures.append(replace(erasure, until=end))
+            replaced_until = max(end, manifest.state_of(stream).replaced_until)
+            manifest.update(stream, is_hidden=False, replaced_until=replaced_until)
+
+        if end and replace(erasure, until=end) not in self._catalog.manifest.erasures:
+            await self._catalog.commit(edit)
+
+    async def written(self, streams: Iterable[StreamId], end: Offset) -> list[StreamId]:
+        """Return those of the streams that were deleted, and have a new record below `end`."""
+        catalog, found = self._catalog, []
+        for stream in [each for each in streams if catalog.manifest.state_of(each).is_hidden]:
+            at = catalog.start_of(stream)
+            while at < end:
+                rows, at = await self._reader.page(Filter(frozenset([stream])), at, end)
+                if any(stream in stream_sizes(row, catalog.codec) for row in rows):
+                    found.append(stream)
+                    break
+        return found
+
+    async def reveal_written(self, streams: Iterable[StreamId], end: Offset) -> None:
+        """Store that deleted streams are in use again, before a trim removes the evidence."""
+        await self.reveal(await self.written(streams, end))
+
+    async def reveal(self, streams: list[StreamId]) -> None:
+        """List deleted streams again."""
+
+        def edit(manifest: Manifest) -> None:
+            for stream in streams:
+                manifest.update(stream, is_hidden=False)
+
+        if streams:
+            await self._catalog.commit(edit)
