@@ -586,7 +586,7 @@ class ClusterBackend(Backend):
         if reached.mark < end:
             # The trim has kept tables. The cache must not serve the other records any more.
             self.archive.prefer_archive_below(end)
-        return replace(reached, mark=max(reached.mark, end))
+        return replace(reached, mark=max(reached.mark, reached.mark_before, end))
 
     # Helpers.
 

@@ -40,6 +40,12 @@ def log_start_max(context: TermContext, mark: Offset) -> Offset:
     return min(mark, max(oldest, context.core.log_start))
 
 
+def completed_mark(context: TermContext) -> Offset:
+    """Return the offset below which trims have left nothing but the records of tables."""
+    stored = state_of(context.core.directory, NO_STREAM).trimmed_until
+    return max(context.core.log_start, min(stored, context.state.trim_mark))
+
+
 async def refusal_for_tables(
     context: TermContext, activator: ArchiveActivator, mark: Offset
 ) -> str | None:

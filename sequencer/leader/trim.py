@@ -31,7 +31,13 @@ from corfu.types import Offset, Range, UnitId
 from .archive_activation import ArchiveActivator
 from .context import RetryBackoff, TermContext
 from .group_scanner import prepare_trim
-from .table_trim import log_start_max, refusal_for_tables, trim_streams, wait_for_eviction
+from .table_trim import (
+    completed_mark,
+    log_start_max,
+    refusal_for_tables,
+    trim_streams,
+    wait_for_eviction,
+)
 from .trim_limit import current_holds, limit_rejection, wait_for_limit
 
 # Closing: the leader settles all old offsets with range fills, and then raises closed_until.
@@ -216,7 +222,7 @@ class TrimOperation:
         is rejected unless it is forced.
         """
         context = self._context
-        mark_before, tail = context.core.log_start, context.core.tail
+        mark_before, tail = completed_mark(context), context.core.tail
         target = request.mark if tail is None else min(request.mark, tail)
         if refusal := await self._refusal(request, target):
             return refusal

@@ -56,7 +56,7 @@ def test_deployment_serves_kafka_and_survives_the_loss_of_a_machine(tmp_path):
         operator.output(sys.executable, "-c", PRODUCE, f"{first.address}:7092", password)
 
         # The machine loses everything, and is installed again from the operator's unused copy.
-        for server in ("sequencer-3", "storage-3"):
+        for server in ("sequencer-3", "storage-3", "archiver-3"):
             last.signal("KILL", server)
         last.output("rm", "-r", "/var/lib/disk", "/var/lib/setup", "/etc/corfu")
         output = install(last, folder)

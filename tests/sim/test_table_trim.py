@@ -9,8 +9,10 @@ from corfu.cluster_features import ClusterFeature
 from corfu.messages import Trim
 from corfu.sequencer.leader import table_trim
 from corfu.sequencer.state.table_trim import TrimStreams
+from corfu.tables import read_rows
 from tests.sim.archive import archive_test, fill, read, whole
 from tests.sim.cluster import FIRST_USE, report_version
+from tests.sim.interfaces import PROTOCOLS, site_test
 from tests.sim.queues import ack_all, with_jobs, worker
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("trim-keeps-tables")]
@@ -46,7 +48,7 @@ async def test_trim_activates_the_archive_and_keeps_only_the_rows(scenario):
     cached = (await read(log, "a"))[0].position
     await log.read(cached)
     await log.stream("a").append(b"later")
-    assert await log.trim(tail) == tail
+    assert [await log.trim(tail), await log.trim(tail - 1)] == [tail, tail]
     for each in (log, await scenario.log()):
         assert [record.data for record in await read(each, "a", "b")] == [b"later"]
         assert not any(b"plain" in (record[1] or b"") for record in await whole(each))
@@ -176,3 +178,18 @@ async def test_trim_deletes_a_table_that_was_dropped_before_the_archive(scenario
     await log.trim(corfu.LATEST)
     await scenario.run_archive(log)
     assert b"secret" not in scenario.stored_bytes()
+
+
+@site_test(has_archive=False, idle_archive=True)
+async def test_gateways_keep_their_tables_and_lose_the_records(site):
+    for name in PROTOCOLS:
+        assert await site.admin[name].create(name, 3)
+        await site.log.stream(name).append(b"old", key="k")
+    await site.log.trim(corfu.LATEST, timeout=30)
+    await asyncio.sleep(5)
+    for name in PROTOCOLS:
+        client = site.admin[name]
+        assert (await client.partitions(name), await client.has_records(name)) == (3, False), name
+    fresh = await site.scenario.log()
+    for table in ("kinesis:streams", "pulsar:topics"):
+        assert await read_rows(fresh.internals, table, "raise", site.scenario.deadline())

@@ -99,7 +99,7 @@ option keeps its value, and retention and compaction resume if a restore has pau
     type=click.IntRange(1, ARCHIVERS_MAX),
     metavar="N",
     help="Expect N archivers to be running, and keep at least N copies of each file.  "
-    "[default: the number that is running now]",
+    "[default: the number that is running now; up to 3 in the folders of a new cluster]",
 )
 @click.option(
     "--when-needed",
