@@ -583,10 +583,11 @@ class ClusterBackend(Backend):
         options = await self._run(self._trim_options(end, deadline, force=force))
         message = Trim(self._endpoint.new_request(), end, count_freed, options)
         reached = await self._run(self._trim(message, deadline))
-        if reached.mark < end:
+        mark = max(reached.mark, reached.mark_before, end)
+        if reached.mark < mark:
             # The trim has kept tables. The cache must not serve the other records any more.
-            self.archive.prefer_archive_below(end)
-        return replace(reached, mark=max(reached.mark, reached.mark_before, end))
+            self.archive.prefer_archive_below(mark)
+        return replace(reached, mark=mark)
 
     # Helpers.
 

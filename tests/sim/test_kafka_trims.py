@@ -19,6 +19,7 @@ from corfu.storage_units.handlers.full_chain import FullChainReporter
 from corfu.tools.lab.sim.kafka_transactions import TOPIC, stable_offset
 from corfu.types import State
 from tests.sim.forced_trim import release_and_trim
+from tests.sim.full_disk import fill_disk
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.kafka_admin import SET, alter, configs, names
 from tests.sim.kafka_transactions import client, consumed, native, started
@@ -297,21 +298,6 @@ async def test_size_limit_deletes_nothing_within_the_retention_time_of_a_topic(s
 
 
 # Full disks.
-
-
-async def fill_disk(scenario, log):
-    """Fill the disk of the chain's tail unit."""
-    for _ in range(20):
-        await log.append(bytes(20_000))
-    await asyncio.sleep(3)
-    disk = scenario.units[-1].disk
-    disk.capacity_bytes = disk.used_bytes
-    with suppress(AppendError):
-        while True:
-            await log.append(bytes(20_000), timeout=0.5)
-    with suppress(AppendError):
-        while True:
-            await log.append(b"", timeout=0.5)
 
 
 @pytest.mark.rule("reserve-to-settle")

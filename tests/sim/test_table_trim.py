@@ -11,7 +11,9 @@ from corfu.sequencer.leader import table_trim
 from corfu.sequencer.state.table_trim import TrimStreams
 from corfu.tables import read_rows
 from tests.sim.archive import archive_test, fill, read, whole
+from tests.sim.backup import Restored, Source
 from tests.sim.cluster import FIRST_USE, report_version
+from tests.sim.full_disk import fill_disk
 from tests.sim.interfaces import PROTOCOLS, site_test
 from tests.sim.queues import ack_all, with_jobs, worker
 
@@ -46,15 +48,16 @@ async def rows(scenario):
 async def test_trim_activates_the_archive_and_keeps_only_the_rows(scenario):
     log, tail = await with_table(scenario)
     cached = (await read(log, "a"))[0].position
-    await log.read(cached)
+    other = await scenario.log()
+    await asyncio.gather(log.read(cached), other.read(cached))
     await log.stream("a").append(b"later")
-    assert [await log.trim(tail), await log.trim(tail - 1)] == [tail, tail]
-    for each in (log, await scenario.log()):
+    assert [await log.trim(tail), await other.trim(0)] == [tail, tail]
+    for each in (log, other, await scenario.log()):
+        with pytest.raises(corfu.TrimmedError):
+            await each.read(cached)
         assert [record.data for record in await read(each, "a", "b")] == [b"later"]
         assert not any(b"plain" in (record[1] or b"") for record in await whole(each))
         assert await each.table("users").get("bob") == b"3"
-        with pytest.raises(corfu.TrimmedError):
-            await each.read(cached)
         with pytest.raises(corfu.TrimmedError):
             await whole(each, cached)
     assert await rows(scenario) == ROWS
@@ -193,3 +196,27 @@ async def test_gateways_keep_their_tables_and_lose_the_records(site):
     fresh = await site.scenario.log()
     for table in ("kinesis:streams", "pulsar:topics"):
         assert await read_rows(fresh.internals, table, "raise", site.scenario.deadline())
+
+
+@archive_test(idle_archive=True, unit_journal_bytes=128 << 10)
+async def test_trim_frees_a_full_disk_and_keeps_the_rows(scenario):
+    log, _ = await with_table(scenario)
+    await fill_disk(scenario, log)
+    await log.trim(corfu.LATEST)
+    await asyncio.sleep(2)
+    await log.append(bytes(20_000))
+    assert await rows(scenario) == ROWS
+
+
+def test_backup_after_a_trim_restores_the_rows_and_no_trimmed_record():
+    async def write(source):
+        log, tail = await with_table(source)
+        await log.trim(tail)
+        await source.back_up()
+
+    async def check(restored):
+        assert (await rows(restored), await read(await restored.log(), "a", "b")) == (ROWS, [])
+
+    source = Source(idle_archive=True)
+    source.play(write)
+    Restored(source).play(check)
