@@ -132,7 +132,7 @@ async def test_trim_waits_for_a_transaction_until_it_is_copied(scenario, monkeyp
     await producer.write(0, b"pending")
     tail = await log.tail()
     with monkeypatch.context() as patch:
-        patch.setattr(CommitCopier, "_copy_all", lambda _: asyncio.sleep(0))
+        patch.setattr(CommitCopier, "copy_all", lambda _: asyncio.sleep(0))
         if is_committed:
             await producer.end(commits=True)
         with pytest.raises(TrimHeldError, match="transaction") as held:

@@ -195,7 +195,7 @@ def _notes(plan: ClusterPlan, applier: Applier) -> Iterator[str]:
         store = f" --store {plan.archive_store}" if plan.archive_store else ""
         yield f"to turn on the archive, which cannot be undone, run corfu archive on{store}"
     if not plan.hosts_with("gateway") and any(each.role == "gateway" for each in servers):
-        yield "without a Kafka gateway, trims are held back until you run corfu gateway release"
+        yield "without a Kafka gateway or an archiver, trims wait for corfu gateway release"
 
 
 def _as_json(inventory: Inventory, steps: Sequence[Step]) -> dict[str, object]:
