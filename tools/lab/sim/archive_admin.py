@@ -65,7 +65,12 @@ class ArchiveAdmin:
         options = self._world.options
         store = STORE_URL if options.object_store else ""
         config = replace(DEFAULT_ARCHIVE, store=store, hot_s=options.hot_s, hot_bytes=0)
-        await log.archive.configure(config, log.endpoint.now() + options.settle_s)
+        deadline = log.endpoint.now() + options.settle_s
+        while await log.archive.idle_status(deadline) is None:
+            if log.endpoint.now() + _TIMEOUT_S > deadline:
+                raise RuleBroken("deletion: the new cluster has no idle archive")
+            await asyncio.sleep(0.1)
+        await log.archive.configure(config, deadline)
 
     async def _activate(self, log: LogClient) -> None:
         """Run commands until one has activated the archive. With `archive_late`, turn it on."""

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corfu.cluster_features import NEWEST_VERSION
+from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder, read_snapshot
-from corfu.sequencer.state.model import RESTORED_SLOT
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.idle_archive import OpenIdleArchive
+from corfu.sequencer.state.model import RESTORED_SLOT, enabling_command
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.loader import UnitLoader
 from corfu.types import Offset, Range
@@ -19,7 +23,11 @@ def start_log_at(world: World, first: Offset) -> None:
     """Replace the disks of a cluster that has not started, as the restore of an empty log does."""
     state = read_snapshot(world.replicas[0].disk)[1]
     state = replace(state, reserved_until=first, closed_until=first, trim_mark=first)
-    layout = state.active
+    layout, directory = state.active, Directory()
+    if world.options.idle_archive:
+        # A restored cluster has an idle archive only if its backup has one.
+        for command in (*map(enabling_command, INITIAL_FEATURES), OpenIdleArchive(NEWEST_VERSION)):
+            directory.execute(RESTORED_SLOT, command)
     for replica, host in zip(layout.replicas, world.replicas, strict=True):
         host.disk = SimDisk()
         format_folder(
@@ -29,6 +37,7 @@ def start_log_at(world: World, first: Offset) -> None:
             state,
             world._sequencer_settings().journal,
             AcceptorDoubt.BLANK,
+            directory,
             required=world.formats_required,
         )
     chains = layout.open_segment.chains
