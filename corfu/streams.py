@@ -90,7 +90,7 @@ class Stream:
     ) -> None:
         """Replace what this stream keeps. Without arguments, the log's retention applies again.
 
-        This needs an admin key, and a cluster whose archive is on. Records are deleted within
+        In a cluster, this needs an admin key and an archiver. Records are deleted within
         about a minute after they exceed a limit.
 
         Args:

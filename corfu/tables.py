@@ -195,7 +195,7 @@ class Table:
     ) -> None:
         """Set how long the archive may keep replaced and deleted values. Rows are never affected.
 
-        This needs an admin key, and a cluster whose archive is on. It creates the table if
+        In a cluster, this needs an admin key and an archiver. It creates the table if
         necessary.
 
         Args:

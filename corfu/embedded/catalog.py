@@ -1,4 +1,4 @@
-"""`Catalog`: the current manifest of an embedded log, its segments, and changes to both."""
+"""`SegmentCatalog`: the current manifest of an embedded log, its segments, and changes to both."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from contextlib import suppress
 from functools import partial
 
 from corfu.embedded.disk_reserve import DiskReserve
-from corfu.embedded.manifest import MANIFEST_NAME, Manifest, encode_manifest, key_digest
+from corfu.embedded.manifest import MANIFEST_NAME, LocalManifest, encode_manifest, key_digest
 from corfu.embedded.rows import UNREADABLE, OpenRow, stream_sizes
-from corfu.embedded.segment import Segment, SegmentEncoder, StreamSummary
+from corfu.embedded.segment import LocalSegment, SegmentEncoder, StreamSummary
 from corfu.embedded.store import LocalStore
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
@@ -21,7 +21,7 @@ from corfu.storage_units.storage.background_disk import execute
 from corfu.types import Offset, StreamId
 
 
-class Catalog:
+class SegmentCatalog:
     """The durable state that decides which records exist, and which files have them.
 
     Attributes:
@@ -64,13 +64,13 @@ class Catalog:
         """Return the offset below which a stream has no records."""
         return max(self.log_start, self.manifest.state_of(stream).start)
 
-    def segments_between(self, start: int, end: int) -> Sequence[Segment]:
+    def segments_between(self, start: int, end: int) -> Sequence[LocalSegment]:
         """Return the segments that overlap a range of offsets."""
         first = bisect_right(self.segments, start, key=lambda each: each.file.end)
         stop = bisect_left(self.segments, end, key=lambda each: each.file.start)
         return self.segments[first:stop]
 
-    def has(self, segment: Segment) -> bool:
+    def has(self, segment: LocalSegment) -> bool:
         """Return True if a segment has not been replaced."""
         return segment in self.segments_between(segment.file.start, segment.file.end)
 
@@ -120,7 +120,9 @@ class Catalog:
         self._last_number += 1
         return SegmentEncoder(self._last_number)
 
-    async def commit(self, edit: Callable[[Manifest], None], added: Sequence[Segment] = ()) -> None:
+    async def commit(
+        self, edit: Callable[[LocalManifest], None], added: Sequence[LocalSegment] = ()
+    ) -> None:
         """Store an edited manifest that also lists some durable new segments.
 
         Only the end of the log may cancel this call. If `edit` raises, nothing is changed.
@@ -146,7 +148,7 @@ class Catalog:
             self._index_erasures()
             self._on_change()
 
-    async def _write(self, manifest: Manifest) -> None:
+    async def _write(self, manifest: LocalManifest) -> None:
         if self._upgrade:
             await execute(self._worker, *self._upgrade)
             self._upgrade = ()

@@ -14,22 +14,22 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
-from corfu.embedded.catalog import Catalog
+from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.compaction import (
-    Compaction,
+    CompactionPass,
     Policies,
-    PolicyChangedError,
+    StalePolicyError,
     check_policies,
     due_streams,
 )
 from corfu.embedded.index import LocalIndex
-from corfu.embedded.manifest import Manifest
+from corfu.embedded.manifest import LocalManifest
 from corfu.embedded.names import LocalNames
 from corfu.embedded.retention import RetentionPlanner
-from corfu.embedded.rewriter import Rewriter
+from corfu.embedded.rewriter import SegmentRewriter
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import OpenRow, stream_sizes, time_us_of
-from corfu.embedded.segment import POSTINGS_MAX, Segment
+from corfu.embedded.segment import POSTINGS_MAX, LocalSegment
 from corfu.embedded.store import LocalStore
 from corfu.errors import CorfuError
 from corfu.formats.filters import Filter
@@ -82,7 +82,7 @@ class Cleaner:
     def __init__(
         self,
         log: CleanedLog,
-        catalog: Catalog,
+        catalog: SegmentCatalog,
         store: LocalStore,
         names: LocalNames,
         index: LocalIndex,
@@ -98,7 +98,7 @@ class Cleaner:
         self._loop = loop
         self._wall_us = wall_us
         self._reader = RowReader(catalog, store, index, self._fetch, _INDEX_TIMEOUT_S)
-        self._rewriter = Rewriter(self._reader, worker)
+        self._rewriter = SegmentRewriter(self._reader, worker)
         self._retention = RetentionPlanner(self._reader)
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
@@ -194,7 +194,7 @@ class Cleaner:
         ):
             try:
                 # The change of a policy has asked for another round.
-                with suppress(PolicyChangedError):
+                with suppress(StalePolicyError):
                     await step()
             except (OSError, CorfuError) as error:
                 problem = problem or getattr(error, "strerror", None) or str(error)
@@ -270,7 +270,7 @@ class Cleaner:
             compaction = None
             if 4 * size >= store.file_bytes or stop - start == _MOVED_OFFSETS_MAX:
                 # Most replaced records of a busy table are then never copied.
-                compaction = Compaction(catalog, self._compacted(), self._wall_us())
+                compaction = CompactionPass(catalog, self._compacted(), self._wall_us())
                 await compaction.find_latest(self._reader, start, stop)
             store.journal.spare_pool.grows = False
             await self._rewriter.move(stop, compaction)
@@ -286,7 +286,7 @@ class Cleaner:
                 starts[table.id] = table.start
         gone = [] if UNKNOWN_STREAM in stored else [e.id for e in dropped if e.id not in stored]
 
-        def edit(manifest: Manifest) -> None:
+        def edit(manifest: LocalManifest) -> None:
             check_policies(before, manifest, starts)
             for stream, start in starts.items():
                 manifest.raise_starts([stream], start)
@@ -306,7 +306,7 @@ class Cleaner:
             if all(own.last < catalog.start_of(stream) for stream, own in each.streams.items())
         }
 
-        def edit(manifest: Manifest) -> None:
+        def edit(manifest: LocalManifest) -> None:
             manifest.segments = [each for each in manifest.segments if each not in dead]
 
         if dead:
@@ -331,7 +331,7 @@ class Cleaner:
         before = catalog.manifest
         while policies:
             check_policies(before, catalog.manifest, policies)
-            compaction = Compaction(catalog, policies, self._wall_us())
+            compaction = CompactionPass(catalog, policies, self._wall_us())
             await compaction.find_latest(self._reader, catalog.log_start, end)
             for segment in catalog.segments_between(0, end):
                 at, changes = segment.file.start, False
@@ -346,7 +346,7 @@ class Cleaner:
         return None
 
     async def _apply_erasures(self) -> None:
-        catalog, segments = self._catalog, dict[Segment, None]()
+        catalog, segments = self._catalog, dict[LocalSegment, None]()
         due = [each for each in catalog.manifest.erasures if each.until <= catalog.journal_start]
         for erasure in due:
             async for row in self._reader.find_erased(erasure):
@@ -354,7 +354,7 @@ class Cleaner:
         for segment in segments:
             await self._rewriter.replace([segment])
 
-        def edit(manifest: Manifest) -> None:
+        def edit(manifest: LocalManifest) -> None:
             applied = set(due)
             manifest.erasures = [each for each in manifest.erasures if each not in applied]
 
@@ -379,7 +379,7 @@ class Cleaner:
                 if not self._is_enabled:
                     await self._catalog.commit(lambda _: None)
                 while True:
-                    with suppress(PolicyChangedError):
+                    with suppress(StalePolicyError):
                         return await self._purge(stream)
         finally:
             self.wake()
@@ -402,7 +402,7 @@ class Cleaner:
         if (error := await self._compact(own)) is not None:
             raise error
 
-    async def _has_trimmed(self, segment: Segment, stream: StreamId | None) -> bool:
+    async def _has_trimmed(self, segment: LocalSegment, stream: StreamId | None) -> bool:
         catalog = self._catalog
         if (unknown := segment.streams.get(UNKNOWN_STREAM)) is not None:
             streams = [UNKNOWN_STREAM, *catalog.manifest.streams] if stream is None else [stream]
@@ -417,7 +417,7 @@ class Cleaner:
         return any(stream in (None, s) and each.first < catalog.start_of(s) for s, each in own)
 
 
-def _mergeable(segments: Sequence[Segment], bytes_max: int) -> Sequence[Segment]:
+def _mergeable(segments: Sequence[LocalSegment], bytes_max: int) -> Sequence[LocalSegment]:
     """Return adjacent segments that fit in one, which is at least twice as large as each."""
     for first in range(len(segments)):
         total = largest = postings = chosen = 0

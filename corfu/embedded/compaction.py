@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from corfu.embedded.catalog import Catalog
-from corfu.embedded.manifest import Manifest, StoredStream, key_digest
+from corfu.embedded.catalog import SegmentCatalog
+from corfu.embedded.manifest import LocalManifest, StoredStream, key_digest
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import UNREADABLE, OpenRow, stream_sizes
 from corfu.errors import CorfuError
@@ -23,17 +23,21 @@ _DIGEST_BYTES = 32
 _INDEX_BITS = 32
 
 
-class PolicyChangedError(Exception):
+class StalePolicyError(Exception):
     """A policy has changed since the cleaner based a step on it. The step has no effect."""
 
 
-def check_policies(before: Manifest, now: Manifest, streams: Mapping[StreamId, object]) -> None:
-    """Raise PolicyChangedError if one of the streams has another policy than before."""
+def check_policies(
+    before: LocalManifest, now: LocalManifest, streams: Mapping[StreamId, object]
+) -> None:
+    """Raise StalePolicyError if one of the streams has another policy than before."""
     if any(before.state_of(each).policy != now.state_of(each).policy for each in streams):
-        raise PolicyChangedError
+        raise StalePolicyError
 
 
-def due_streams(catalog: Catalog, policies: Policies, now_us: int, bytes_min: int) -> Policies:
+def due_streams(
+    catalog: SegmentCatalog, policies: Policies, now_us: int, bytes_min: int
+) -> Policies:
     """Return those of the compacted streams whose segments need a pass.
 
     Without a deadline, a stream waits until its new records are as large as its compacted ones,
@@ -65,7 +69,7 @@ def _short(key: bytes) -> bytes:
     return key if len(key) < _DIGEST_BYTES else key_digest(key)
 
 
-class Compaction:
+class CompactionPass:
     """One pass over some streams: `find_latest`, and then `compact` for the rows to rewrite.
 
     Attributes:
@@ -73,7 +77,7 @@ class Compaction:
         unreadable: The error of an entry that may have records of the streams.
     """
 
-    def __init__(self, catalog: Catalog, policies: Policies, now_us: int) -> None:
+    def __init__(self, catalog: SegmentCatalog, policies: Policies, now_us: int) -> None:
         self.end = Offset(0)
         self.unreadable: CorfuError | None = None
         self._codec = catalog.codec
@@ -132,8 +136,8 @@ class Compaction:
                 self.unreadable = error
         return None
 
-    def record_removals(self, manifest: Manifest) -> None:
-        """Edit the manifest that lists compacted rows. Raises PolicyChangedError."""
+    def record_removals(self, manifest: LocalManifest) -> None:
+        """Edit the manifest that lists compacted rows. Raises StalePolicyError."""
         check_policies(self._based_on, manifest, self._latest)
         for stream in sorted(self._changed):
             state = manifest.state_of(stream)
@@ -143,7 +147,7 @@ class Compaction:
                 until = max(state.dropped_until, self._dropped.pop(stream))
                 manifest.update(stream, dropped_until=until, dropped_revision=manifest.revision)
 
-    def record_completion(self, now_us: int, manifest: Manifest) -> None:
+    def record_completion(self, now_us: int, manifest: LocalManifest) -> None:
         """Edit the manifest after all segments of the streams have been compacted."""
         for stream in self._latest:
             state = manifest.state_of(stream)

@@ -18,7 +18,7 @@ from corfu.embedded.group_file import read_groups
 from corfu.embedded.manifest import (
     MANIFEST_NAME,
     SEGMENT_PREFIX,
-    Manifest,
+    LocalManifest,
     encode_manifest,
     read_manifest,
 )
@@ -104,7 +104,7 @@ def open_store(
         return _format(disk, path, settings, folder.identity)
     streams, groups = read_names(disk, path), read_groups(disk, path)
     has_manifest = folder.version == _MANIFEST_VERSION
-    manifest = read_manifest(disk, path) if has_manifest else Manifest()
+    manifest = read_manifest(disk, path) if has_manifest else LocalManifest()
     _remove_unlisted(disk, manifest)
     try:
         store = _recover(disk, settings, folder)
@@ -121,7 +121,7 @@ def open_store(
     return store
 
 
-def _remove_unlisted(disk: Disk, manifest: Manifest) -> None:
+def _remove_unlisted(disk: Disk, manifest: LocalManifest) -> None:
     """Remove the segments that were being written or replaced when the last process ended."""
     # That process may have ended between renaming the manifest and syncing the folder.
     disk.sync_folder()
@@ -132,7 +132,7 @@ def _remove_unlisted(disk: Disk, manifest: Manifest) -> None:
 
 
 def _empty_manifest() -> tuple[DiskOperation, ...]:
-    return replace_file(MANIFEST_NAME, encode_manifest(Manifest()))
+    return replace_file(MANIFEST_NAME, encode_manifest(LocalManifest()))
 
 
 def _upgrade(identity: JournalIdentity) -> tuple[DiskOperation, ...]:

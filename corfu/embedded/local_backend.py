@@ -22,7 +22,7 @@ from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.reads.cache import ValueCache
 from corfu.embedded import history
-from corfu.embedded.catalog import Catalog
+from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.cleaner import Cleaner
 from corfu.embedded.groups import LocalCoordinator
 from corfu.embedded.index import LocalIndex
@@ -94,7 +94,7 @@ class LocalBackend(Backend):
         self._loop = loop
         self._wall_us = wall_us
         self._on_close = on_close
-        self._catalog = catalog = Catalog(store, worker, codec, self._on_manifest)
+        self._catalog = catalog = SegmentCatalog(store, worker, codec, self._on_manifest)
         self._names = LocalNames(store.streams, worker, lambda: len(self._deleted_streams()))
         self.guarded = self._names.guarded
         self.on_removed = []

@@ -83,7 +83,7 @@ class StoredStream(Struct, frozen=True, omit_defaults=True):
 _UNCHANGED = StoredStream()
 
 
-class Erasure(Struct, frozen=True, array_like=True):
+class PendingErasure(Struct, frozen=True, array_like=True):
     """A key whose records below `until` are deleted, but may still be in a file.
 
     The key itself is not stored: `digest` identifies it, and `key_hash` finds it in indexes.
@@ -95,7 +95,7 @@ class Erasure(Struct, frozen=True, array_like=True):
     until: Offset
 
 
-class Manifest(Struct, omit_defaults=True):
+class LocalManifest(Struct, omit_defaults=True):
     """The contents of the file. Only a result of `successor` may be changed, until it is stored.
 
     Attributes:
@@ -114,9 +114,9 @@ class Manifest(Struct, omit_defaults=True):
     deleted_until: Offset = Offset(0)
     segments: list[SegmentFile] = []
     streams: dict[StreamId, StoredStream] = {}
-    erasures: list[Erasure] = []
+    erasures: list[PendingErasure] = []
 
-    def successor(self) -> Manifest:
+    def successor(self) -> LocalManifest:
         """Return a copy with the next revision."""
         return replace(
             self,
@@ -158,13 +158,13 @@ def key_digest(key: bytes) -> bytes:
     return blake2b(key, digest_size=32).digest()
 
 
-def encode_manifest(manifest: Manifest) -> bytes:
+def encode_manifest(manifest: LocalManifest) -> bytes:
     """Return the contents of the file."""
     data = _HEAD + json.encode(manifest)
     return 2 * (data + xxh3_64_digest(data))
 
 
-def read_manifest(disk: Disk, path: str) -> Manifest:
+def read_manifest(disk: Disk, path: str) -> LocalManifest:
     """Return the manifest of the folder at `path`.
 
     Raises:
@@ -180,7 +180,7 @@ def read_manifest(disk: Disk, path: str) -> Manifest:
             if not data.startswith(_HEAD):
                 raise CorruptionError(name, "written by a later version: upgrade corfu-log")
             try:
-                return json.decode(data[len(_HEAD) :], type=Manifest)
+                return json.decode(data[len(_HEAD) :], type=LocalManifest)
             except DecodeError as error:
                 raise CorruptionError(name, f"{error}: {advice}") from error
     raise CorruptionError(name, f"the digests of both its copies are wrong: {advice}")

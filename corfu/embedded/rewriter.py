@@ -1,15 +1,15 @@
-"""`Rewriter`: replaces segments, or the oldest part of the journal, by a new segment."""
+"""`SegmentRewriter`: replaces segments, or the oldest part of the journal, by a new segment."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
 
-from corfu.embedded.compaction import Compaction
-from corfu.embedded.manifest import Manifest
+from corfu.embedded.compaction import CompactionPass
+from corfu.embedded.manifest import LocalManifest
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import stream_sizes
-from corfu.embedded.segment import Segment
+from corfu.embedded.segment import LocalSegment
 from corfu.ports import DiskWorker, Sync, SyncFolder
 from corfu.storage_units.storage.background_disk import execute
 from corfu.types import Offset
@@ -17,7 +17,7 @@ from corfu.types import Offset
 _WRITE_BYTES = 1 << 20
 
 
-class Rewriter:
+class SegmentRewriter:
     """Copies rows without their deleted records. Each call may raise OSError.
 
     A new segment is durable before the manifest lists it, and its sources are freed only after
@@ -29,19 +29,21 @@ class Rewriter:
         self._catalog = reader.catalog
         self._worker = worker
 
-    async def replace(self, old: Sequence[Segment], compaction: Compaction | None = None) -> None:
+    async def replace(
+        self, old: Sequence[LocalSegment], compaction: CompactionPass | None = None
+    ) -> None:
         """Replace adjacent segments by at most one."""
         await self._rewrite(old[0].file.start, old[-1].file.end, compaction)
 
-    async def move(self, end: Offset, compaction: Compaction | None) -> None:
+    async def move(self, end: Offset, compaction: CompactionPass | None) -> None:
         """Move the journal's entries below `end` to a segment, or as many as fit."""
         await self._rewrite(self._catalog.journal_start, end, compaction)
 
-    async def _rewrite(self, start: Offset, end: Offset, compaction: Compaction | None) -> None:
+    async def _rewrite(self, start: Offset, end: Offset, compaction: CompactionPass | None) -> None:
         catalog = self._catalog
         added, end = await catalog.reserve.call(partial(self._write, start, end, compaction))
 
-        def edit(manifest: Manifest) -> None:
+        def edit(manifest: LocalManifest) -> None:
             if compaction is not None:
                 compaction.record_removals(manifest)
             manifest.segments = [
@@ -53,8 +55,8 @@ class Rewriter:
         await catalog.remove_obsolete()
 
     async def _write(
-        self, at: Offset, end: Offset, compaction: Compaction | None
-    ) -> tuple[list[Segment], Offset]:
+        self, at: Offset, end: Offset, compaction: CompactionPass | None
+    ) -> tuple[list[LocalSegment], Offset]:
         """Return the new segment, unless it would be empty, and the end of the copied range."""
         catalog, encoder = self._catalog, self._catalog.new_encoder()
         try:

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from corfu.embedded.catalog import Catalog
+from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.index import LocalIndex
-from corfu.embedded.manifest import Erasure, key_digest
+from corfu.embedded.manifest import PendingErasure, key_digest
 from corfu.embedded.rows import OpenRow, first_offset, lost_row, stream_sizes
-from corfu.embedded.segment import BLOCK_ROWS_MAX, Block, Segment
+from corfu.embedded.segment import BLOCK_ROWS_MAX, LocalSegment, SegmentBlock
 from corfu.embedded.store import LocalStore
 from corfu.formats.archived_entry import NO_DETAILS, Row, decode_rows
 from corfu.formats.filters import Filter
@@ -29,7 +29,7 @@ _INDEXED_STREAMS_MAX = 32
 """A read of more streams does not use the indexes."""
 
 
-class Page(NamedTuple):
+class RowPage(NamedTuple):
     """Rows in offset order, and the offset up to which no other row matches."""
 
     rows: list[Row]
@@ -44,7 +44,7 @@ class RowReader:
 
     def __init__(
         self,
-        catalog: Catalog,
+        catalog: SegmentCatalog,
         store: LocalStore,
         index: LocalIndex,
         fetch: Callable[[str, int, int], Awaitable[bytes]],
@@ -64,7 +64,7 @@ class RowReader:
             for row in rows:
                 yield row
 
-    async def page(self, only: Filter | None, start: Offset, end: Offset) -> Page:
+    async def page(self, only: Filter | None, start: Offset, end: Offset) -> RowPage:
         """Return the first rows of a range below the tail, as the current manifest has them."""
         catalog = self.catalog
         # If the cleaner replaces a file during the read, the read is repeated.
@@ -82,7 +82,7 @@ class RowReader:
             page = await self._segment_page(segment, only, start, min(end, segment.file.end))
             if catalog.has(segment):
                 return page
-        return Page([], end)
+        return RowPage([], end)
 
     async def find_last(self, only: Filter, start: Offset, end: Offset) -> Offset | None:
         """Return an offset of a range above which no row matches; None without an index."""
@@ -99,7 +99,7 @@ class RowReader:
                     return rows[-1].offset
         return start
 
-    async def find_erased(self, erasure: Erasure) -> AsyncIterator[Row]:
+    async def find_erased(self, erasure: PendingErasure) -> AsyncIterator[Row]:
         """Yield the rows that have an erased record, or are lost. Raises one of `UNREADABLE`."""
         stream, codec = erasure.stream, self.catalog.codec
         only = Filter(frozenset([stream]), keys=frozenset([erasure.key_hash]))
@@ -113,7 +113,7 @@ class RowReader:
                 if erasure.digest in map(key_digest, keys):
                     yield row
 
-    async def _journal_page(self, only: Filter | None, start: Offset, end: Offset) -> Page:
+    async def _journal_page(self, only: Filter | None, start: Offset, end: Offset) -> RowPage:
         offsets: Sequence[int] = range(start, end)
         if only is not None and 0 < len(only.streams) <= _INDEXED_STREAMS_MAX:
             search = self._index.forward(only, range(start, end), self._timeout_s, _PAGE_ROWS)
@@ -127,15 +127,15 @@ class RowReader:
         for offset, cell in zip(map(Offset, offsets), cells, strict=False):
             entry = store.entry(offset, cell, data, place[1]) if place else None
             rows.append(Row(offset, NO_DETAILS, entry or b""))
-        return Page(rows, Offset(offsets[len(rows)]) if len(rows) < len(offsets) else end)
+        return RowPage(rows, Offset(offsets[len(rows)]) if len(rows) < len(offsets) else end)
 
     async def _segment_page(
-        self, segment: Segment, only: Filter | None, start: Offset, end: Offset
-    ) -> Page:
+        self, segment: LocalSegment, only: Filter | None, start: Offset, end: Offset
+    ) -> RowPage:
         numbers = segment.blocks_between(start, end)
         matches = await self._matches(segment, only, numbers) if numbers else []
         if matches == []:
-            return Page([], end)
+            return RowPage([], end)
         if matches is not None:
             numbers = range(segment.block_of(matches[0]), segment.block_of(matches[-1]) + 1)
         blocks = [first := segment.block(numbers[0])]
@@ -147,10 +147,10 @@ class RowReader:
                 break
             blocks.append(block)
         rows = await self._read(segment, blocks, matches, start, end)
-        return Page(rows, min(end, Offset(blocks[-1].last + 1)))
+        return RowPage(rows, min(end, Offset(blocks[-1].last + 1)))
 
     async def _matches(
-        self, segment: Segment, only: Filter | None, blocks: range, *, backward: bool = False
+        self, segment: LocalSegment, only: Filter | None, blocks: range, *, backward: bool = False
     ) -> list[int] | None:
         """Return the numbers of the first two pages of matching rows; None if any row may match."""
         if only is None or not (only.streams and segment.postings):
@@ -178,8 +178,8 @@ class RowReader:
 
     async def _read(
         self,
-        segment: Segment,
-        blocks: Sequence[Block],
+        segment: LocalSegment,
+        blocks: Sequence[SegmentBlock],
         matches: Sequence[int] | None,
         start: Offset,
         end: Offset,
@@ -203,7 +203,7 @@ class RowReader:
         ]
 
 
-def _may_match(segment: Segment, only: Filter | None, start: Offset, end: Offset) -> bool:
+def _may_match(segment: LocalSegment, only: Filter | None, start: Offset, end: Offset) -> bool:
     if only is None or not only.streams:
         return True
     summaries = map(segment.streams.get, (*only.streams, UNKNOWN_STREAM))

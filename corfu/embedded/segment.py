@@ -40,7 +40,7 @@ _BLOCK_BYTES = 64 << 10
 _PAGE_BYTES = 4096
 
 
-class Block(NamedTuple):
+class SegmentBlock(NamedTuple):
     """A block's first and last offset, latest append time, first row's number, and extent."""
 
     first: Offset
@@ -75,7 +75,7 @@ class _Footer(Struct, array_like=True):
     page_digests: bytes = b""
 
 
-class Segment:
+class LocalSegment:
     """A segment's footer, which stays in memory."""
 
     def __init__(self, file: SegmentFile, footer: _Footer) -> None:
@@ -87,9 +87,9 @@ class Segment:
         self._page_firsts = array("Q", footer.page_firsts)
         self._page_digests = array("Q", footer.page_digests)
 
-    def block(self, number: int) -> Block:
+    def block(self, number: int) -> SegmentBlock:
         """Return the description of a block."""
-        return Block(*_BLOCK.unpack_from(self._blocks, number * _BLOCK.size))
+        return SegmentBlock(*_BLOCK.unpack_from(self._blocks, number * _BLOCK.size))
 
     def blocks_between(self, start: Offset, end: Offset) -> range:
         """Return the numbers of the blocks that overlap a range of offsets."""
@@ -116,17 +116,17 @@ class Segment:
         return position, min(left, _PAGE_BYTES), self._page_digests[number]
 
 
-def read_segment(disk: Disk, file: SegmentFile) -> Segment:
+def read_segment(disk: Disk, file: SegmentFile) -> LocalSegment:
     """Load a segment's footer. Without an intact copy, all offsets of the segment are lost."""
     with suppress(FileNotFoundError):
         for copy in (1, 2):
             data = disk.read(file.name, file.size - copy * file.footer_bytes, file.footer_bytes)
             if xxh3_64_intdigest(data) == file.footer_digest:
-                return Segment(file, msgpack.decode(data, type=_Footer))
+                return LocalSegment(file, msgpack.decode(data, type=_Footer))
     first, last = file.start, Offset(file.end - 1)
     LOG.warning("%s is missing or damaged: offsets %d to %d are lost", file.name, first, last)
     streams = {UNKNOWN_STREAM: StreamSummary(first, last, file.size, 0, 0)}
-    return Segment(file, _Footer(streams, _BLOCK.pack(first, last, 0, 0, 0, 0, 0)))
+    return LocalSegment(file, _Footer(streams, _BLOCK.pack(first, last, 0, 0, 0, 0, 0)))
 
 
 class SegmentEncoder:
@@ -138,7 +138,7 @@ class SegmentEncoder:
         self._number = number
         self._postings: PostingBuffer = (native() or memory).PostingBuffer(0, sys.maxsize)
         self._streams: dict[StreamId, StreamSummary] = {}
-        self._blocks: list[Block] = []
+        self._blocks: list[SegmentBlock] = []
         self._open_rows: list[Row] = []
         self._open_bytes = 0
         self._unwritten = bytearray(_HEAD)
@@ -181,7 +181,7 @@ class SegmentEncoder:
         self._unwritten.clear()
         return write
 
-    def finish(self) -> Segment:
+    def finish(self) -> LocalSegment:
         """Encode the index and the footer, for a last `take`. There must be a row."""
         if self._open_rows:
             self._finish_block()
@@ -199,12 +199,12 @@ class SegmentEncoder:
         start, end = self._blocks[0].first, Offset(self._blocks[-1].last + 1)
         size, digest = self._position + len(self._unwritten), xxh3_64_intdigest(data)
         file = SegmentFile(self._number, start, end, size, len(data), digest)
-        return Segment(file, footer)
+        return LocalSegment(file, footer)
 
     def _finish_block(self) -> None:
         rows, self._open_rows, self._open_bytes = self._open_rows, [], 0
         data = b"".join(part for row in rows for part in (row.encode_prefix(), row.entry))
         contents = first_offset(rows[0]), rows[-1].offset, max(map(time_us_of, rows))
         extent = self._position + len(self._unwritten), len(data), xxh3_64_intdigest(data)
-        self._blocks.append(Block(*contents, self.rows - len(rows), *extent))
+        self._blocks.append(SegmentBlock(*contents, self.rows - len(rows), *extent))
         self._unwritten += data

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from types import ModuleType
 
 from corfu.embedded.group_file import StoredGroup
-from corfu.embedded.manifest import Manifest
+from corfu.embedded.manifest import LocalManifest
 from corfu.embedded.names import StoredNames
-from corfu.embedded.segment import Segment
+from corfu.embedded.segment import LocalSegment
 from corfu.journal.format import (
     SECTOR_BYTES,
     DamagedRecordError,
@@ -181,8 +181,8 @@ class LocalStore:
         """The streams that the folder had when it was opened."""
         self.groups: dict[str, StoredGroup] = {}
         """The consumer groups that the folder had when it was opened."""
-        self.manifest = Manifest()
-        self.segments: list[Segment] = []
+        self.manifest = LocalManifest()
+        self.segments: list[LocalSegment] = []
         """The manifest and the segments that the folder had when it was opened."""
         self.upgrade: Sequence[DiskOperation] = ()
         """The operations that must precede the first change of the manifest."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from corfu.embedded.cleaner import TABLE_POLICY
-from corfu.embedded.manifest import Erasure, Manifest, key_digest
+from corfu.embedded.manifest import LocalManifest, PendingErasure, key_digest
 from corfu.embedded.names import LocalNames
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import stream_sizes
@@ -25,7 +25,7 @@ _IS_TABLE = "the stream is a table, which keeps each row until that row is delet
 
 
 class StreamChanges:
-    """The operations on streams. See `Catalog.commit` for their errors and cancellation."""
+    """The operations on streams. See `SegmentCatalog.commit` for their errors and cancellation."""
 
     def __init__(self, reader: RowReader, names: LocalNames) -> None:
         self._reader = reader
@@ -40,7 +40,7 @@ class StreamChanges:
         if self._is_table(stream) and replace(policy, lag_s_max=0) != TABLE_POLICY:
             raise UsageError(_IS_TABLE)
 
-        def edit(manifest: Manifest) -> None:
+        def edit(manifest: LocalManifest) -> None:
             if policy != manifest.state_of(stream).policy:
                 manifest.update(stream, policy=policy, is_hidden=False)
 
@@ -56,7 +56,7 @@ class StreamChanges:
                 "stream.trim(corfu.LATEST) instead"
             )
 
-        def edit(manifest: Manifest) -> None:
+        def edit(manifest: LocalManifest) -> None:
             manifest.raise_starts([stream], tail)
             manifest.update(stream, policy=StreamPolicy(), is_hidden=True)
 
@@ -74,7 +74,7 @@ class StreamChanges:
         tables = {each.id for each in self._names.tables}
         others = [each for each in (NO_STREAM, *self._names.known.values()) if each not in tables]
 
-        def edit(manifest: Manifest) -> None:
+        def edit(manifest: LocalManifest) -> None:
             manifest.raise_log_start(log_start)
             manifest.raise_starts(others if end > log_start else (), end)
 
@@ -82,11 +82,11 @@ class StreamChanges:
 
     async def erase_key(self, stream: StreamId, key: bytes, until: Offset) -> None:
         """See `Backend`."""
-        erasure, end = Erasure(stream, key_digest(key), key_hash(key), until), Offset(0)
+        erasure, end = PendingErasure(stream, key_digest(key), key_hash(key), until), Offset(0)
         async for row in self._reader.find_erased(erasure):
             end = Offset(row.offset + 1)
 
-        def edit(manifest: Manifest) -> None:
+        def edit(manifest: LocalManifest) -> None:
             manifest.erasures.append(replace(erasure, until=end))
             replaced_until = max(end, manifest.state_of(stream).replaced_until)
             manifest.update(stream, is_hidden=False, replaced_until=replaced_until)
@@ -113,7 +113,7 @@ class StreamChanges:
     async def reveal(self, streams: list[StreamId]) -> None:
         """List deleted streams again."""
 
-        def edit(manifest: Manifest) -> None:
+        def edit(manifest: LocalManifest) -> None:
             for stream in streams:
                 manifest.update(stream, is_hidden=False)
 

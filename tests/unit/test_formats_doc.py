@@ -24,7 +24,7 @@ import corfu.types
 from corfu import codec, schema
 from corfu.config import LinkSettings
 from corfu.embedded.group_file import StoredGroup, encode_groups, read_groups
-from corfu.embedded.manifest import Manifest, encode_manifest, read_manifest
+from corfu.embedded.manifest import LocalManifest, encode_manifest, read_manifest
 from corfu.embedded.names import StoredNames, encode_names, read_names
 from corfu.embedded.segment import SegmentEncoder
 from corfu.formats.archived_entry import NO_DETAILS, Row
@@ -285,7 +285,7 @@ def test_groups_of_an_embedded_log_example_agrees() -> None:
 def test_manifest_of_an_embedded_log_example_agrees() -> None:
     disk, data = FakeDisk(), 2 * hex_of("embedded-manifest")
     disk.write("manifest", 0, data)
-    manifest = msgspec.convert(value_of("embedded-manifest"), Manifest)
+    manifest = msgspec.convert(value_of("embedded-manifest"), LocalManifest)
     assert (read_manifest(disk, "log"), encode_manifest(manifest)) == (manifest, data)
 
 

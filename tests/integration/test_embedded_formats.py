@@ -1,0 +1,59 @@
+"""The embedded log's segments in real folders: a stored one, and one of the last release."""
+
+import subprocess
+import sys
+
+import pytest
+
+import corfu.sync
+from tests.integration.releases import old_environment, unpacked
+
+pytestmark = [pytest.mark.processes, pytest.mark.more]
+
+FILE_BYTES = 4 << 20
+
+PUT = """
+import sys, corfu.sync
+with corfu.sync.local(sys.argv[1], file_bytes=4 << 20) as log:
+    log.table("users").put("ada", "secret")
+    log.table("users").put("bob", "kept")
+"""
+
+
+def has_secret(folder):
+    return any(b"secret" in path.read_bytes() for path in folder.iterdir())
+
+
+def test_stored_folder_keeps_its_records_policies_and_pending_erasure(tmp_path):
+    folder = unpacked("e43e315a", tmp_path) / "local"
+    assert has_secret(folder)
+    with corfu.sync.local(folder, file_bytes=FILE_BYTES) as log:
+        prices = log.stream("prices")
+        assert log.streams() == ["prices", "users"]
+        assert log.table("users").items() == [(b"bob", b"2")]
+        assert [(each.position.index, each.data) for each in prices.scan()] == [(1, b"2")]
+        prices.append("3", key="tea")
+        log.purge()
+        assert [each.data for each in prices.scan()] == [b"3"]
+        assert not has_secret(folder)
+
+
+def test_old_release_shares_a_folder_until_the_first_deletion(tmp_path):
+    folder = tmp_path / "local"
+    env = old_environment("8c6af613", tmp_path / "old") | {"CORFU_LANE": "off"}
+
+    def run_old():
+        argv = sys.executable, "-c", PUT, folder
+        options = {"capture_output": True, "text": True, "timeout": 100, "cwd": tmp_path}
+        return subprocess.run(argv, env=env, check=False, **options)
+
+    for _ in range(2):
+        assert run_old().returncode == 0
+        with corfu.sync.local(folder, file_bytes=FILE_BYTES) as log:
+            assert log.table("users").get("ada") == b"secret"
+    with corfu.sync.local(folder, file_bytes=FILE_BYTES) as log:
+        log.table("users").erase_key("ada", purge=True)
+    assert not has_secret(folder)
+    assert "format version 3; this program knows up to 2" in run_old().stderr
+    with corfu.sync.local(folder, file_bytes=FILE_BYTES) as log:
+        assert log.table("users").items() == [(b"bob", b"kept")]
