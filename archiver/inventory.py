@@ -9,7 +9,7 @@ import asyncio
 import math
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from operator import itemgetter
 from typing import NamedTuple
@@ -21,7 +21,6 @@ from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
-from .catalog import Catalog
 from .data_file import Contents, DataBlock, RowRun, StreamRange
 from .entries import describe
 from .kafka_offsets import CheckpointReader
@@ -62,21 +61,6 @@ def _after_known_record(start: Offset, ranges: Iterable[StreamRange], cutoff: Of
     return max([start, *(Offset(offset + 1) for offset in known if offset < cutoff)])
 
 
-def _divided(
-    group: FileGroup, stream: StreamId, *offsets: int
-) -> list[tuple[FileGroup, StreamRange]]:
-    """Return a stream's ranges in the largest groups that the offsets do not divide, or leaves."""
-    if (whole := group.contents.streams.get(stream)) is None:
-        return []
-    if group.parts and any(whole.first < offset <= whole.last for offset in offsets):
-        return [each for part in group.parts for each in _divided(part, stream, *offsets)]
-    return [(group, whole)]
-
-
-def _dead_share(file: DeadBytes) -> float:
-    return file.dead / file.total if file.has_kept else math.inf
-
-
 class Inventory:
     """Which files have which streams, in one view.
 
@@ -89,21 +73,21 @@ class Inventory:
 
     def __init__(
         self,
-        catalog: Catalog,
+        indexer: Indexer,
         codec: EntryCodec,
         view: ArchiveView,
         index: StreamIndex,
         failures: dict[DataFile, FileError],
     ) -> None:
         self.view = view
-        self._catalog = catalog
+        self._indexer, self._catalog = indexer, indexer.catalog
         self._codec = codec
         self._pacer = Pacer()
         self._root, self.ranges = index.root, index.root.contents.streams
         self._unindexed = index.unreadable
         self.failures = failures
         failures.update(index.unreadable)
-        self._partitions = PartitionRetention(catalog, codec, view, failures)
+        self._partitions = PartitionRetention(indexer, codec, view, failures)
 
     @classmethod
     async def of(
@@ -114,7 +98,7 @@ class Inventory:
         failures: dict[DataFile, FileError],
     ) -> Inventory:
         """Return the inventory of a view, which adds to `failures`."""
-        return cls(indexer.catalog, codec, view, await indexer.index(view.manifest.files), failures)
+        return cls(indexer, codec, view, await indexer.index(view.manifest.files), failures)
 
     @property
     def planning_size(self) -> int:
@@ -130,29 +114,25 @@ class Inventory:
         if self._pacer.is_due(0, ranges):
             await asyncio.sleep(0)
 
-    async def _split(self, group: FileGroup) -> AsyncIterator[FileGroup]:
-        """Yield a group's parts, or a group for each readable file of a leaf, newest first."""
-        for part in reversed(group.parts):
-            yield part
-        if len(group.files) == 1:
-            yield group
-            return
-        files = sorted(group.files, key=lambda file: -file.start)
-        async for file, found in self._catalog.summaries(files):
-            if isinstance(found, FileError):
-                self.failures[file] = found
-            else:
-                yield FileGroup(found, (file,))
-        await self._pace(len(files))
+    async def _parts(self, group: FileGroup) -> Sequence[FileGroup]:
+        await self._pace(len(parts := await self._indexer.parts_of(group, self.failures)))
+        return parts
 
-    async def _file_ranges(
-        self, group: FileGroup, stream: StreamId
-    ) -> list[tuple[DataFile, StreamRange]]:
-        return [
-            (each.files[0], each.contents.streams[stream])
-            async for each in self._split(group)
-            if stream in each.contents.streams
-        ]
+    async def _divided(
+        self, group: FileGroup, stream: StreamId, *offsets: int
+    ) -> list[tuple[DataFile | None, StreamRange]]:
+        """Return a stream's ranges in the largest groups that none of the offsets divides.
+
+        A range that is divided all the same is that of a single file, which is returned with it.
+        """
+        if (whole := group.contents.streams.get(stream)) is None:
+            return []
+        if not any(whole.first < offset <= whole.last for offset in offsets):
+            return [(None, whole)]
+        if group.is_file:
+            return [(group.files[0], whole)]
+        parts = await self._parts(group)
+        return [each for part in parts for each in await self._divided(part, stream, *offsets)]
 
     async def _blocks(self, file: DataFile) -> Sequence[DataBlock]:
         """Return a file's blocks; none if it cannot be read."""
@@ -174,16 +154,11 @@ class Inventory:
         return next(map(self.failures.get, own), None)
 
     async def _bytes_of(self, stream: StreamId, within: FileGroup, start: int, end: int) -> int:
-        size, ranges = 0, _divided(within, stream, start, end)
-        await self._pace(len(ranges))
-        for group, whole in ranges:
-            if start <= whole.first and whole.last < end:
-                size += whole.size
-            elif start <= whole.last and whole.first < end:
-                for file, found in await self._file_ranges(group, stream):
-                    is_cut = found.first < start <= found.last or found.first < end <= found.last
-                    blocks = await self._block_ranges(file, stream) if is_cut else []
-                    size += sum(each.share(start, end) for each in blocks or [found])
+        size = 0
+        await self._pace(1)
+        for file, whole in await self._divided(within, stream, start, end):
+            blocks = [] if file is None else await self._block_ranges(file, stream)
+            size += sum(each.share(start, end) for each in blocks or [whole])
         return size
 
     async def kept_bytes(self, stream: StreamId, start: int = 0, end: int = OFFSET_MAX) -> int:
@@ -211,18 +186,16 @@ class Inventory:
         Files without a kept record count as an infinite share. Any other file with deleted records
         is included if it `is_due`, which must then also hold for each group that has the file.
         """
-        found, stack = list[DeadBytes](), [(self._root, await self._dead_summary(self._root))]
-        while stack:
-            group, summary = stack.pop()
-            await self._pace(len(group.contents.streams))
-            has_due = summary.dead and is_due(group.contents)
-            if has_due or (summary.dead and summary.share_max >= share_min):
-                stack += zip(group.parts[::-1], summary.parts[::-1], strict=True)
-                due = set()
-                if has_due and group.files:
-                    due = {e.files[0] async for e in self._split(group) if is_due(e.contents)}
-                found += [e for e in summary.files if _dead_share(e) >= share_min or e.file in due]
-        return found
+
+        async def within(group: FileGroup) -> list[DeadBytes]:
+            summary = await self._dead_summary(group)
+            if not summary.dead or (summary.share_max < share_min and not is_due(group.contents)):
+                return []
+            if summary.file is not None:
+                return [summary.file]
+            return [each for part in await self._parts(group) for each in await within(part)]
+
+        return await within(self._root)
 
     async def _dead_summary(self, group: FileGroup) -> DeadSummary:
         view, contents, streams = self.view, group.contents, group.contents.streams
@@ -240,18 +213,18 @@ class Inventory:
         key = starts, sum(cutoffs)
         if group.dead is not None and group.dead[0] == key:
             return group.dead[1]
-        parts, files = [await self._dead_summary(part) for part in group.parts], []
-        if group.files:
-            files = [await self._dead_bytes(each) async for each in self._split(group)]
-            files = [each for each in files if each.dead]
-        summary = DeadSummary(
-            sum(each.dead for each in parts) + sum(each.dead for each in files),
-            max([0.0, *(part.share_max for part in parts), *map(_dead_share, files)]),
-            files,
-            parts,
-            all(part.is_complete for part in parts)
-            and self.failures.keys().isdisjoint(group.files),
-        )
+        if group.is_file:
+            file = await self._dead_bytes(group)
+            share = file.dead / file.total if file.has_kept else math.inf
+            summary = DeadSummary(file.dead, share, file, file.file not in self.failures)
+        else:
+            parts = [await self._dead_summary(part) for part in await self._parts(group)]
+            has_failed = self.failures and not self.failures.keys().isdisjoint(group.files)
+            summary = DeadSummary(
+                sum(part.dead for part in parts),
+                max((part.share_max for part in parts), default=0.0),
+                is_complete=not has_failed and all(part.is_complete for part in parts),
+            )
         group.dead = (key, summary) if summary.is_complete else None
         return summary
 
@@ -366,8 +339,8 @@ class Inventory:
         if self._intact_bytes(ranges) < wanted and all(self._intact_bytes([r]) for r in ranges):
             return self._intact_bytes(ranges), min((r.first for _, r in ranges), default=OFFSET_MAX)
         size, lowest, streams = 0, OFFSET_MAX, [stream for stream, _ in ranges]
-        if len(group.files) != 1:
-            async for part in self._split(group):
+        if not group.is_file:
+            for part in reversed(await self._parts(group)):
                 if size < wanted:
                     more, first = await self._newest_in(part, streams, wanted - size, range_of)
                     size, lowest = size + more, min(lowest, first)
@@ -390,15 +363,13 @@ class Inventory:
 
         A reader from there on has missed nothing (rule `start-after-last-removed`).
         """
-        start, ranges = self.view.start_of(stream), _divided(self._root, stream, cutoff)
-        await self._pace(len(ranges))
+        if (start := self.view.start_of(stream)) >= cutoff:
+            return start
+        await self._pace(len(ranges := await self._divided(self._root, stream, cutoff)))
         start = _after_known_record(start, (whole for _, whole in ranges), cutoff)
-        for group, whole in ranges:
-            if whole.first < cutoff <= whole.last and start < cutoff:
-                for file, found in await self._file_ranges(group, stream):
-                    start = _after_known_record(start, [found], cutoff)
-                    if found.first < cutoff <= found.last:
-                        start = await self._start_within(file, stream, start, cutoff)
+        for file, _ in ranges:
+            if file is not None and start < cutoff:
+                start = await self._start_within(file, stream, start, cutoff)
         return start
 
     async def _start_within(

@@ -19,14 +19,13 @@ from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import PolicyOwner, StreamState
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
-from .catalog import Catalog
 from .data_file import Contents, PartitionBytes
 from .entries import describe
 from .manifest import DataFile, PartitionKey
 from .pacer import Pacer
 from .partition_sizes import partition_sizes
 from .store import FileError
-from .stream_index import FileGroup
+from .stream_index import FileGroup, Indexer
 from .view import ArchiveView
 
 _MEASURED_BYTES = 300
@@ -66,12 +65,12 @@ class PartitionRetention:
 
     def __init__(
         self,
-        catalog: Catalog,
+        indexer: Indexer,
         codec: EntryCodec,
         view: ArchiveView,
         failures: dict[DataFile, FileError],
     ) -> None:
-        self._catalog = catalog
+        self._indexer, self._catalog = indexer, indexer.catalog
         self._codec = codec
         self._view = view
         self._failures = failures
@@ -120,8 +119,8 @@ class PartitionRetention:
         while stack:
             stack.sort(key=lambda each: each[1].last)
             group, whole = stack.pop()
-            if group.parts and whole.counted >= wanted:
-                stack += await self._parts_of(group, key)
+            if whole.counted >= wanted and (groups := await self._parts_of(group, key, whole)):
+                stack += groups
                 continue
             parts = [whole] if whole.counted < wanted else await self._part_sizes(group, key, whole)
             for part in sorted(parts, key=lambda each: -each.first):
@@ -150,7 +149,7 @@ class PartitionRetention:
         self, group: FileGroup, stream: StreamId, cutoffs: Mapping[PartitionKey, int], start: int
     ) -> int:
         """Return the stored size of a topic's records from `start` up to these cutoffs."""
-        if max(group.start, start) >= max(cutoffs.values(), default=0):
+        if max(group.contents.first, start) >= max(cutoffs.values(), default=0):
             return 0
         size = 0
         for key, total in (await self._group_sizes(group, stream)).items():
@@ -175,7 +174,10 @@ class PartitionRetention:
                 continue
             for key, total in (summary.partition_bytes or _estimated_sizes(summary)).items():
                 start = self._view.cutoff_of(key)
-                for each, whole in await self._divided(key, [(group, total)], start):
+                sized = [(group, total)]
+                if summary.partition_bytes is not None:
+                    sized = await self._divided(key, sized, start)
+                for each, whole in sized:
                     is_divided = whole.first < start <= whole.last
                     for part in await self._part_sizes(each, key, whole) if is_divided else [whole]:
                         sizes[key] += part.counted * part.share(start, OFFSET_MAX) // part.size
@@ -184,19 +186,25 @@ class PartitionRetention:
     async def _divided(
         self, key: PartitionKey, sizes: Iterable[_GroupSize], *offsets: int
     ) -> list[_GroupSize]:
-        """Replace each group that one of the offsets divides with its parts, down to the leaves."""
+        """Replace each group that an offset divides with its parts, down to single files."""
         found = []
         for group, whole in sizes:
-            if group.parts and any(whole.first < offset <= whole.last for offset in offsets):
-                found += await self._divided(key, await self._parts_of(group, key), *offsets)
+            is_divided = any(whole.first < offset <= whole.last for offset in offsets)
+            if is_divided and (parts := await self._parts_of(group, key, whole)):
+                found += await self._divided(key, parts, *offsets)
             else:
                 found.append((group, whole))
         return found
 
-    async def _parts_of(self, group: FileGroup, key: PartitionKey) -> list[_GroupSize]:
-        await self._pace(len(group.parts))
-        sizes = [(part, await self._all_sizes(part, stream_of(key[0]))) for part in group.parts]
-        return [(part, each[key]) for part, each in sizes if key in each]
+    async def _parts_of(
+        self, group: FileGroup, key: PartitionKey, whole: PartitionBytes
+    ) -> list[_GroupSize]:
+        """Return a partition's size in each part; nothing for a file, or if one is unreadable."""
+        parts = () if group.is_file else await self._indexer.parts_of(group, self._failures)
+        await self._pace(len(parts))
+        sizes = [(part, await self._all_sizes(part, stream_of(key[0]))) for part in parts]
+        found = [(part, each[key]) for part, each in sizes if key in each]
+        return found if sum(each.size for _, each in found) == whole.size else []
 
     async def _group_sizes(
         self, group: FileGroup, stream: StreamId
@@ -233,14 +241,12 @@ class PartitionRetention:
     async def _part_sizes(
         self, group: FileGroup, key: PartitionKey, whole: PartitionBytes
     ) -> list[PartitionBytes]:
-        """Return a partition's size in each file of a leaf, or in each block of a single file.
+        """Return a partition's size in each block of a file.
 
         An older file counts as one block, and so does a group with an unreadable file.
         """
         listed: Sequence[dict[PartitionKey, PartitionBytes] | None] = ()
-        if len(group.files) > 1:
-            listed = await self._file_sizes(group, stream_of(key[0]))
-        else:
+        if group.is_file:
             try:
                 blocks = await self._catalog.blocks(group.files[0])
                 listed = [block.contents.partition_bytes for block in blocks]

@@ -4,7 +4,8 @@ Each group summarizes the groups below it. A commit changes only the groups abov
 query descends only into those that one of its offsets divides.
 
 A summary for each file would grow with the product of files and streams. Beyond its limit, the
-index merges the summaries of neighbouring files. Their own summaries are read again when needed.
+tree's leaves have several files each. The levels below them are computed when they are needed, and
+cached, because retention and cuts keep returning to the same few places in the log.
 """
 
 from __future__ import annotations
@@ -17,10 +18,9 @@ from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
+from xxhash import xxh3_128_digest
 
-from corfu.types import Offset
-
-from .catalog import Catalog
+from .catalog import Catalog, LruCache
 from .data_file import Contents
 from .file_tree import FileTree
 from .manifest import DataFile
@@ -46,16 +46,52 @@ class DeadSummary(NamedTuple):
     Attributes:
         dead: Their size.
         share_max: Their highest share of any file. It is infinite if a file has no kept record.
-        files: For a leaf, the files that have any.
-        parts: Otherwise, the summary of each part.
+        file: The sizes of its file, if it has only one.
         is_complete: Whether all necessary files could be read.
     """
 
     dead: int = 0
     share_max: float = 0.0
-    files: Sequence[DeadBytes] = ()
-    parts: Sequence[DeadSummary] = ()
+    file: DeadBytes | None = None
     is_complete: bool = True
+
+
+class _Subrange(NamedTuple):
+    """Some files of a leaf, as in a `FileGroup`, and a digest of their names."""
+
+    files: tuple[DataFile, ...]
+    shift: int
+    digest: bytes
+
+
+def _subranges(files: Sequence[DataFile]) -> list[_Subrange]:
+    """Divide files by the highest bits in which their starts differ, or else one by one."""
+    files = sorted(files, key=lambda file: file.start)
+    bits = (files[0].start ^ files[-1].start).bit_length()
+    shift = max(0, bits - 1) // _LEVEL_BITS * _LEVEL_BITS
+    parts = [tuple(e) for _, e in groupby(files, lambda f: f.start >> shift if bits else f.name)]
+    return [
+        _Subrange(e, shift, xxh3_128_digest("".join(f.name for f in e).encode())) for e in parts
+    ]
+
+
+def _has_prefix(starts: Sequence[int], key: int, shift: int) -> bool:
+    """Return True if one of these sorted starts differs from `key` only in `shift` low bits."""
+    at = bisect_left(starts, key >> shift << shift)
+    return at < len(starts) and starts[at] >> shift == key >> shift
+
+
+def _add_to(total: Contents, part: Contents) -> None:
+    """Like `Contents.add`, but the sizes of partitions are unknown unless both have them."""
+    is_unknown = any(each.partition_bytes is None and each.partitions for each in (total, part))
+    total.add(part)
+    if is_unknown:
+        total.partition_bytes = None
+
+
+async def _pace(pacer: Pacer, contents: Contents) -> None:
+    if pacer.is_due(0, len(contents.streams) + len(contents.partitions)):
+        await asyncio.sleep(0)
 
 
 class FileGroup(Struct, eq=False):
@@ -67,6 +103,7 @@ class FileGroup(Struct, eq=False):
         parts: The groups below any other group, in log order.
         parts_bytes: The estimated memory of all those.
         dead: A cached result, with the sums of the starts and cutoffs that it is valid for.
+        subranges: The cached division of `files`.
     """
 
     contents: Contents
@@ -76,11 +113,12 @@ class FileGroup(Struct, eq=False):
     parts: tuple[FileGroup, ...] = ()
     parts_bytes: int = 0
     dead: tuple[object, DeadSummary] | None = None
+    subranges: Sequence[_Subrange] = ()
 
     @property
-    def start(self) -> Offset:
-        """The first offset with a row."""
-        return self.contents.first
+    def is_file(self) -> bool:
+        """Whether the group has exactly one file."""
+        return len(self.files) == 1
 
     @property
     def memory_bytes(self) -> int:
@@ -96,9 +134,7 @@ class FileGroup(Struct, eq=False):
 
     def split_at(self, starts: Sequence[int]) -> Iterator[FileGroup]:
         """Yield the leaves for these sorted starts, and the largest groups between them."""
-        prefix = self.key >> self.shift
-        at = bisect_left(starts, prefix << self.shift)
-        if self.parts and at < len(starts) and starts[at] >> self.shift == prefix:
+        if self.parts and _has_prefix(starts, self.key, self.shift):
             for part in self.parts:
                 yield from part.split_at(starts)
         elif self.parts or self.files:
@@ -121,7 +157,9 @@ class Indexer:
 
     def __init__(self, catalog: Catalog, bytes_max: int) -> None:
         self.catalog = catalog
-        self._bytes_max = bytes_max
+        self._tree_bytes_max = bytes_max // 2
+        self._below_leaves = LruCache[bytes, FileGroup](bytes_max // 2)
+        self._pacer = Pacer()
         self._shift = 0
         """The `FileGroup.shift` of the leaves."""
         self._files = FileTree()
@@ -135,21 +173,77 @@ class Indexer:
             gone = set(removed)
             added += [file for file in self._index.unreadable if file not in gone]
             if added or removed:
-                builder, unreadable = _IndexBuilder(self._shift, self._bytes_max), {}
-                for group in self._index.root.split_at(sorted(f.start for f in added + removed)):
-                    if gone.isdisjoint(group.files):
-                        await builder.add(group)
-                    else:
-                        added += [file for file in group.files if file not in gone]
-                async for file, found in self.catalog.summaries(added):
-                    if isinstance(found, FileError):
-                        unreadable[file] = found
-                    else:
-                        await builder.add_file(file, found)
-                self._index = StreamIndex(await builder.finish(), unreadable)
-                self._shift = builder.shift
+                await self._update(added, gone)
             self._files = files
             return self._index
+
+    async def _update(self, added: Sequence[DataFile], gone: set[DataFile]) -> None:
+        shift, unreadable = self._shift, dict[DataFile, FileError]()
+        builder, new = _IndexBuilder(shift, self._tree_bytes_max), dict[int, list[DataFile]]()
+        for file in added:
+            new.setdefault(file.start >> shift, []).append(file)
+        starts = sorted(file.start for file in (*added, *gone))
+        for group in self._index.root.split_at(starts):
+            if group.parts or not _has_prefix(starts, group.key, shift):
+                await builder.add(group)
+                continue
+            files = [f for f in group.files if f not in gone] + new.pop(group.key >> shift, [])
+            contents = await self._sum_of_parts(files, starts, unreadable)
+            if readable := tuple(file for file in files if file not in unreadable):
+                await builder.add(FileGroup(contents, readable, group.key, shift))
+        async for file, found in self.catalog.summaries([f for e in new.values() for f in e]):
+            if isinstance(found, FileError):
+                unreadable[file] = found
+            else:
+                await builder.add_file(file, found)
+        self._index = StreamIndex(await builder.finish(), unreadable)
+        self._shift = builder.shift
+
+    async def parts_of(
+        self, group: FileGroup, failures: dict[DataFile, FileError]
+    ) -> Sequence[FileGroup]:
+        """Divide a group of several files, in log order. Unreadable files go to `failures`."""
+        assert not group.is_file
+        if not group.files:
+            return group.parts
+        group.subranges = group.subranges or _subranges(group.files)
+        parts = [await self._group_of(each, (), failures) for each in group.subranges]
+        return [part for part in parts if part.files]
+
+    async def _sum_of_parts(
+        self, files: Sequence[DataFile], changed: Sequence[int], failures: dict[DataFile, FileError]
+    ) -> Contents:
+        total = Contents()
+        for subrange in _subranges(files) if files else ():
+            _add_to(total, (await self._group_of(subrange, changed, failures)).contents)
+            await _pace(self._pacer, total)
+        return total
+
+    async def _group_of(
+        self, subrange: _Subrange, changed: Sequence[int], failures: dict[DataFile, FileError]
+    ) -> FileGroup:
+        """Summarize some files. If one of the `changed` starts is among them, use their parts."""
+        if (group := self._below_leaves.get(subrange.digest)) is not None:
+            return group
+        files, total, failed = subrange.files, Contents(), dict[DataFile, FileError]()
+        if len(files) > 1 and _has_prefix(changed, files[0].start, subrange.shift):
+            total = await self._sum_of_parts(files, changed, failed)
+        else:
+            async for file, found in self.catalog.summaries(files):
+                if isinstance(found, FileError):
+                    failed[file] = found
+                elif len(files) == 1:
+                    # The catalog caches the summaries of single files.
+                    return FileGroup(found, files)
+                else:
+                    _add_to(total, found)
+                    await _pace(self._pacer, found)
+        if failed:
+            failures.update(failed)
+            return FileGroup(total, tuple(file for file in files if file not in failed))
+        group = FileGroup(total, files)
+        self._below_leaves.put(subrange.digest, group, total.memory_bytes + 16 * len(files))
+        return group
 
 
 class _IndexBuilder:
@@ -170,7 +264,7 @@ class _IndexBuilder:
             self._bytes -= other.memory_bytes
         self._groups[key] = group
         self._bytes += group.memory_bytes
-        await self._pace(group)
+        await _pace(self._pacer, group.contents)
 
     async def add_file(self, file: DataFile, contents: Contents) -> None:
         await self.add(FileGroup(contents, (file,), file.start, self.shift))
@@ -208,12 +302,6 @@ class _IndexBuilder:
     async def _sum(self, groups: Sequence[FileGroup]) -> Contents:
         contents = Contents()
         for group in groups:
-            contents.add(group.contents)
-            await self._pace(group)
-        if any(e.contents.partition_bytes is None and e.contents.partitions for e in groups):
-            contents.partition_bytes = None
+            _add_to(contents, group.contents)
+            await _pace(self._pacer, group.contents)
         return contents
-
-    async def _pace(self, group: FileGroup) -> None:
-        if self._pacer.is_due(0, len(group.contents.streams) + len(group.contents.partitions)):
-            await asyncio.sleep(0)

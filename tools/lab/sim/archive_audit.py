@@ -265,6 +265,15 @@ class ArchiveAuditor:
 
     # Manifests.
 
+    def _check_whole(self, root: StoredFile, pages: list[StoredFile]) -> None:
+        """Check that enough archivers each have all of a manifest (rule `manifest-is-whole`)."""
+        world, files = self._world, self._files
+        world.count("manifests with pages")
+        if files.store is None and world.faults.keys().isdisjoint(_COPY_DESTROYING_FAULTS):
+            holders = set(files.holders(root)).intersection(*map(files.holders, pages))
+            if len(holders) < self._copies_min:
+                raise RuleBroken(f"stored: only {len(holders)} archivers have all of {root.name}")
+
     def _on_commit(self, number: int, own: StoredFile) -> None:
         world = self._world
         world.note("archive", f"manifest {number}")
@@ -275,6 +284,8 @@ class ArchiveAuditor:
         manifest = Manifest.decode(own, self._read(own), self._read)
         self.files += [*manifest.files.pages(), *(file.stored for file in manifest.files)]
         self.check_copies()
+        if pages := manifest.files.pages():
+            self._check_whole(own, pages)
         abandoned = [
             f for f in self._data_files if f.name in self._abandoned and f.stored not in self.files
         ]

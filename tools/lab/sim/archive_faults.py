@@ -11,6 +11,7 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from corfu.archiver.manifest import PAGE
 from corfu.archiver.process import ArchiverProcess
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.store import StoreError
@@ -166,7 +167,7 @@ class ArchiveFaults(Faults):
         await self._destroy(file, abandon, rng)
 
     async def manifest_lost(self, rng: random.Random) -> None:
-        """Destroy the manifest. An operator rebuilds it, but accepts no risk."""
+        """Destroy the manifest or a page. An operator rebuilds it, but accepts no risk."""
 
         async def rebuild(log: LogClient) -> None:
             rebuild = ManifestRebuild(log, None, lambda _: None)
@@ -177,7 +178,9 @@ class ArchiveFaults(Faults):
                 self._world.count("manifests rebuilt")
 
         if self._auditor.files:
-            await self._destroy(self._auditor.files[0], rebuild, rng)
+            root, *others = self._auditor.files
+            pages = [file for file in others if file.name.endswith(PAGE)]
+            await self._destroy(rng.choice([root, *pages]) if pages else root, rebuild, rng)
 
     async def _destroy(
         self, file: StoredFile, remedy: Callable[[LogClient], Awaitable[None]], rng: random.Random

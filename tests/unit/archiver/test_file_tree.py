@@ -1,0 +1,179 @@
+"""The trees of files and of summaries, and the pages of manifests, against plain lists."""
+
+import math
+import random
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from corfu.archiver import file_tree
+from corfu.archiver.catalog import Caches, Catalog
+from corfu.archiver.data_file import Contents
+from corfu.archiver.file_tree import DataFile, FileTree
+from corfu.archiver.inventory import Inventory
+from corfu.archiver.manifest import DATA, Fingerprint, Manifest, files_digest, stored_file
+from corfu.archiver.manifest_loader import ManifestLoader
+from corfu.archiver.merges import MergePlanner
+from corfu.archiver.settings import ArchiverSettings
+from corfu.archiver.store import BadFileError
+from corfu.archiver.stream_index import Indexer
+from corfu.archiver.view import ArchiveView
+from corfu.messages import StreamState
+
+CLUSTER = bytes(8)
+
+
+@pytest.fixture(autouse=True)
+def small_nodes(monkeypatch):
+    monkeypatch.setattr(file_tree, "NODE_ITEMS_MAX", 5)
+
+
+def random_file(rng, records):
+    """Return a file with one record of some streams, and add those to `records`."""
+    start = rng.randrange(300)
+    contents = Contents(start, start + rng.choice([0, 3, 80]))
+    for stream in rng.sample(range(4), 2):
+        at = rng.randint(start, contents.last)
+        contents.add_stream(stream, at, at, rng.randint(1, 9))
+    contents.last = max(each.last for each in contents.streams.values())
+    stored = stored_file(CLUSTER, 1, DATA, rng.randbytes(rng.choice([8, 20, 90, 90])))
+    file = DataFile(
+        stored, start, contents.last + 1, 0, 0, rng.random() < 0.3, contents.outline(400)
+    )
+    records[file] = contents.streams
+    return file
+
+
+def random_edits(rng, records):
+    """Yield the added and removed files of steps that grow an archive, and then shrink it."""
+    for step in range(50):
+        count = min(len(records), rng.randint(0, 2 if step < 30 else 16))
+        for file in (removed := rng.sample(list(records), count)):
+            del records[file]
+        yield (
+            [random_file(rng, records) for _ in range(rng.randint(0, 8 if step < 30 else 1))],
+            removed,
+        )
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_edited_and_reloaded_tree_equals_a_sorted_list(seed):
+    rng, records, store, reads = random.Random(seed), {}, {}, []
+    versions, loader = [FileTree()], ManifestLoader()
+
+    async def read(file):
+        reads.append(file)
+        return store[file]
+
+    for number, edit in enumerate(random_edits(rng, records), 1):
+        manifest, pages = Manifest(number, 9, versions[-1].edited(*edit)), {}
+        if number > 10:
+            manifest, pages = manifest.with_pages(CLUSTER)
+        root, data = manifest.stored(CLUSTER)
+        store |= {**pages, root: data}
+        reads.clear()
+        tree, old = (await loader.load(root, read)).files, rng.choice(versions)
+        assert {*reads} == {root, *pages}
+        for page in tree.pages_since(versions[-1]).removed:
+            del store[page]
+        assert Manifest.decode(root, data, store.__getitem__) == manifest
+        del store[root]
+        assert store == {page: loader.page_content(page) for page in tree.pages()}
+        files, at = sorted(records, key=lambda file: (file.start, file.name)), rng.randrange(300)
+        assert list(tree) == tree[:] == list(reversed(tree))[::-1] == files
+        assert [f in tree for f in old] == [f in records for f in old]
+        assert [*map(set, tree.changes_since(old))] == [{*files} - {*old}, {*old} - {*files}]
+        assert [*tree.overlapping(at, at + 1)] == [f for f in files if f.start <= at < f.end]
+        assert [*reversed([*tree.starting_below(at)]), *tree.starting_from(at)] == files
+        assert Fingerprint.of(root).files == files_digest(files)
+        versions.append(tree)
+    assert max(each.root.height for each in versions) >= 2
+
+
+async def test_load_that_fails_at_a_damaged_page_continues_from_there():
+    rng, reads, loader = random.Random(0), [], ManifestLoader()
+    files = FileTree(random_file(rng, {}) for _ in range(200))
+    manifest, store = Manifest(1, 9, files).with_pages(CLUSTER)
+    damaged = {list(store)[-1]: b"damaged"}
+    root, store[root] = manifest.stored(CLUSTER)
+
+    async def read(file):
+        reads.append(file)
+        return damaged.pop(file, store[file])
+
+    with pytest.raises(BadFileError, match="page is damaged"):
+        await loader.load(root, read)
+    assert await loader.load(root, read) == manifest
+    assert len(reads) == len(store) + 2
+
+
+def test_files_with_equal_content_count_once_in_the_fingerprint():
+    file = random_file(random.Random(0), {})
+    same = [replace(file, stored=replace(file.stored, name=str(n))) for n in range(10)]
+    assert files_digest(FileTree(same)) == files_digest([file])
+
+
+@pytest.mark.parametrize("bytes_max", [1, 60_000, 10**9])
+async def test_updated_inventory_has_the_sizes_of_its_files(bytes_max):
+    rng, records, tree, starts = random.Random(bytes_max), {}, FileTree(), [0] * 4
+    indexer = Indexer(Catalog(None, Caches(ArchiverSettings()), print), bytes_max)
+    for edit in random_edits(rng, records):
+        tree, stream, at = tree.edited(*edit), rng.randrange(4), rng.randrange(300)
+        starts[rng.randrange(4)] += rng.randrange(30)
+        states = {each: StreamState(each, start=start) for each, start in enumerate(starts)}
+        view = ArchiveView(SimpleNamespace(log_start=0), Manifest(1, 9, tree), states, 0)
+        inventory = await Inventory.of(indexer, None, view, {})
+        own = {file: each[stream] for file, each in records.items() if stream in each}
+        kept = [each for each in own.values() if starts[stream] <= each.first < at]
+        assert {*indexer.catalog.files_of(view.manifest, (stream,))} == {*own}
+        assert await inventory.kept_bytes(stream, 0, at) == sum(each.size for each in kept)
+        after = max([starts[stream], *(each.last + 1 for each in kept)])
+        assert await inventory.start_for(stream, at) == after
+        shares = {
+            file: sum(r.size for s, r in each.items() if r.last < starts[s])
+            / sum(r.size for r in each.values())
+            for file, each in records.items()
+        }
+        found = await inventory.dead_bytes(0.5)
+        assert {e.file for e in found} == {f for f in records if shares[f] >= 0.5}
+        found = await inventory.dead_bytes(math.inf, lambda each: 0 in each.streams)
+        due = {f for f, share in shares.items() if share == 1 or (share and 0 in records[f])}
+        assert {e.file for e in found} == due
+
+
+async def test_index_beyond_its_memory_reads_few_summaries_per_commit():
+    def file_at(start):
+        (contents := Contents(start, start)).add_stream(1, start, start, 10)
+        stored = stored_file(CLUSTER, start, DATA, b"")
+        return DataFile(stored, start, start + 1, 0, 0, False, contents.outline(400))
+
+    class CountingCatalog(Catalog):
+        reads = 0
+
+        def summaries(self, files):
+            self.reads += len(files)
+            return super().summaries(files)
+
+    catalog = CountingCatalog(None, Caches(ArchiverSettings()), print)
+    indexer, tree = Indexer(catalog, 60_000), FileTree(map(file_at, range(5000)))
+    assert len(next((await indexer.index(tree)).root.leaves()).files) > 200
+    catalog.reads = 0
+    for oldest in range(100):
+        tree = tree.edited([file_at(5000 + oldest)], [file_at(oldest)])
+        view = ArchiveView(SimpleNamespace(log_start=oldest + 2), Manifest(1, 9, tree), {}, 0)
+        inventory = await Inventory.of(indexer, None, view, {})
+        assert [each.file.start for each in await inventory.dead_bytes(0.5)] == [oldest + 1]
+    assert catalog.reads < 40 * 100
+
+
+def test_merge_is_found_whenever_a_search_of_all_files_finds_one():
+    rng, records, tree, planner, merges = random.Random(0), {}, FileTree(), MergePlanner(100, 3), 0
+    for edit in random_edits(rng, records):
+        tree = tree.edited(*edit)
+        skipped = {file.name for file in tree if rng.random() < 0.2}
+        while files := planner.next_merge(tree, skipped):
+            assert all(file in tree and file.name not in skipped for file in files)
+            tree, merges = tree.edited((), files), merges + 1
+        assert not MergePlanner(100, 3).next_merge(tree, skipped)
+    assert merges > 5
