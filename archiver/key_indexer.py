@@ -191,7 +191,7 @@ class KeyIndexer:
 
     async def _load(self) -> None:
         """Load the indexes of the newest files, as far as they fit, for a limited time."""
-        cache, until, visited = self._cache, self._now() + _LOAD_S, []
+        cache, until, visited = self._cache, self._now() + _LOAD_S, list[DataFile]()
         for file in reversed(self._unloaded):
             self._page_room -= FOOTER_COST * (file.stored.size - file.footer_at)
             lacks_bloom = file.start >= self._blooms_from and file.name not in cache.blooms

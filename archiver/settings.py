@@ -42,7 +42,7 @@ class ArchiverSettings(Struct, frozen=True, kw_only=True):
     """The size of the cache of blocks. Unsent results take at most as much again."""
 
     summary_bytes: int = 64 << 20
-    """The memory for the index of streams. The cache of file summaries takes half as much."""
+    """The memory for the index of streams. The caches of summaries take as much again."""
 
     key_index_bytes: int = 64 << 20
     """The size of the cache of key indexes. Half of it is for the newest files' Bloom filters."""

@@ -151,13 +151,15 @@ class StreamIndex(Struct, frozen=True):
 class Indexer:
     """Keeps the index up to date. It needs at most `bytes_max`, or one range for each stream.
 
+    The cache of the levels below the leaves takes half as much again.
+
     Attributes:
         catalog: Reads the files.
     """
 
     def __init__(self, catalog: Catalog, bytes_max: int) -> None:
         self.catalog = catalog
-        self._tree_bytes_max = bytes_max // 2
+        self._bytes_max = bytes_max
         self._below_leaves = LruCache[bytes, FileGroup](bytes_max // 2)
         self._pacer = Pacer()
         self._shift = 0
@@ -179,7 +181,7 @@ class Indexer:
 
     async def _update(self, added: Sequence[DataFile], gone: set[DataFile]) -> None:
         shift, unreadable = self._shift, dict[DataFile, FileError]()
-        builder, new = _IndexBuilder(shift, self._tree_bytes_max), dict[int, list[DataFile]]()
+        builder, new = _IndexBuilder(shift, self._bytes_max), dict[int, list[DataFile]]()
         for file in added:
             new.setdefault(file.start >> shift, []).append(file)
         starts = sorted(file.start for file in (*added, *gone))

@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+import random
 import subprocess
 import sys
 
 import pytest
 
 import corfu
+from corfu.archiver.file_tree import NODE_ITEMS_MAX
 from corfu.sync import connect
 from corfu.tools.cli.local.processes import Process, Program, stop_all
 from corfu.types import Address
@@ -178,3 +180,58 @@ async def test_tasks_run_beside_an_archiver_of_a_release(tmp_path):
             assert "are reassigned" not in "".join(each.output() for each in cluster.processes)
         finally:
             await stop_all([archiver])
+
+
+async def test_manifest_gets_pages_only_after_the_upgrade(tmp_path):
+    folder, backup, records = tmp_path / "archiver", tmp_path / "backup", []
+    async with mixed_cluster(tmp_path, "8c6af613") as cluster:
+        old = cluster.old
+
+        async def start_archiver(env):
+            if "archiver" in cluster.running:
+                await stop_all([cluster.running["archiver"]])
+            options = "--cluster", cluster.cluster, "--listen", "127.0.0.1:0", "--file-bytes", "64K"
+            argv = tuple(command("archive", "serve", "--data", folder, *options))
+            prefix = (
+                ()
+                if env is None
+                else ("env", "PYTHONSAFEPATH=1", f"PYTHONPATH={env['PYTHONPATH']}")
+            )
+            program = Program("archiver", 1, Address("127.0.0.1", 0), folder, (*prefix, *argv))
+            cluster.running["archiver"] = Process(program, tmp_path / "archiver.log")
+            await cluster.running["archiver"].ready()
+
+        async def has_pages_after_appending(count):
+            async with corfu.connect(cluster.cluster) as log:
+                for _ in range(count):
+                    records.append(random.Random(len(records)).randbytes(70_000))
+                    await log.append(records[-1])
+                await evict_all(log)
+            return any(folder.glob("*.page"))
+
+        async def old_backup(path):
+            argv = command("backup", "create", path, "--cluster", cluster.cluster)
+            return await asyncio.to_thread(
+                subprocess.run, argv, capture_output=True, env=old, timeout=4 * DEADLINE_S
+            )
+
+        await start_archiver(old)
+        await run(cluster.cluster, "archive", "on", "--hot", "0")
+        for id_ in cluster.replicas:
+            await cluster.replace(f"sequencer-{id_}", old=False)
+        await start_archiver(None)
+        assert not await has_pages_after_appending(80)
+        assert len(list(folder.glob("*.data"))) > NODE_ITEMS_MAX
+        assert (await old_backup(backup)).returncode == 0
+        await start_archiver(old)
+        assert not await has_pages_after_appending(1)
+
+        await start_archiver(None)
+        await run(cluster.cluster, "sequencer", "upgrade")
+        assert await has_pages_after_appending(1)
+        assert b"upgrade corfu-log" in (await old_backup(tmp_path / "other")).stderr
+        await run(cluster.cluster, "backup", "create", backup)
+        assert any(backup.glob("*.page"))
+        await start_archiver(None)
+        async with corfu.connect(cluster.cluster) as log:
+            assert [each.data async for each in log.scan()] == records

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
 
 from corfu.archiver import file_tree
 from corfu.archiver.catalog import Caches, Catalog
@@ -19,7 +20,8 @@ from corfu.archiver.settings import ArchiverSettings
 from corfu.archiver.store import BadFileError
 from corfu.archiver.stream_index import Indexer
 from corfu.archiver.view import ArchiveView
-from corfu.messages import StreamState
+from corfu.messages import StoredFile, StreamState
+from tests.integration.releases import unpacked
 
 CLUSTER = bytes(8)
 
@@ -108,6 +110,20 @@ async def test_load_that_fails_at_a_damaged_page_continues_from_there():
     assert len(reads) == len(store) + 2
 
 
+def test_stored_pages_are_read_and_encoded_to_the_same_bytes(tmp_path, monkeypatch):
+    monkeypatch.setattr(file_tree, "NODE_ITEMS_MAX", 3)
+    store = {}
+    for path in unpacked("36ff9ed1", tmp_path).iterdir():
+        data = path.read_bytes()
+        store[StoredFile(path.name, len(data), xxh3_64_intdigest(data))] = data
+    (root,) = (file for file in store if file.name.endswith(".manifest"))
+    manifest = Manifest.decode(root, store[root], store.__getitem__)
+    assert [file.start for file in manifest.files] == list(range(0, 200, 10))
+    again, pages = Manifest(2, 200, FileTree(manifest.files), {(3, 0): 7}).with_pages(CLUSTER)
+    assert again == manifest
+    assert {again.stored(CLUSTER)[0], *pages, *(file.stored for file in again.files)} == {*store}
+
+
 def test_files_with_equal_content_count_once_in_the_fingerprint():
     file = random_file(random.Random(0), {})
     same = [replace(file, stored=replace(file.stored, name=str(n))) for n in range(10)]
@@ -157,7 +173,7 @@ async def test_index_beyond_its_memory_reads_few_summaries_per_commit():
 
     catalog = CountingCatalog(None, Caches(ArchiverSettings()), print)
     indexer, tree = Indexer(catalog, 60_000), FileTree(map(file_at, range(5000)))
-    assert len(next((await indexer.index(tree)).root.leaves()).files) > 200
+    assert len(next((await indexer.index(tree)).root.leaves()).files) > 100
     catalog.reads = 0
     for oldest in range(100):
         tree = tree.edited([file_at(5000 + oldest)], [file_at(oldest)])

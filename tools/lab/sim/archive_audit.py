@@ -270,7 +270,9 @@ class ArchiveAuditor:
         world, files = self._world, self._files
         world.count("manifests with pages")
         if files.store is None and world.faults.keys().isdisjoint(_COPY_DESTROYING_FAULTS):
-            holders = set(files.holders(root)).intersection(*map(files.holders, pages))
+            holders = set.intersection(
+                *({h.name for h in files.holders(f)} for f in (root, *pages))
+            )
             if len(holders) < self._copies_min:
                 raise RuleBroken(f"stored: only {len(holders)} archivers have all of {root.name}")
 

@@ -240,7 +240,8 @@ class SimDisk:
         """Make the folder's list of names durable."""
         self._begin("sync_folder", "")
         self.counters.folder_syncs += 1
-        self._durable_names = dict(self._files)
+        for operation in self._unsynced_names:
+            _apply_name(self._durable_names, operation)
         self._unsynced_names.clear()
 
     def rename(self, old: str, new: str) -> None:
