@@ -135,6 +135,13 @@ class ArchiveModel:
         """Return when compaction removed each record."""
         return {record.position: at for record, at in self._auditor.compacted_at.items()}
 
+    def was_erased(self, written: Written, time: float) -> bool:
+        """Return True if an erasure had removed a record by a time."""
+        if (at := written.position) is None or (removed := self.compacted().get(at)) is None:
+            return False
+        stream = self.ids[written.stream]
+        return removed <= time and self._auditor.erasures.covers(stream, written.key, at.offset)
+
     def placed(self) -> Iterator[tuple[Position, Written]]:
         """Yield the records whose position is known, in log order."""
         return iter(sorted(self._at.items(), key=lambda each: each[0]))

@@ -221,6 +221,9 @@ class BackupChecker:
             return True
         if model is None or (written := known.written) is None:
             return False
+        # Evicted offsets come from a later point. No backup has a record that was erased by then.
+        if model.was_erased(written, made if plan.evicted is None else math.inf):
+            return True
         # Compaction removes a tombstone, and a record that one below the end has replaced.
         replacements = (
             later
