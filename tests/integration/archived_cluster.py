@@ -33,6 +33,7 @@ async def archived_cluster(
     copies: int = 0,
     gateways: int = 0,
     store: str = "",
+    options: tuple[str, ...] = ("--cut-every", "1s", "--file-bytes", "8M"),
     prepare: Callable[[LocalCluster], None] = lambda _: None,
 ) -> AsyncIterator[LocalCluster]:
     """Run one chain with `--hot 0` and small archive files. `prepare` runs before the start."""
@@ -46,7 +47,7 @@ async def archived_cluster(
     cluster = open_cluster(folder, lambda _: shape, ("change_gap_s=1", "sample_s=0.5"))
     try:
         cluster.add_gateways(gateways)
-        cluster.add_archivers(archivers, ("--cut-every", "1s", "--file-bytes", "8M"))
+        cluster.add_archivers(archivers, options)
         prepare(cluster)
         await cluster.start()
         where = ("--store", store) if store else ()

@@ -54,7 +54,7 @@ async def test_no_archiver_uses_much_more_than_its_share_of_the_cpu_time(tmp_pat
     rng, rows = random.Random(1), {}
     async with (
         archived_cluster(
-            tmp_path, archivers=6, copies=3, gateways=int(is_mixed), store=store
+            tmp_path, archivers=6, copies=3, gateways=int(is_mixed), store=store, options=()
         ) as cluster,
         corfu.connect(cluster.cluster) as log,
     ):
@@ -76,8 +76,10 @@ async def test_no_archiver_uses_much_more_than_its_share_of_the_cpu_time(tmp_pat
         shares = sorted(round(each / sum(used), 3) for each in used)
         print(f"{sum(used):.1f} CPU seconds, shares {shares}, peak memory {peak_mb} MiB")  # noqa: T201
         assert max(shares) <= SHARE_MAX
-        stored = sum(each.stored_bytes for each in (await report_of(log)).archivers)
-        usage = await log.archive.usage(log.endpoint.now() + DEADLINE_S)
-        assert store or round(stored / usage.stored_bytes) == 3
+        size = (await log.archive.usage(log.endpoint.now() + DEADLINE_S)).stored_bytes
+        # The archivers report their sizes after the purge with their next heartbeats.
+        await report_of(
+            log, lambda r: store or round(sum(e.stored_bytes for e in r.archivers) / size) == 3
+        )
         for key in list(rows)[:100]:
             assert await log.table("rows").get(key) == rows[key]
