@@ -56,7 +56,7 @@ from .publisher import OutdatedError, Publisher
 from .purge import confirm_deleted
 from .reads import read, seek
 from .rebuild_handler import ManifestRebuildHandler
-from .scheduler import Scheduler
+from .scheduler import TaskScheduler
 from .settings import ArchiverSettings
 from .store import BadFileError, FileError, StoreError
 from .stream_index import Indexer
@@ -110,7 +110,7 @@ class Archive:
         self.tasks = TaskRunner(
             log, codec, follower, background, self.publisher, settings, problems.warn
         )
-        self._scheduler = Scheduler(
+        self._scheduler = TaskScheduler(
             log, self.tasks, self.publisher, self._task_peers, problems.warn
         )
         self._own = own

@@ -22,7 +22,7 @@ from .manifest import PartitionKey
 from .native_offsets import ends_for_cut
 from .publisher import ManifestEdit, OutdatedError
 from .range_planner import RangePlanner
-from .scheduler import Assignment, PeerFailedError, Scheduler, TaskKind
+from .scheduler import AssignedTask, PeerFailedError, TaskKind, TaskScheduler
 from .settings import ArchiverSettings
 from .tasks import BuildCut, Built, RangeRead, ReadRange
 from .view import ArchiveView
@@ -34,7 +34,7 @@ _GATEWAY_PATIENCE_S = 120
 class _Cut(Struct, eq=False):
     """An uncommitted cut of `[start, end)`. `waits_for` says why it cannot be built yet."""
 
-    task: Assignment
+    task: AssignedTask
     start: Offset
     end: Offset
     waits_for: str = ""
@@ -48,7 +48,7 @@ class CutPipeline:
         log: LogClient,
         follower: StateFollower,
         catalog: Catalog,
-        scheduler: Scheduler,
+        scheduler: TaskScheduler,
         settings: ArchiverSettings,
     ) -> None:
         self._log = log

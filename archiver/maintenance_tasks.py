@@ -14,7 +14,7 @@ from corfu.types import Address, Offset, StreamId
 from .compaction import policy_versions
 from .manifest import CompactionProgress, DataFile
 from .publisher import ManifestEdit
-from .scheduler import Assignment, PeerFailedError, Scheduler, TaskKind
+from .scheduler import AssignedTask, PeerFailedError, TaskKind, TaskScheduler
 from .store import FileError
 from .tasks import Built, ContinueCompaction, RewriteFiles, StartCompaction, Step
 from .view import ArchiveView
@@ -25,7 +25,7 @@ class MaintenanceTasks:
 
     def __init__(
         self,
-        scheduler: Scheduler,
+        scheduler: TaskScheduler,
         holders: Callable[[str], Container[Address | None]],
         warn: Callable[[str], None],
     ) -> None:
@@ -57,7 +57,7 @@ class MaintenanceTasks:
         """Run rewrites concurrently, and commit them together. Return those to repeat."""
         scheduler, failed = self._scheduler, []
         edit: ManifestEdit | None = None
-        built: dict[Assignment, RewriteFiles] = {}
+        built: dict[AssignedTask, RewriteFiles] = {}
         with ExitStack() as stack:
             steps = [
                 (self._assign(stack, self._holders(step.files[0].name), is_local=is_local), step)
@@ -110,7 +110,7 @@ class MaintenanceTasks:
 
     def _assign(
         self, stack: ExitStack, preferred: Container[Address | None], *, is_local: bool
-    ) -> Assignment:
+    ) -> AssignedTask:
         task = self._scheduler.assign(TaskKind.MAINTENANCE, preferred=preferred, is_local=is_local)
         stack.callback(self._scheduler.release, task)
         return task

@@ -84,14 +84,14 @@ class _Archiver(Struct, eq=False):
 
     address: Address | None
     is_ready: bool = False
-    tasks: dict[int, Assignment] = field(default_factory=dict)
+    tasks: dict[int, AssignedTask] = field(default_factory=dict)
     has_ended_tasks: bool = False
     load_s: float = 0.0
     suspended_until: float = -math.inf
     suspension_s: float = _SUSPENSION_S_MIN
 
 
-class Assignment(Struct, eq=False):
+class AssignedTask(Struct, eq=False):
     """An open task at an archiver. `failure` gets a text if that archiver is suspended."""
 
     id: int
@@ -102,7 +102,7 @@ class Assignment(Struct, eq=False):
     elapsed_s: float = 0.0
 
 
-class Scheduler:
+class TaskScheduler:
     """Assigns tasks, runs their steps and commits their edits."""
 
     def __init__(
@@ -139,7 +139,7 @@ class Scheduler:
 
     def assign(
         self, kind: TaskKind, *, preferred: Container[Address | None] = (), is_local: bool = False
-    ) -> Assignment:
+    ) -> AssignedTask:
         """Open a task. One of the `archiver_count` archivers must have a free slot.
 
         The `preferred` archivers have its input, and None stands for the worker. They are chosen
@@ -159,10 +159,10 @@ class Scheduler:
         assert free
         chosen, failure = min(free, key=cost), asyncio.get_running_loop().create_future()
         self._last_task += 1
-        task = chosen.tasks[self._last_task] = Assignment(self._last_task, kind, chosen, failure)
+        task = chosen.tasks[self._last_task] = AssignedTask(self._last_task, kind, chosen, failure)
         return task
 
-    def release(self, task: Assignment) -> None:
+    def release(self, task: AssignedTask) -> None:
         """End a task, whether or not it is complete."""
         del task.archiver.tasks[task.id]
         task.archiver.has_ended_tasks = True
@@ -170,7 +170,7 @@ class Scheduler:
         if task.archiver is self._own:
             self._runner.renew(self._session, self._renewal(self._own))
 
-    async def run(self, task: Assignment, step: Step, expected: type[R]) -> R:
+    async def run(self, task: AssignedTask, step: Step, expected: type[R]) -> R:
         """Run a task's next step, and return its result.
 
         Raises:
@@ -194,7 +194,7 @@ class Scheduler:
         archiver.load_s += elapsed_s
         return result
 
-    async def commit(self, edit: ManifestEdit, tasks: Sequence[Assignment]) -> ArchiveView:
+    async def commit(self, edit: ManifestEdit, tasks: Sequence[AssignedTask]) -> ArchiveView:
         """Have tasks store their files concurrently, and commit their merged edit."""
 
         async def store(number: int, copies_min: int) -> list[DataFile]:
@@ -212,11 +212,11 @@ class Scheduler:
         return view
 
     async def run_all(
-        self, steps: Sequence[tuple[Assignment, Step]], expected: type[R]
+        self, steps: Sequence[tuple[AssignedTask, Step]], expected: type[R]
     ) -> list[R | CorfuError]:
         """Run steps of different tasks concurrently. Return the result or the error of each."""
 
-        async def run(task: Assignment, step: Step) -> R | CorfuError:
+        async def run(task: AssignedTask, step: Step) -> R | CorfuError:
             try:
                 return await self.run(task, step, expected)
             except CorfuError as error:
@@ -232,7 +232,7 @@ class Scheduler:
         return least_s + _SLOW_FACTOR * max(self._durations[type(step)])
 
     async def _run_at_peer(
-        self, task: Assignment, request: TaskRequest, limit_s: float
+        self, task: AssignedTask, request: TaskRequest, limit_s: float
     ) -> TaskResult:
         if not task.failure.done():
             asking = asyncio.ensure_future(self._ask(task.archiver, request, limit_s))
@@ -270,7 +270,7 @@ class Scheduler:
         self._suspend(peer, why)
         return None
 
-    def _on_declined(self, task: Assignment) -> None:
+    def _on_declined(self, task: AssignedTask) -> None:
         """Keep a peer that declines all tasks from getting them all, as the least loaded one."""
         task.archiver.load_s = max(each.load_s for each in self._ready())
         # Maintenance also fails at a healthy archiver, in every pass, while a file is unreadable.
