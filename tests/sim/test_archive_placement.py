@@ -103,6 +103,8 @@ async def test_adding_restarting_retiring_and_losing_an_archiver_move_only_its_s
     assert all(old <= new <= old | six[0] for old, new in zip(six, shares(scenario), strict=False))
     assert await read_through(log, hosts[6]) == records
     assert not (await health_of(scenario, log)).problems
+    await asyncio.sleep(70)
+    assert (await log.archive.usage(scenario.deadline())).unindexed_files == 0
 
 
 @placed_test(archivers=3)
