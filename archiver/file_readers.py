@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from .store import ArchiveStore, FileError, StoreError
+from .catalog import FileReader
+from .store import FileError, StoreError
 
 _SLOW_S = 1.0
 _SLOW_PER_FILE_MAX, _SLOW_MAX = 2, 12
@@ -24,7 +25,7 @@ _TIMEOUT_FACTOR_MAX = 16
 class QueryReader:
     """Reads for queries. Only a few wait for slow files; the others fail and are retried."""
 
-    def __init__(self, store: ArchiveStore) -> None:
+    def __init__(self, store: FileReader) -> None:
         self._store = store
         self._slow: list[str] = []
 
@@ -66,7 +67,7 @@ class BackgroundReader:
     A file's timeout doubles whenever it expires, so that a slow store still makes progress.
     """
 
-    def __init__(self, store: ArchiveStore) -> None:
+    def __init__(self, store: FileReader) -> None:
         self._store = store
         self._backoffs: dict[str, _Backoff] = {}
 
