@@ -169,6 +169,10 @@ class Caches:
         self.stream_files.drop_oldest_while(lambda e: e.number < number - _UNUSED_MANIFESTS_MAX)
         for file in removed:
             self.outlines.pop(file.name, None)
+            for block in self.footers.get(file.name) or ():
+                self.blocks.drop((file.name, block.position))
+            self.footers.drop(file.name)
+            self.summaries.drop(file.name)
 
 
 class Catalog:

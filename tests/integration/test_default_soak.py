@@ -132,4 +132,4 @@ def test_disk_use_and_memory_level_off(tmp_path):
     medians = {name: [*map(median, quarters)] for name, quarters in samples.items()}
     print(f"medians by quarter, MiB: {medians}")  # noqa: T201
     for name, (_, second, _, last) in medians.items():
-        assert last <= 1.2 * second + 8, name
+        assert last <= 1.1 * second + 8, name

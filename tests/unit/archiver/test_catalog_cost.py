@@ -54,6 +54,16 @@ async def test_footer_larger_than_the_cache_is_not_read_again():
     assert caches.bytes_read == 0
 
 
+async def test_caches_forget_a_file_that_the_manifest_has_removed():
+    catalog, caches, file = await _catalog(100, cache_bytes=400_000)
+    assert [run async for run in catalog.runs([file], lambda _: True)]
+    block = file.name, (await catalog.blocks(file))[0].position
+    items = (caches.blocks, block), (caches.footers, file.name)
+    assert all(cache.get(key) is not None for cache, key in items)
+    caches.on_manifest(2, [file])
+    assert all(cache.get(key) is None for cache, key in items)
+
+
 async def test_rare_stream_among_several_is_read_without_neighbouring_entries():
     catalog, caches, file = await _catalog(100, 400_000, lambda at: [1, 2, 3, 4 if at == 50 else 5])
     runs = catalog.runs([file], lambda contents: 4 in contents.streams)
