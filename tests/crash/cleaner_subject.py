@@ -18,6 +18,9 @@ from tests.sim.embedded import Folder
 _FILE_BYTES = 8192
 _STREAMS = ("a", "b")
 
+_ROWS = 80
+"""A row's absence is a value at its number plus this, since a damaged tombstone is a lost value."""
+
 
 def _mark(number):
     return b"<%06d>" % number
@@ -65,6 +68,7 @@ async def _view(folder):
     log.internals.backend._cleaner.stop()
     rows = await log.table("t", on_lost="skip").items()
     values = {_number(key): (data,) for key, data in rows}
+    values |= {_ROWS + row: () for row in range(_ROWS) if row not in values}
     async for record in log.scan(streams=_STREAMS, on_lost="skip"):
         values[_number(record.data)] = (record.stream, record.key, record.data)
     try:
@@ -80,10 +84,10 @@ class _Recorder:
 
     def __init__(self, seed):
         self.folder = Folder(RecordingDisk(), file_bytes=_FILE_BYTES, seed=seed)
-        self.ever = WriteHistory()
+        self.ever = WriteHistory({_ROWS + row: {()} for row in range(_ROWS)})
         self._rng = self.folder.rng
-        self._numbers = itertools.count()
-        self._rows = [next(self._numbers) for _ in range(3)]
+        self._numbers = itertools.count(2 * _ROWS)
+        self._rows = [0, 1, 2]
         self._records = {}
         self._promised = Promised(formatted=True)
 
@@ -136,8 +140,10 @@ class _Recorder:
 
     async def _delete_row(self, log):
         row = self._rows.pop(0)
-        self._rows.append(next(self._numbers))
-        await self._deleting({row}, log.table("t").delete(_mark(row)))
+        self._rows.append(self._rows[-1] + 1)
+        self._promise(withdrawn={row})
+        await log.table("t").delete(_mark(row))
+        self._promise({_ROWS + row: ()})
 
     async def _delete_records(self, log):
         rng = self._rng
@@ -151,11 +157,9 @@ class _Recorder:
                 (lambda: log.trim(end), lambda _s, _k, at: at < end),
             )
         )
-        await self._deleting({n for n, each in self._records.items() if deletes(*each)}, call())
-
-    async def _deleting(self, numbers, call):
+        numbers = {number for number, each in self._records.items() if deletes(*each)}
         self._promise(withdrawn=numbers)
-        await call
+        await call()
         self._promise(gone=numbers)
 
     async def _purge(self, log):
@@ -165,7 +169,7 @@ class _Recorder:
             state.apply(step)
         for image in state.images(self._rng, 8):
             data = b"".join(image.values())
-            left = [n for n in self._promised.gone if n in self._records and _mark(n) in data]
+            left = [n for n in self._promised.gone if _mark(n) in data]
             assert not left, f"a purge has left the records {left}"
 
     def _promise(self, values=None, withdrawn=(), gone=()):

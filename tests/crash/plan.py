@@ -40,7 +40,8 @@ SHARES: dict[tuple[str, str], int] = {
     ("local", "flip"): 22_000,
     ("local", "sector"): 1_500,
     ("local", "cut"): 1_000,
-    ("cleaner", "crash"): 8_000,
+    ("cleaner", "crash"): 4_000,
+    ("cleaner", "flip"): 4_000,
 }
 """States per subject in a full campaign. Most go to the journal, which all servers use and which
 recovers fastest. The others cover how whole processes interpret their journals and other files.
