@@ -21,7 +21,7 @@ import corfu
 from corfu.tools.lab.bench.stats.usage import memory_bytes
 from tests.integration.ports import cluster_base_port
 from tests.integration.running import DEADLINE_S, dev, require_no_traceback
-from tests.integration.test_archive_full_disk import mount
+from tests.integration.small_disk import mount
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(3600)]
 
