@@ -116,7 +116,7 @@ class Manifest(Struct, frozen=True):
             if node.page is not None:
                 return node
             children = [stored(child) for child in node.children]
-            data = Page.of(Node(node.files, children)).encode()
+            data = ManifestPage.of(Node(node.files, children)).encode()
             pages[file := stored_file(cluster, self.number, PAGE, data)] = data
             return Node(node.files, children, file)
 
@@ -146,7 +146,7 @@ class Manifest(Struct, frozen=True):
 
         def node_of(stored: StoredFile) -> Node:
             assert read_page is not None, "the manifest has pages"
-            page = Page.decode(stored, read_page(stored))
+            page = ManifestPage.decode(stored, read_page(stored))
             return Node(page.files, [node_of(each) for each in page.pages], stored)
 
         root = ManifestRoot.decode(file, data)
@@ -191,28 +191,28 @@ class ManifestRoot(NamedTuple):
         return replace(self.fields, files=FileTree(node))
 
 
-class Page(Struct, frozen=True):
+class ManifestPage(Struct, frozen=True):
     """The stored form of a node: a leaf's data files, or the pages of a branch's children."""
 
     files: tuple[DataFile, ...]
     pages: tuple[StoredFile, ...]
 
     @staticmethod
-    def of(node: Node) -> Page:
+    def of(node: Node) -> ManifestPage:
         """Return the page of a node whose children have pages."""
         pages = tuple(child.page for child in node.children if child.page)
         assert len(pages) == len(node.children)
-        return Page(node.files, pages)
+        return ManifestPage(node.files, pages)
 
     def encode(self) -> bytes:
         """Return the bytes of the page's file."""
         return _HEAD.pack(_PAGE_MAGIC, _VERSION) + msgpack.encode(self)
 
     @staticmethod
-    def decode(file: StoredFile, data: bytes) -> Page:
+    def decode(file: StoredFile, data: bytes) -> ManifestPage:
         """Decode a page's file. Raises like `Manifest.decode`."""
         with _decoding(file, data, _VERSION) as body:
-            return msgpack.decode(body, type=Page)
+            return msgpack.decode(body, type=ManifestPage)
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from xxhash import xxh3_64_intdigest
 from corfu.messages import StoredFile
 
 from .file_tree import FileTree, Node
-from .manifest import Manifest, ManifestRoot, Page, check_digest
+from .manifest import Manifest, ManifestPage, ManifestRoot, check_digest
 
 ReadFile = Callable[[StoredFile], Awaitable[bytes]]
 
@@ -35,7 +35,11 @@ class ManifestLoader:
         if (node := self._nodes.get(page)) is None:
             return None
         # A later version may have stored fields that this one does not keep.
-        return data if xxh3_64_intdigest(data := Page.of(node).encode()) == page.digest else None
+        return (
+            data
+            if xxh3_64_intdigest(data := ManifestPage.of(node).encode()) == page.digest
+            else None
+        )
 
     async def load(self, file: StoredFile, read: ReadFile) -> Manifest:
         """Return a manifest. Raises like `read` and `Manifest.decode`."""
@@ -64,7 +68,7 @@ class ManifestLoader:
             for file, data in zip(batch, results, strict=True):
                 if isinstance(data, BaseException):
                     raise data
-                page = Page.decode(file, data)
+                page = ManifestPage.decode(file, data)
                 self._loaded[file] = Node(page.files, await self._read(page.pages, read), file)
         return [self._nodes.get(page) or self._loaded[page] for page in pages]
 
