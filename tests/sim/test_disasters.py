@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 import corfu
+from corfu.archiver.file_tree import FileTree
 from corfu.archiver.manifest import MANIFEST, PartitionCutoff, stored_file
 from corfu.generations import generation_of
 from corfu.journal.format import spare_name
@@ -214,7 +215,7 @@ async def test_manifest_that_only_deletes_is_adopted_once_its_commit_is_certain(
     old = await find_archive(archives, world.cluster)
     recovery = operator.replica_recovery(world.replicas[0], archives)
     number = old.manifest.number + 1
-    for change in ({"files": ()}, {"partition_cutoffs": {(1, 0): PartitionCutoff(1)}}):
+    for change in ({"files": FileTree()}, {"partition_cutoffs": {(1, 0): PartitionCutoff(1)}}):
         file, data = replace(old.manifest, number=number, **change).stored(world.cluster)
         for archive in archives:
             await archive.put(file.name, data)
