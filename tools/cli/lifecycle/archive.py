@@ -63,7 +63,7 @@ Examples:
 def archive() -> None:
     """Move old entries from the storage units into files, in folders or S3.
 
-    Clients read across the archive and the units at the same positions. With the archive on, each
+    Clients read across the archive and the units at the same positions. Each
     stream can have its own retention, and can be compacted, trimmed and deleted.
     """
 

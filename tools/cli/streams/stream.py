@@ -117,7 +117,7 @@ def ls(is_long: bool, exact: bool, opts: CommonOptions) -> None:
 
     A size is that of the untrimmed records' values, before compression and replication. Rates are
     averages over the last minute. The figures come from reading about 128 MB of the log, for at
-    most 5 seconds. For a longer log they are estimates, marked with ~. With the archive on, the
+    most 5 seconds. For a longer log they are estimates, marked with ~. The
     table also shows what each stream keeps.
     """
 

@@ -186,7 +186,8 @@ class BackupChecker:
                 has_records = any(self._known[at].acknowledged < time for at in self._final)
             else:
                 has_records = offset is None or offset >= points[-1].log_start
-            is_for_table = self._world.options.has_tables and "tables" in str(error)
+            options = self._world.options
+            is_for_table = (options.has_tables or options.archive_table) and "tables" in str(error)
             if has_records and points[-1].gateway_era == NO_GATEWAYS and not is_for_table:
                 raise RuleBroken(f"restore-refused: {error}") from error
             return None

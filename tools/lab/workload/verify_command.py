@@ -159,7 +159,7 @@ def verify(
     """Run a workload against a live cluster and check the log's guarantees."""
     if trim and bank_clients:
         raise CommandError(
-            "--trim would remove rows of the tables of --transactions: pass only one", Status.USAGE
+            "--trim would remove records that --transactions checks: pass only one", Status.USAGE
         )
     require_role(Role.ADMIN if trim else Role.WRITER, "--trim" if trim else "verifying")
     if history_path is not None:
