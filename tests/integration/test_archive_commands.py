@@ -210,7 +210,7 @@ async def test_guide_runs_as_written_and_old_configs_delete_only_after_adoption(
         archiver = await asyncio.create_subprocess_exec(*serve, env=env, stdout=subprocess.PIPE)
         try:
             assert (await archiver.stdout.readline()).startswith(b"ready")
-            before, _, after = script.partition("corfu archive on")
+            before, _, after = script.partition("corfu archive on --when-needed")
             await shell(cluster, before)
             await asyncio.to_thread(fill_topic, cluster.kafka, "events", configs)
             await shell(cluster, f"corfu archive on{after}")

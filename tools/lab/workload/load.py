@@ -54,7 +54,7 @@ class Clients:
         members: Number of additional consumer group members, each in its own process. If nonzero,
             the clients use streams.
         bank_clients: Number of additional clients that run the bank's transactions. If nonzero, no
-            client trims, because that would remove rows.
+            client trims, because that would remove the checked records.
         bank: Workload of each of those.
         trims: Whether clients may trim, unless there is a bank.
         other_python: The interpreter of another installation, which runs every second process.
