@@ -49,5 +49,5 @@ def test_dev_with_keys_and_a_gateway_works_and_reports_the_python_fallback_once(
     )
     assert done.returncode == 0, done.stderr
     outputs = [done.stderr, *(log.read_text() for log in folder.glob("*.log"))]
-    assert [text.count("fast path exists only on Linux") for text in outputs] == [1] * 4
+    assert [text.count("fast path exists only on Linux") for text in outputs] == [1] * 5
     assert not any("Traceback" in text for text in outputs)
