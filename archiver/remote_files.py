@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TypeVar
 
-from corfu.client.archiver_connection import MakeQuery
+from corfu.archiver_connection import MakeQuery
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import ArchiveProblem, Completed, FileChunk, FileList

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from corfu.archive_counts import COUNTS_CELL, missing_offsets_warning
-from corfu.client.archiver_connection import ArchiverConnection, MakeQuery
+from corfu.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
 from corfu.display import duration_text, size_text
 from corfu.escaping import escape_name
