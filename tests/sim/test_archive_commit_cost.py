@@ -90,7 +90,13 @@ async def run_rounds(scenario, log, rounds):
     for _ in range(rounds):
         await append(log)
         await asyncio.sleep(5)
+        # The leader may not have closed the offset yet.
+        tail = await log.tail()
+        assert await log.archive.wait_for(
+            lambda s, end=tail: s.archived >= end, scenario.deadline(10)
+        )
         assert await anext(aiter(log.stream("a").scan(current(scenario).end - 1)))
+    await scenario.archivers[0].process._follower.current()
     added, removed = current(scenario).files.changes_since(before.files)
     assert len(added) == rounds
     assert len(removed) >= rounds - 1
