@@ -6,7 +6,6 @@ Sizes are exact to one block. A size limit therefore keeps slightly more than it
 from __future__ import annotations
 
 import asyncio
-import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -191,9 +190,17 @@ class Inventory:
             summary = await self._dead_summary(group)
             if not summary.dead or (summary.share_max < share_min and not is_due(group.contents)):
                 return []
-            if summary.file is not None:
-                return [summary.file]
-            return [each for part in await self._parts(group) for each in await within(part)]
+            if group.parts:
+                return [each for part in group.parts for each in await within(part)]
+            if group.is_file:
+                return list(summary.files)
+            below = [each.file for each in summary.files if each.share < share_min]
+            due = set[DataFile]()
+            if below and is_due(group.contents):
+                singles = self._indexer.single_files(below, self.failures)
+                due = {each.files[0] async for each in singles if is_due(each.contents)}
+            found = (each for each in summary.files if each.share >= share_min or each.file in due)
+            return sorted(found, key=lambda each: each.file.start)
 
         return await within(self._root)
 
@@ -215,14 +222,16 @@ class Inventory:
             return group.dead[1]
         if group.is_file:
             file = await self._dead_bytes(group)
-            share = file.dead / file.total if file.has_kept else math.inf
-            summary = DeadSummary(file.dead, share, file, file.file not in self.failures)
+            files = (file,) if file.dead else ()
+            summary = DeadSummary(file.dead, file.share, files, file.file not in self.failures)
         else:
-            parts = [await self._dead_summary(part) for part in await self._parts(group)]
+            groups = self._indexer.cached_parts_or_files(group, self.failures)
+            parts = [await self._dead_summary(part) async for part in groups]
             has_failed = self.failures and not self.failures.keys().isdisjoint(group.files)
             summary = DeadSummary(
                 sum(part.dead for part in parts),
                 max((part.share_max for part in parts), default=0.0),
+                tuple(each for part in parts for each in part.files) if group.files else (),
                 is_complete=not has_failed and all(part.is_complete for part in parts),
             )
         group.dead = (key, summary) if summary.is_complete else None

@@ -11,8 +11,9 @@ cached, because retention and cuts keep returning to the same few places in the 
 from __future__ import annotations
 
 import asyncio
+import math
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
@@ -39,20 +40,25 @@ class DeadBytes(NamedTuple):
     total: int
     has_kept: bool
 
+    @property
+    def share(self) -> float:
+        """The share of deleted records. It is infinite if no record is kept."""
+        return self.dead / self.total if self.has_kept else math.inf
+
 
 class DeadSummary(NamedTuple):
     """The deleted records of a group.
 
     Attributes:
         dead: Their size.
-        share_max: Their highest share of any file. It is infinite if a file has no kept record.
-        file: The sizes of its file, if it has only one.
+        share_max: The highest `DeadBytes.share` of any file.
+        files: The sizes of each file that has any. Groups above the leaves leave this empty.
         is_complete: Whether all necessary files could be read.
     """
 
     dead: int = 0
     share_max: float = 0.0
-    file: DeadBytes | None = None
+    files: tuple[DeadBytes, ...] = ()
     is_complete: bool = True
 
 
@@ -151,7 +157,8 @@ class StreamIndex(Struct, frozen=True):
 class Indexer:
     """Keeps the index up to date. It needs at most `bytes_max`, or one range for each stream.
 
-    The cache of the levels below the leaves takes half as much again.
+    The cache of the levels below the leaves takes half as much again. Neither limit includes
+    the `DeadBytes` that are cached for each file with deleted records.
 
     Attributes:
         catalog: Reads the files.
@@ -211,6 +218,38 @@ class Indexer:
         group.subranges = group.subranges or _subranges(group.files)
         parts = [await self._group_of(each, (), failures) for each in group.subranges]
         return [part for part in parts if part.files]
+
+    async def cached_parts_or_files(
+        self, group: FileGroup, failures: dict[DataFile, FileError]
+    ) -> AsyncIterator[FileGroup]:
+        """Yield the parts of a group that are in memory, and then each file of the other parts.
+
+        A query that may need all files uses this. `parts_of` would read them again at each level.
+        """
+        assert not group.is_file
+        parts, files = list(group.parts), list[DataFile]()
+        if group.files:
+            group.subranges = group.subranges or _subranges(group.files)
+        for each in group.subranges:
+            if (part := self._below_leaves.get(each.digest)) is None:
+                files += each.files
+            else:
+                parts.append(part)
+        for part in parts:
+            yield part
+        async for part in self.single_files(files, failures):
+            yield part
+
+    async def single_files(
+        self, files: Sequence[DataFile], failures: dict[DataFile, FileError]
+    ) -> AsyncIterator[FileGroup]:
+        """Yield a group for each readable file. Footers are read concurrently."""
+        async for file, found in self.catalog.summaries(files):
+            if isinstance(found, FileError):
+                failures[file] = found
+            else:
+                yield FileGroup(found, (file,))
+                await _pace(self._pacer, found)
 
     async def _sum_of_parts(
         self, files: Sequence[DataFile], changed: Sequence[int], failures: dict[DataFile, FileError]

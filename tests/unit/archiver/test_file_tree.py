@@ -158,18 +158,34 @@ async def test_updated_inventory_has_the_sizes_of_its_files(bytes_max):
         assert {e.file for e in found} == due
 
 
+class CountingCatalog(Catalog):
+    """Counts the summaries that are read, and the batches in which they are read concurrently."""
+
+    reads = batches = 0
+
+    def summaries(self, files):
+        self.reads += len(files)
+        self.batches += bool(files)
+        return super().summaries(files)
+
+
+async def test_dead_bytes_reads_each_evicted_summary_once_and_concurrently():
+    rng, catalog = random.Random(0), CountingCatalog(None, Caches(ArchiverSettings()), print)
+    indexer, tree = Indexer(catalog, 1), FileTree(random_file(rng, {}) for _ in range(70))
+    view = ArchiveView(SimpleNamespace(log_start=1000), Manifest(1, 9, tree), {}, 0)
+    await indexer.index(tree)
+    for expected in (70, 1), (0, 0):
+        catalog.reads = catalog.batches = 0
+        found = await (await Inventory.of(indexer, None, view, {})).dead_bytes(0.5)
+        assert [each.file.start for each in found] == [file.start for file in tree]
+        assert (catalog.reads, catalog.batches) == expected
+
+
 async def test_index_beyond_its_memory_reads_few_summaries_per_commit():
     def file_at(start):
         (contents := Contents(start, start)).add_stream(1, start, start, 10)
         stored = stored_file(CLUSTER, start, DATA, b"")
         return DataFile(stored, start, start + 1, 0, 0, False, contents.outline(400))
-
-    class CountingCatalog(Catalog):
-        reads = 0
-
-        def summaries(self, files):
-            self.reads += len(files)
-            return super().summaries(files)
 
     catalog = CountingCatalog(None, Caches(ArchiverSettings()), print)
     indexer, tree = Indexer(catalog, 60_000), FileTree(map(file_at, range(5000)))
