@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-from typing import ClassVar
 
 from msgspec import Struct
 
@@ -185,8 +184,6 @@ class Trim(SequencerMessage, frozen=True):
     With `count_freed`, the leader delays its reply until the units have freed what they can, or for
     a few seconds at most.
     """
-
-    omits_empty_last_field: ClassVar[bool] = True
 
     mark: Offset
     count_freed: bool

@@ -62,6 +62,7 @@ ENDLESS = (
     "Deliver",
     "Accept",
     "StateIs",
+    "Trim",
 )
 """Messages whose last field extends to the end of the body."""
 
