@@ -107,6 +107,7 @@ class StreamPolicy(Struct, frozen=True):
 
 
 KEEP_FOREVER = StreamPolicy(inherits=False)
+KEEP_NOTHING = StreamPolicy(inherits=False, time_s=1)
 
 
 class PolicyOwner(enum.IntEnum):
@@ -158,6 +159,12 @@ class StreamState(Struct, frozen=True):
         """Whether the policy applies instead of the configs of the stream's Kafka topic."""
         has_period = self.owner is PolicyOwner.GATEWAY and not self.policy.inherits
         return has_period or self.owner is PolicyOwner.ADMIN
+
+    @property
+    def is_dropped(self) -> bool:
+        """Whether the stream expires because it has lost its name, and not by a topic's configs."""
+        is_topic = self.owner is PolicyOwner.TOPIC
+        return is_topic and not self.topic_revision and self.policy == KEEP_NOTHING
 
     @property
     def is_new_topic(self) -> bool:

@@ -15,6 +15,7 @@ from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     KEEP_FOREVER,
+    KEEP_NOTHING,
     MIRROR_PREFIX,
     STREAM_HAS_CHANGED,
     GuardedInfo,
@@ -213,8 +214,7 @@ def expire_stream(directory: Directory, stream: StreamId) -> None:
     directory.remove(Kind.GATEWAY_STREAM, _key(stream))
     if directory.has_policies and not _has_many_removed(directory):
         # The worker forgets a state like that of a deleted topic.
-        policy = StreamPolicy(inherits=False, time_s=1)
-        new = replace(state, owner=PolicyOwner.TOPIC, policy=policy, is_hidden=False)
+        new = replace(state, owner=PolicyOwner.TOPIC, policy=KEEP_NOTHING, is_hidden=False)
         store_state(directory, new)
     else:
         _forget(directory, state)
