@@ -278,11 +278,10 @@ class TaskScheduler:
             self._stop_assigning(task.archiver)
 
     def _suspend(self, peer: _Archiver, why: str) -> None:
-        text = f"the tasks of the archiver at {peer.address} are reassigned: {why}"
         for task in peer.tasks.values():
             if not task.failure.done():
-                task.failure.set_result(text)
-                self._warn(text)
+                task.failure.set_result(f"the archiver at {peer.address} is suspended: {why}")
+                self._warn(f"the tasks of the archiver at {peer.address} are reassigned: {why}")
         self._stop_assigning(peer)
 
     def _stop_assigning(self, peer: _Archiver) -> None:

@@ -60,7 +60,7 @@ def _texts(node: ast.expr) -> Iterator[str]:
                     yield start + end
         case ast.Subscript(value=ast.Name(id="_DOUBT_TEXTS")):
             yield "its journal does not end whole: it asks the other replicas before it votes"
-        case ast.Attribute(value=ast.Name(id="compaction"), attr="unreadable"):
+        case ast.Attribute(value=ast.Name(id="built"), attr="remark"):
             yield "offset … is not compacted, and holds back tombstones: …"
         case _ if ast.unparse(node) in PASSED_ON:
             yield "…"

@@ -95,6 +95,8 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
     untested = {"scan_arrow", "follow_arrow", "to_arrow", "streams"}
     # In tests/sim, test_backlog.py, test_queue_changes.py and test_tables.py cover these.
     untested |= {"queue_stats", "group_lag", "cancel_job", "replay_dead_letters", "drop_queue"}
+    # The archive's own workload requests purges, and test_embedded_parity.py covers the call.
+    untested |= {"purge"}
     assert used - {"open", "_wall_time"} == public - untested
 
 
