@@ -203,7 +203,7 @@ class AppendUnknownError(AppendError):
     """The record may be in the log, or may still arrive there.
 
     Raised if the call timed out before the outcome was known, or if the offset that may hold the
-    record was trimmed or lost in the meantime.
+    record was trimmed, evicted to the archive or lost in the meantime.
     """
 
     outcome: Outcome = "unknown"

@@ -10,6 +10,8 @@ from corfu.messages import Trim
 from corfu.sequencer.leader import table_trim
 from corfu.sequencer.state.table_trim import TrimStreams
 from corfu.tables import read_rows
+from corfu.tools.lab.sim.archive_table import TrimmedTable
+from corfu.tools.lab.sim.network import PathFault
 from tests.sim.archive import archive_test, fill, read, whole
 from tests.sim.backup import Restored, Source
 from tests.sim.cluster import FIRST_USE, report_version
@@ -220,3 +222,18 @@ def test_backup_after_a_trim_restores_the_rows_and_no_trimmed_record():
     source = Source(idle_archive=True)
     source.play(write)
     Restored(source).play(check)
+
+
+@archive_test()
+async def test_workload_continues_after_a_row_is_evicted_before_its_acknowledgement(scenario):
+    log, table = await scenario.archive_on(), TrimmedTable(scenario, None)
+    await table.add_row(log, 60)
+    units = [unit.address for unit in scenario.units]
+    scenario.network.path_faults.append(PathFault(units, [log.endpoint.address], inbound=False))
+    writing = asyncio.create_task(table.add_row(log, 60))
+    await asyncio.sleep(1)
+    await scenario.run_archive(other := await scenario.log())
+    scenario.network.path_faults.clear()
+    await writing
+    assert scenario.faults["table rows not acknowledged"] == 1
+    assert len(await other.table("kept").items()) == 2

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corfu.client.log_client import LogClient
-from corfu.errors import LostError, TrimmedError
+from corfu.errors import AppendError, LostError, TrimmedError
 
 from .archive_model import ArchiveModel
 from .client_processes import open_log
@@ -23,11 +23,15 @@ class TrimmedTable:
         self._acknowledged: set[tuple[bytes, bytes]] = set()
 
     async def add_row(self, log: LogClient, timeout_s: float) -> None:
-        """Write a new row. Raises UnavailableError and UsageError."""
+        """Try to write a new row. Raises UnavailableError and UsageError."""
         self._attempts += 1
         row = b"row %d" % self._attempts, b"value %d" % self._attempts
-        await log.table(_NAME).put(*row, timeout=timeout_s)
-        self._acknowledged.add(row)
+        try:
+            await log.table(_NAME).put(*row, timeout=timeout_s)
+        except AppendError:
+            self._world.count("table rows not acknowledged")
+        else:
+            self._acknowledged.add(row)
 
     async def check(self, timeout_s: float) -> None:
         """Load the table with a new client. Raises UnavailableError."""
