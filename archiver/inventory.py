@@ -27,7 +27,7 @@ from .manifest import DataFile, PartitionKey
 from .pacer import Pacer
 from .partition_retention import PartitionRetention, limits_partitions
 from .store import FileError
-from .stream_index import DeadBytes, DeadSummary, FileGroup, Indexer, StreamIndex
+from .stream_index import DeadBytes, DeadSummary, FileGroup, IndexCursor, Indexer, StreamIndex
 from .view import ArchiveView
 
 
@@ -86,7 +86,8 @@ class Inventory:
         self._unindexed = index.unreadable
         self.failures = failures
         failures.update(index.unreadable)
-        self._partitions = PartitionRetention(indexer, codec, view, failures)
+        self._cursor = IndexCursor(indexer, failures)
+        self._partitions = PartitionRetention(self._cursor, codec, view, failures)
 
     @classmethod
     async def of(
@@ -114,7 +115,7 @@ class Inventory:
             await asyncio.sleep(0)
 
     async def _parts(self, group: FileGroup) -> Sequence[FileGroup]:
-        await self._pace(len(parts := await self._indexer.parts_of(group, self.failures)))
+        await self._pace(len(parts := await self._cursor.parts_of(group)))
         return parts
 
     async def _divided(

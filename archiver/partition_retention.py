@@ -25,7 +25,7 @@ from .manifest import DataFile, PartitionKey
 from .pacer import Pacer
 from .partition_sizes import partition_sizes
 from .store import FileError
-from .stream_index import FileGroup, Indexer
+from .stream_index import FileGroup, IndexCursor
 from .view import ArchiveView
 
 _MEASURED_BYTES = 300
@@ -65,12 +65,12 @@ class PartitionRetention:
 
     def __init__(
         self,
-        indexer: Indexer,
+        cursor: IndexCursor,
         codec: EntryCodec,
         view: ArchiveView,
         failures: dict[DataFile, FileError],
     ) -> None:
-        self._indexer, self._catalog = indexer, indexer.catalog
+        self._cursor, self._catalog = cursor, cursor.catalog
         self._codec = codec
         self._view = view
         self._failures = failures
@@ -200,7 +200,7 @@ class PartitionRetention:
         self, group: FileGroup, key: PartitionKey, whole: PartitionBytes
     ) -> list[_GroupSize]:
         """Return a partition's size in each part; nothing for a file, or if one is unreadable."""
-        parts = () if group.is_file else await self._indexer.parts_of(group, self._failures)
+        parts = () if group.is_file else await self._cursor.parts_of(group)
         await self._pace(len(parts))
         sizes = [(part, await self._all_sizes(part, stream_of(key[0]))) for part in parts]
         found = [(part, each[key]) for part, each in sizes if key in each]

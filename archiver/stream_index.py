@@ -14,6 +14,7 @@ import asyncio
 import math
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import aclosing
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
@@ -216,8 +217,7 @@ class Indexer:
         if not group.files:
             return group.parts
         group.subranges = group.subranges or _subranges(group.files)
-        parts = [await self._group_of(each, (), failures) for each in group.subranges]
-        return [part for part in parts if part.files]
+        return [part async for part in self._groups_of(group.subranges, (), failures) if part.files]
 
     async def cached_parts_or_files(
         self, group: FileGroup, failures: dict[DataFile, FileError]
@@ -255,36 +255,90 @@ class Indexer:
         self, files: Sequence[DataFile], changed: Sequence[int], failures: dict[DataFile, FileError]
     ) -> Contents:
         total = Contents()
-        for subrange in _subranges(files) if files else ():
-            _add_to(total, (await self._group_of(subrange, changed, failures)).contents)
+        async for part in self._groups_of(_subranges(files) if files else (), changed, failures):
+            _add_to(total, part.contents)
             await _pace(self._pacer, total)
         return total
 
-    async def _group_of(
-        self, subrange: _Subrange, changed: Sequence[int], failures: dict[DataFile, FileError]
-    ) -> FileGroup:
-        """Summarize some files. If one of the `changed` starts is among them, use their parts."""
-        if (group := self._below_leaves.get(subrange.digest)) is not None:
-            return group
-        files, total, failed = subrange.files, Contents(), dict[DataFile, FileError]()
-        if len(files) > 1 and _has_prefix(changed, files[0].start, subrange.shift):
-            total = await self._sum_of_parts(files, changed, failed)
-        else:
-            async for file, found in self.catalog.summaries(files):
-                if isinstance(found, FileError):
-                    failed[file] = found
-                elif len(files) == 1:
-                    # The catalog caches the summaries of single files.
-                    return FileGroup(found, files)
+    async def _groups_of(
+        self,
+        subranges: Sequence[_Subrange],
+        changed: Sequence[int],
+        failures: dict[DataFile, FileError],
+    ) -> AsyncIterator[FileGroup]:
+        """Summarize each subrange. If it has one of the `changed` starts, use its parts.
+
+        The footers of all other subranges that are not cached are read concurrently.
+        """
+
+        def uses_parts(each: _Subrange) -> bool:
+            return len(each.files) > 1 and _has_prefix(changed, each.files[0].start, each.shift)
+
+        cached = [(each, self._below_leaves.get(each.digest)) for each in subranges]
+        unread = [f for e, group in cached if group is None and not uses_parts(e) for f in e.files]
+        async with aclosing(self.catalog.summaries(unread)) as summaries:
+            for each, group in cached:
+                if group is not None:
+                    yield group
+                    continue
+                files, failed = each.files, dict[DataFile, FileError]()
+                if uses_parts(each):
+                    total = await self._sum_of_parts(files, changed, failed)
                 else:
-                    _add_to(total, found)
-                    await _pace(self._pacer, found)
-        if failed:
-            failures.update(failed)
-            return FileGroup(total, tuple(file for file in files if file not in failed))
-        group = FileGroup(total, files)
-        self._below_leaves.put(subrange.digest, group, total.memory_bytes + 16 * len(files))
-        return group
+                    total = await self._sum_of_next(summaries, len(files), failed)
+                failures.update(failed)
+                part = FileGroup(total, tuple(file for file in files if file not in failed))
+                # The catalog caches the summaries of single files.
+                if len(files) > 1 and not failed:
+                    self._below_leaves.put(each.digest, part, total.memory_bytes + 16 * len(files))
+                yield part
+
+    async def _sum_of_next(
+        self,
+        summaries: AsyncIterator[tuple[DataFile, Contents | FileError]],
+        count: int,
+        failures: dict[DataFile, FileError],
+    ) -> Contents:
+        total = Contents()
+        for _ in range(count):
+            file, found = await anext(summaries)
+            if isinstance(found, FileError):
+                failures[file] = found
+            elif count == 1:
+                return found
+            else:
+                _add_to(total, found)
+                await _pace(self._pacer, found)
+        return total
+
+
+class IndexCursor:
+    """Divides groups for a series of queries, and keeps the latest path below a leaf.
+
+    Queries for different streams and partitions mostly follow the same path, which may not fit
+    into the cache. Keeping it takes no more memory than the query that followed it.
+
+    Attributes:
+        catalog: Reads the files.
+    """
+
+    def __init__(self, indexer: Indexer, failures: dict[DataFile, FileError]) -> None:
+        self._indexer, self.catalog = indexer, indexer.catalog
+        self._failures = failures
+        self._path: list[tuple[FileGroup, Sequence[FileGroup]]] = []
+
+    async def parts_of(self, group: FileGroup) -> Sequence[FileGroup]:
+        """See `Indexer.parts_of`."""
+        if not group.files:
+            return group.parts
+        for divided, parts in self._path:
+            if divided is group:
+                return parts
+        while self._path and group not in self._path[-1][1]:
+            self._path.pop()
+        parts = await self._indexer.parts_of(group, self._failures)
+        self._path.append((group, parts))
+        return parts
 
 
 class _IndexBuilder:

@@ -181,6 +181,37 @@ async def test_dead_bytes_reads_each_evicted_summary_once_and_concurrently():
         assert (catalog.reads, catalog.batches) == expected
 
 
+async def test_evicted_summaries_of_one_level_are_read_concurrently():
+    rng, catalog = random.Random(0), CountingCatalog(None, Caches(ArchiverSettings()), print)
+    indexer, tree = Indexer(catalog, 1), FileTree(random_file(rng, {}) for _ in range(70))
+    root = (await indexer.index(tree)).root
+    catalog.reads = catalog.batches = 0
+    assert len(await indexer.parts_of(root, {})) == 5
+    assert (catalog.reads, catalog.batches) == (70, 1)
+    catalog.batches = 0
+    await indexer.index(tree.edited([random_file(rng, {})], []))
+    assert catalog.batches <= 3, "starts below 512 have three levels"
+
+
+async def test_streams_with_one_cutoff_share_the_reads_of_evicted_summaries():
+    def file_at(start):
+        contents = Contents(start, start)
+        for stream in range(10):
+            contents.add_stream(stream, start, start, 10)
+        stored = stored_file(CLUSTER, start, DATA, b"")
+        return DataFile(stored, start, start + 1, 0, 0, False, contents.outline(400))
+
+    catalog = CountingCatalog(None, Caches(ArchiverSettings()), print)
+    manifest = Manifest(1, 64, FileTree(map(file_at, range(64))))
+    view = ArchiveView(SimpleNamespace(log_start=0), manifest, {}, 0)
+    inventory = await Inventory.of(Indexer(catalog, 1), None, view, {})
+    # Only the latest path is kept.
+    for cutoff, reads in (20, 64 + 8), (50, 8), (20, 8):
+        catalog.reads = 0
+        assert {await inventory.start_for(stream, cutoff) for stream in range(10)} == {cutoff}
+        assert catalog.reads == reads
+
+
 async def test_index_beyond_its_memory_reads_few_summaries_per_commit():
     def file_at(start):
         (contents := Contents(start, start)).add_stream(1, start, start, 10)
