@@ -27,7 +27,7 @@ from corfu.types import GoalId, Offset, UnitId
 
 from .invariants import RuleBroken
 from .randomness import generator
-from .world import World
+from .world import Host, World
 
 _COMMAND_S = 4.0
 _WATCH_TIMEOUT_S = 20.0
@@ -219,10 +219,14 @@ class Operator:
 
     async def _submit_abandonment(self, goal: Goal) -> GoalIs | None:
         """Submit an abandonment, and follow the advice of the refusals that protect a copy."""
-        stopped = []
+        stopped: list[Host] = []
         while (reply := await self._set_goal(goal)) is not None:
             if "corfu sequencer upgrade" in reply.reason:
                 self._finish_upgrade()
+            if stopped and "has not reported whether" in reply.reason:
+                # The leader counts a stopped unit as running for `unit_silent_s`.
+                await asyncio.sleep(0.5)
+                continue
             if (named := re.match(r"unit (\d+) stores entries", reply.reason)) is None:
                 break
             stopped.append(self._world.units[int(named[1]) - 1])
