@@ -19,6 +19,7 @@ from corfu.storage_units.storage.recovery import Replayer
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.disasters import RecoveryOperator
 from corfu.tools.lab.sim.network import PathFault
+from corfu.tools.lab.sim.operator import Operator
 from corfu.tools.lab.sim.recovery import newest_state
 from corfu.tools.recovery.servers import RecoveryError
 from corfu.types import SyncMode
@@ -316,3 +317,18 @@ async def test_commands_refuse_to_lose_entries_that_are_left_after_a_power_cut(w
     world.units[2].kill()
     await asyncio.sleep(2)
     assert (await abandon(world, 1, 2)).accepted
+
+
+@scenario(spares=0, sync=SyncMode.OS, sequencer=SequencerSettings(seal_s=0.3))
+async def test_operator_keeps_a_unit_stopped_until_the_leader_accepts_the_abandonment(world):
+    await drop(world, 3)
+    (host := world.units[2]).disk.unsynced_kept_share = 1.0
+    host.cut_power()
+    await lose_first_two(world)
+    host.start()
+    await asyncio.sleep(8)
+    assert "stop that unit" in (await abandon(world, 1, 2)).reason
+    operator = Operator(world)
+    await operator._cluster.open(10)
+    goal = operator._goal(GoalKind.ABANDON_CHAIN, 1, 2)
+    assert (await operator._submit_abandonment(goal)).accepted
