@@ -246,7 +246,7 @@ class Comparison:
         self.starts[name] = await self.writer.stream(name).trim(offset)
 
     async def trim_log(self):
-        mark = await self.writer.trim(self.rng.randrange(await self.writer.tail() // 2))
+        mark = await self.writer.trim(self.rng.randrange(await self.writer.tail() // 2), force=True)
         self.starts |= Counter(dict.fromkeys((*PLAIN_STREAMS, GUARDED, TABLE), mark))
 
     # Comparisons.
