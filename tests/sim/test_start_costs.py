@@ -95,8 +95,7 @@ async def two_kafka_gateways(scenario):
     found = []
     for n in range(len((await scenario.ask(about("t"))).topics[0].partitions)):
         found += await kafka.consume((await scenario.leader("t", n)).connect(), 0, n)
-    # Records that were archived before the first gateway have no Kafka offsets.
-    assert [each.value for each in found] == ([] if scenario.data_files() else DATA)
+    assert [each.value for each in found] == DATA
 
 
 STARTS = group, group_without_members, process, queue, kinesis, pulsar, two_kafka_gateways
