@@ -224,10 +224,6 @@ class ArchiveClient:
         replicas = (each.address for each in self._cluster.layout.replicas)
         return no_archiver_text(replicas, has_keys=bool(status.keys_revision))
 
-    async def can_activate(self, deadline: float) -> bool:
-        """Return True if the archive is idle, and an archiver runs."""
-        return await self.idle_status(deadline) is not None and bool(self.archivers)
-
     async def activate(self, deadline: float, *, as_admin: bool = True) -> ArchiveStatus:
         """Like `status`, but first turn an idle archive on. Gateways need only their mark."""
         if await self.idle_status(deadline) is not None:
