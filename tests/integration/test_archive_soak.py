@@ -11,8 +11,6 @@ import itertools
 import os
 import random
 import shutil
-import subprocess
-import sys
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -34,6 +32,7 @@ from tests.integration.archived_cluster import (
 )
 from tests.integration.redundancy import leader_process, whole
 from tests.integration.running import DEADLINE_S
+from tests.integration.small_disk import mount
 from tests.size import sized
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(900)]
@@ -261,21 +260,13 @@ def _expiring_first(item):
 @pytest.fixture
 def small_disks(tmp_path):
     """A function that moves each unit of a new cluster to its own file system of `DISK_BYTES`."""
-    if sys.platform != "linux" or os.geteuid() != 0:
-        pytest.skip("needs root on Linux, to mount small file systems")
 
-    def mount(cluster):
+    def mount_all(cluster):
         for folder in [each.data for each in cluster.programs() if each.role == "storage"]:
-            formatted = folder.rename(tmp_path / folder.name)
-            folder.mkdir()
-            argv = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", folder]
-            if (done := subprocess.run(argv, capture_output=True, text=True)).returncode:
-                pytest.skip(f"no file system in memory: {done.stderr.strip()}")
-            stack.callback(subprocess.run, ["umount", "--lazy", folder], check=True)
-            shutil.copytree(formatted, folder, dirs_exist_ok=True)
+            mount(stack, folder, DISK_BYTES // MIB)
 
     with contextlib.ExitStack() as stack:
-        yield mount
+        yield mount_all
     for folder in tmp_path.glob("log/archiver-?"):
         shutil.rmtree(folder)
 
