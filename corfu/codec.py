@@ -49,6 +49,7 @@ from corfu.messages import (
     FILTER_STREAMS_MAX,
     KIND_OF,
     KINDS,
+    NUMBER_OF,
     AlreadyWritten,
     Copy,
     Durable,
@@ -70,6 +71,7 @@ from corfu.messages import (
     ReadLast,
     Sealed,
 )
+from corfu.messages.kinds import EXTENDED_KINDS
 from corfu.schema import BYTE_LENGTHS, field_names, is_composite, without_alias
 from corfu.types import OFFSET_MAX, Address, ClusterId, Epoch, Offset, RequestId, State
 
@@ -95,6 +97,8 @@ class Encoded(NamedTuple):
         """The body as one byte string. This copies it if it has several parts."""
         return self.parts[0] if len(self.parts) == 1 else b"".join(self.parts)
 
+
+EXTENDED_NUMBER_BYTES = 2
 
 IN_HEADER = ("request", "epoch", "offset")
 """The message fields that are stored in the frame header."""
@@ -155,6 +159,8 @@ def shape_of(message: type[Message]) -> BodyShape:
         source = _Source()
         source.use_cbor(fields, omits_empty_last=getattr(message, "omits_empty_last_field", False))
         packed = False
+    if KIND_OF[message] in EXTENDED_KINDS:
+        source.prepend(NUMBER_OF[message].to_bytes(EXTENDED_NUMBER_BYTES))
     names: dict[str, Any] = source.names | {"Made": message}
     exec(source.text(KIND_OF[message], field_names(message)), names)  # noqa: S102 - of our types
     check = _CHECKS.get(message)
@@ -216,6 +222,11 @@ class _Source:
             f"    return Made({constructor})",
         ]
         return "\n".join(lines)
+
+    def prepend(self, prefix: bytes) -> None:
+        """Generate code that writes a prefix before the fields, and skips it when decoding."""
+        self._head.insert(0, repr(prefix))
+        self._reads.insert(0, f"body = body[{len(prefix)}:]")
 
     def use_cbor(self, fields: dict[str, Any], *, omits_empty_last: bool) -> None:
         """Generate code that encodes these fields as a CBOR array."""
@@ -639,6 +650,13 @@ def encode(message: Message) -> Encoded:
     return wire
 
 
+def _extended_type(kind: int, body: bytes | memoryview) -> type[Message] | None:
+    """Return the message type that a body names, if that type is sent with this frame kind."""
+    message = KINDS.get(int.from_bytes(body[:EXTENDED_NUMBER_BYTES]))
+    # The sender's role was checked only against the kind.
+    return message if message is not None and KIND_OF[message] == kind else None
+
+
 def decode_body(
     kind: int, request: RequestId, epoch: Epoch, offset: Offset, body: bytes | memoryview
 ) -> Message:
@@ -647,7 +665,7 @@ def decode_body(
     Raises:
         WireError: The input is not the canonical encoding of a message of this kind.
     """
-    message = KINDS.get(kind)
+    message = KINDS.get(kind) or _extended_type(kind, body)
     if message is None:
         raise WireError(f"kind {kind}")
     if len(body) > BODY_BYTES_MAX:

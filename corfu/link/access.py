@@ -166,8 +166,8 @@ def action_of(message: type[messages.Message]) -> str:
     return _ACTIONS.get(message, f"the request {message.__name__}")
 
 
-def role_text(message: type[messages.Message], needed: Role, actual: Role) -> str:
+def role_text(message: type[messages.Message] | None, needed: Role, actual: Role) -> str:
     """Return the error message for a request that needs a higher role than the key has."""
-    action = action_of(message)
+    action = "this operation" if message is None else action_of(message)
     advice = "" if needed is Role.SERVER else f" (`corfu key create {needed} NAME` makes one)"
     return f"{action} takes {_POSSESSIVES[needed]} key, not {_POSSESSIVES[actual]}{advice}"

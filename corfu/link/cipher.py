@@ -26,7 +26,7 @@ from corfu.link.control import (
     DIAGNOSTIC_PROBE,
     FRAGMENT_ACK,
     KEEPALIVE_PROBE,
-    LINK_KINDS_MIN,
+    LINK_KINDS,
     REFUSAL,
     VALIDATION_PROBE,
 )
@@ -300,7 +300,7 @@ class DatagramCipher:
         size, before = len(datagram), b""
         while at < size:
             kind, length, name = _FRAME.unpack_from(datagram, at)
-            if kind < LINK_KINDS_MIN:
+            if kind not in LINK_KINDS:
                 is_reply = self._answers[kind]
             elif (inner_kind := datagram[at + HEADER_BYTES]) in (KEEPALIVE_PROBE, VALIDATION_PROBE):
                 is_reply = True
@@ -510,7 +510,7 @@ class DatagramCipher:
             needed = self._roles[kind]
             if not needed or (role != _SERVER and requester != name):
                 self._drop("name" if needed else "role")
-            elif (self._answers[kind] or kind >= LINK_KINDS_MIN) if self._name else needed <= role:
+            elif (self._answers[kind] or kind in LINK_KINDS) if self._name else needed <= role:
                 kept.append(frame)
             else:
                 self._drop("role")
@@ -522,7 +522,7 @@ class DatagramCipher:
         size = len(data)
         for_handshaker = size >= HEADER_BYTES and (
             data[3] == REFUSAL
-            or (data[3] >= LINK_KINDS_MIN and size > HEADER_BYTES and data[76] == DIAGNOSTIC_PROBE)
+            or (data[3] in LINK_KINDS and size > HEADER_BYTES and data[76] == DIAGNOSTIC_PROBE)
         )
         if self._required or for_handshaker:
             self._drop("plain")
@@ -537,7 +537,7 @@ class DatagramCipher:
         for kind, requester, frame in _frames(data):
             if self._roles[kind] < _SERVER:
                 # Cores trust the key name in a client's request id, so plaintext must not use one.
-                if kind < LINK_KINDS_MIN and self.knows_key(requester):
+                if kind not in LINK_KINDS and self.knows_key(requester):
                     self._drop("name")
                     continue
                 if frame[20:28] != NO_CLUSTER:

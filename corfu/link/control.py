@@ -13,10 +13,12 @@ from corfu.errors import WireError
 
 FRAGMENT_ACK = 240
 FRAGMENT_PROBE = 241
-LINK_KINDS_MIN = 240
 
 REFUSAL = 242
 """Kind of the empty plaintext frame that denies access. Its epoch field holds the reason."""
+
+LINK_KINDS = frozenset({FRAGMENT_ACK, FRAGMENT_PROBE, REFUSAL})
+"""The frame kinds that carry no message."""
 
 FLAG_TRANSFER = 0x8000
 """Frame flag: the receiver acknowledges the fragments. The low byte is the attempt number."""

@@ -25,7 +25,7 @@ from corfu.link.control import (
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
     KEEPALIVE_PROBE,
-    LINK_KINDS_MIN,
+    LINK_KINDS,
     REFUSAL,
     ROUTE_SEQUENCE,
     VALIDATION_PROBE,
@@ -44,11 +44,10 @@ from corfu.link.path_sizes import PathSizes
 from corfu.link.reassembly import Reassembly, ReassemblyKey
 from corfu.link.reply_routes import ROUTED_REPLIES, ReplyRoutes, source_digest
 from corfu.link.sender import Sender
-from corfu.messages import KINDS, REPLIES, Message, ReadDelayed
-from corfu.messages.kinds import ROLES
+from corfu.messages import REPLIES, REPLY_KINDS, ROLE_OF_KIND, Message, ReadDelayed
 from corfu.types import Address, ClusterId, Incarnation, RequestId
 
-_DISCOVERY_KINDS = codec.OPEN_KINDS | {FRAGMENT_ACK, FRAGMENT_PROBE, REFUSAL}
+_DISCOVERY_KINDS = codec.OPEN_KINDS | LINK_KINDS
 
 
 def _is_discovery(frame: Frame) -> bool:
@@ -331,15 +330,15 @@ class Link:
                 flags=0, request=key.request, epoch=key.epoch, offset=key.offset
             )
             self._outbox.put_control(sender, FRAGMENT_ACK, header, encode_ack(gaps))
-        if frame.kind >= LINK_KINDS_MIN:
+        if frame.kind in LINK_KINDS:
             self._handle_control(frame, sender, now)
             return None
-        if frame.kind not in KINDS or (frame.flags and not is_transfer(frame.flags)):
+        if frame.kind not in ROLE_OF_KIND or (frame.flags and not is_transfer(frame.flags)):
             self.counters.drops["kind"] += 1
             return None
         body: memoryview | bytes | None = frame.payload
         if frame.fragments > 1:
-            if is_transfer(frame.flags) and KINDS[frame.kind] in REPLIES:
+            if is_transfer(frame.flags) and frame.kind in REPLY_KINDS:
                 self._sender.on_reply_fragment(frame.request, sender, now)
             assembled, ack = self._reassembly.add(frame, sender, now)
             body = None if assembled is None else memoryview(assembled)
@@ -356,11 +355,11 @@ class Link:
     def _admit_path_probe(self, to: Address, prefix: bytes, now: float) -> RequestId | None:
         """Return a request id with the access key of a sent datagram; None forbids the probe."""
         kind, request = codec.peek_request(prefix)
-        message = KINDS.get(kind if kind < LINK_KINDS_MIN else prefix[HEADER_BYTES])
-        if message is not None and message not in REPLIES:
+        message_kind = prefix[HEADER_BYTES] if kind in LINK_KINDS else kind
+        if message_kind in ROLE_OF_KIND and message_kind not in REPLY_KINDS:
             if kind != FRAGMENT_ACK:
                 return RequestId(self._session, 0)
-            if ROLES[message] is Role.SERVER:
+            if ROLE_OF_KIND[message_kind] is Role.SERVER:
                 # A Forward has its client's request id, but its sender is a server.
                 request = RequestId(self._session, 0)
         # Short replies to a forged address can add up to a large datagram.

@@ -10,8 +10,10 @@ from typing import NamedTuple
 
 from corfu.codec import NO_CLUSTER, Frame
 from corfu.messages import (
-    KINDS,
+    KIND_OF,
     REPLIES,
+    REPLY_KINDS,
+    ROLE_OF_KIND,
     PaxosMessage,
     Rejected,
     Rejection,
@@ -25,8 +27,8 @@ _SEEN_MAX = 100
 """The maximum number of (host, cluster) pairs that are reported as new."""
 
 _REQUEST_KINDS = frozenset(
-    number
-    for number, message in KINDS.items()
+    kind
+    for message, kind in KIND_OF.items()
     if message not in REPLIES and not issubclass(message, PaxosMessage)
 )
 
@@ -57,13 +59,13 @@ class ForeignPeers:
 
     def on_frame(self, frame: Frame, sender: Address, now: float) -> Rejected | None:
         """Record a frame of another cluster, and return the rejection to send, if any."""
-        if frame.cluster == NO_CLUSTER or frame.kind not in KINDS:
+        if frame.cluster == NO_CLUSTER or frame.kind not in ROLE_OF_KIND:
             return None
         origin = sender.host, frame.cluster
         new = origin not in self._seen and len(self._seen) < _SEEN_MAX
         if new:
             self._seen.add(origin)
-        is_reply = KINDS[frame.kind] in REPLIES
+        is_reply = frame.kind in REPLY_KINDS
         if new or is_reply:
             self.unreported.append(ForeignPeer(sender, frame.cluster, frame.request, new))
         if frame.kind not in _REQUEST_KINDS or now < self._next_rejection_at:

@@ -33,18 +33,16 @@ from corfu.link.control import (
     FragmentProbe,
     encode_probe,
 )
-from corfu.messages import KIND_OF, KINDS, REPLIES, Fill, Message
-from corfu.messages.kinds import ROLES
+from corfu.messages import KIND_OF, KINDS, REPLY_KINDS, ROLE_OF_KIND, Fill, Message
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
 if TYPE_CHECKING:
     from corfu.link.core import Link
 
-_MIN_ROLES = {number: ROLES[message] for number, message in KINDS.items()}
-_MIN_ROLES |= {FRAGMENT_ACK: Role.READER, FRAGMENT_PROBE: Role.READER}
+_MIN_ROLES = ROLE_OF_KIND | {FRAGMENT_ACK: Role.READER, FRAGMENT_PROBE: Role.READER}
 
 ROLE_BY_KIND = bytes(_MIN_ROLES.get(kind, 0) for kind in range(256))
-ANSWER_BY_KIND = bytes(KINDS.get(kind) in REPLIES for kind in range(256))
+ANSWER_BY_KIND = bytes(kind in REPLY_KINDS for kind in range(256))
 
 CONTROL_BODY = struct.Struct(">B24sI")
 """Body of a control message: its `ControlType`, a subject and a number."""
@@ -283,10 +281,10 @@ class Handshaker:
                 self._end_session(peer, now)
         elif (
             control_type == ControlType.LACKS_ROLE
-            and number & 255 in KINDS
+            and number & 255 in ROLE_OF_KIND
             and 0 < number >> 8 <= Role.SERVER
         ):
-            text = role_text(KINDS[number & 255], Role(number >> 8), role_of(name))
+            text = role_text(KINDS.get(number & 255), Role(number >> 8), role_of(name))
             self._link.denials.append(
                 Denial(peer, text, True, RequestId(*_REQUEST.unpack(subject)))
             )

@@ -29,6 +29,7 @@ from corfu.messages import (
     SeekArchive,
     Write,
 )
+from corfu.messages.kinds import EXTENDED_KINDS
 from corfu.scheduler import REPLICA_INSPECTIONS
 from corfu.types import Address, RequestId
 
@@ -47,6 +48,8 @@ _WINDOWED_KINDS = _READ_KINDS | {
     if message in (FindGuarded, Inspect, ReadArchive, SeekArchive, *REPLICA_INSPECTIONS)
 }
 """Reads of entries and of metadata, which pass through a `ReadWindow`."""
+
+assert _WINDOWED_KINDS.isdisjoint(EXTENDED_KINDS), "a windowed read needs a kind of its own"
 
 
 class Sender:

@@ -7,13 +7,8 @@ or block replies to other clients, or block messages between units.
 from __future__ import annotations
 
 from corfu.codec import Encoded
-from corfu.messages import (
-    KIND_OF,
-    REPLIES,
-)
+from corfu.messages import REPLY_KINDS
 from corfu.types import Address
-
-_REPLY_KINDS = frozenset(KIND_OF[message] for message in REPLIES)
 
 
 class TransferQuota:
@@ -31,7 +26,7 @@ class TransferQuota:
     def has_room(self, to: Address, wire: Encoded) -> bool:
         """Return True if the quota has room for this message."""
         size, limit = wire.size, self._limit
-        if wire.kind in _REPLY_KINDS:
+        if wire.kind in REPLY_KINDS:
             to_address = self._reply_bytes_to.get(to, 0)
             # The per-address limit always admits one reply.
             if self._reply_bytes + size > limit // 2 or (
@@ -50,7 +45,7 @@ class TransferQuota:
 
     def _count(self, to: Address, wire: Encoded, size: int) -> None:
         self.bytes_used += size
-        if wire.kind in _REPLY_KINDS:
+        if wire.kind in REPLY_KINDS:
             self._reply_bytes += size
             to_address = self._reply_bytes_to.pop(to, 0) + size
             if to_address:

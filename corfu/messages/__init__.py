@@ -33,7 +33,7 @@ from corfu.messages.gateway_reports import *
 from corfu.messages.gateways import *
 from corfu.messages.groups import *
 from corfu.messages.keys import *
-from corfu.messages.kinds import NUMBERED
+from corfu.messages.kinds import EXTENDED_KINDS, EXTENDED_NUMBER_MIN, NUMBERED, ROLES
 from corfu.messages.kinds import REPLIES as REPLIES
 from corfu.messages.kinds import Message as Message
 from corfu.messages.kinesis import *
@@ -54,7 +54,20 @@ from corfu.messages.units import *
 KINDS: dict[int, type[Message]] = dict(sorted(NUMBERED.items()))
 """All message classes by number, in ascending order."""
 
-KIND_OF: dict[type[Message], int] = {message: number for number, message in KINDS.items()}
+NUMBER_OF: dict[type[Message], int] = {message: number for number, message in KINDS.items()}
+
+KIND_OF: dict[type[Message], int] = {
+    message: number
+    if number < EXTENDED_NUMBER_MIN
+    else EXTENDED_KINDS[0 if message in REPLIES else ROLES[message]]
+    for number, message in KINDS.items()
+}
+"""The kind in the frames of each message. Messages with extended numbers share kinds."""
+
+ROLE_OF_KIND = {kind: ROLES[message] for message, kind in KIND_OF.items()}
+"""The minimum role needed to send each frame kind that carries messages."""
+
+REPLY_KINDS = frozenset(KIND_OF[message] for message in REPLIES)
 
 
 def members_of(family: type[Message]) -> tuple[type[Message], ...]:

@@ -13,11 +13,13 @@ from xxhash import xxh3_64_intdigest
 
 from corfu import codec
 from corfu.codec import (
+    EXTENDED_NUMBER_BYTES,
     HEADER_BYTES,
     NO_CLUSTER,
     OPEN_KINDS,
     Encoded,
     Frame,
+    decode_body,
     encode,
     encode_frame,
     encode_whole,
@@ -122,7 +124,12 @@ def _longer(wire: Encoded) -> Encoded:
 
 def _single(wire: Encoded, cluster: ClusterId, form: str) -> Sample:
     datagram = encode_whole(wire, cluster)
-    kind = KINDS[wire.kind]
+    kind = type(decode_body(*wire[:4], wire.body))
+    if wire.kind not in KINDS:
+        # An extended number precedes the fields.
+        start = HEADER_BYTES + EXTENDED_NUMBER_BYTES
+        integers = () if shape_of(kind).packed else cbor_integers(datagram, start)
+        return Sample(datagram, wire.kind, form, tuple(integers))
     if shape_of(kind).packed:
         return Sample(datagram, wire.kind, form, tuple(packed_integers(kind)), packed=True)
     return Sample(datagram, wire.kind, form, tuple(cbor_integers(datagram, HEADER_BYTES)))

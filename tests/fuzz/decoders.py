@@ -46,7 +46,6 @@ from corfu.layout import Layout, problems
 from corfu.link import Link
 from corfu.messages import (
     KIND_OF,
-    KINDS,
     DataMessage,
     Message,
     PaxosMessage,
@@ -96,14 +95,13 @@ def check_datagram(data: bytes) -> None:
 
 
 def _check_family(kinds: tuple[type[Message], ...]) -> Check:
-    numbers = tuple(KIND_OF[kind] for kind in kinds)
-
     def check(data: bytes) -> None:
         if not data:
             return
-        kind, body = numbers[data[0] % len(numbers)], data[1:]
-        epoch = Epoch(5) if "epoch" in field_names(KINDS[kind]) else Epoch(0)
-        offset = Offset(9) if "offset" in field_names(KINDS[kind]) else Offset(0)
+        chosen = kinds[data[0] % len(kinds)]
+        kind, body = KIND_OF[chosen], data[1:]
+        epoch = Epoch(5) if "epoch" in field_names(chosen) else Epoch(0)
+        offset = Offset(9) if "offset" in field_names(chosen) else Offset(0)
         try:
             message = codec.decode_body(kind, _REQUEST, epoch, offset, body)
         except WireError:

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable
 
 from corfu.codec import HEADER_BYTES, VERSION
-from corfu.messages import KINDS
+from corfu.messages import ROLE_OF_KIND
 from corfu.types import ClusterId
 
 from .corpus import Corpus, Sample, encode_integer, rehashed
@@ -22,7 +22,7 @@ _LENGTHS_AT = 12
 _CLUSTER_AT = 20
 _U16 = struct.Struct(">H")
 _U64 = struct.Struct(">Q")
-_KINDS = tuple(KINDS)
+_KINDS = tuple(ROLE_OF_KIND)
 _EDGE_BYTES = tuple(
     (edge % 2 ** (8 * width)).to_bytes(width) for width in (1, 2, 4, 8) for edge in EDGES
 )

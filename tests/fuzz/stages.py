@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, fields
 
 from corfu.codec import shape_of
 from corfu.link import Link
-from corfu.link.control import LINK_KINDS_MIN
 from corfu.link.core import Delivery
 from corfu.messages import KINDS, Message
 from corfu.types import Address
@@ -98,7 +97,7 @@ class Stages:
 
     def refused(self, kind: int, bodies: int) -> None:
         """Count refused bodies under the encoding of this message kind."""
-        if kind < LINK_KINDS_MIN and shape_of(KINDS[kind]).packed:
+        if kind in KINDS and shape_of(KINDS[kind]).packed:
             self.fixed += bodies
         else:
             self.schema += bodies

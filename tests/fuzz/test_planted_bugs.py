@@ -14,7 +14,7 @@ from corfu.link import core
 from corfu.link.cipher import DatagramCipher
 from corfu.link.control import FRAGMENT_ACK, FRAGMENT_PROBE
 from corfu.link.reassembly import Reassembly
-from corfu.messages import KINDS, Grant
+from corfu.messages import KINDS, ROLE_OF_KIND, Grant
 from corfu.sequencer.handlers.grants import Grants
 from corfu.sequencer.paxos import node
 from corfu.storage_units.handlers.writes import WriteHandler
@@ -34,8 +34,8 @@ from .world import UNIT_NAMES
 def test_corpus_has_every_kind_of_the_registry_in_every_form() -> None:
     forms = build(UNIT_NAMES, 1).forms
     control = {FRAGMENT_ACK, FRAGMENT_PROBE}
-    assert set(forms) == set(KINDS) | control
-    for kind in KINDS:
+    assert set(forms) == set(ROLE_OF_KIND) | control
+    for kind in ROLE_OF_KIND:
         wanted = {"single", "burst", "transfer"} | ({"no cluster"} if kind in OPEN_KINDS else set())
         assert forms[kind] == wanted
     assert all(forms[kind] == {"control"} for kind in control)

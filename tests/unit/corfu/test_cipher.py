@@ -117,6 +117,7 @@ def documented_roles():
 def test_every_message_kind_is_accepted_only_for_the_documented_roles(ends):
     roles = documented_roles()
     assert roles == {number: ROLES[kind] for number, kind in KINDS.items()}
+    roles = {KIND_OF[KINDS[number]]: role for number, role in roles.items()}
     roles |= {240: Role.READER, 241: Role.READER}
     for role in sorted({*Role} - {Role.TENANT}):
         key = ROOT_KEY.key(role)

@@ -27,7 +27,17 @@ from corfu.codec import (
 )
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import WireError
-from corfu.messages import KIND_OF, KINDS, AlreadyWritten, Copy, Filled, Message, Ping, Write
+from corfu.messages import (
+    KIND_OF,
+    KINDS,
+    NUMBER_OF,
+    AlreadyWritten,
+    Copy,
+    Filled,
+    Message,
+    Ping,
+    Write,
+)
 from corfu.types import (
     OFFSET_MAX,
     Address,
@@ -97,9 +107,25 @@ def test_message_of_every_kind_round_trips(kind: type[Message]) -> None:
     check()
 
 
-def test_kinds_are_numbered_below_the_links_own() -> None:
-    assert all(0 < kind < 240 for kind in KINDS)
+def test_message_kinds_differ_from_the_links_own() -> None:
+    assert {0, 240, 241, 242, 254, 255}.isdisjoint(KIND_OF.values())
     assert len(KIND_OF) == len(KINDS)
+
+
+def test_extended_number_is_accepted_only_with_the_kind_of_its_role(monkeypatch) -> None:
+    class Extended(Ping, frozen=True):
+        pass
+
+    monkeypatch.setitem(KINDS, 0x1234, Extended)
+    monkeypatch.setitem(NUMBER_OF, Extended, 0x1234)
+    monkeypatch.setitem(KIND_OF, Extended, 246)
+    message, fields = Extended(REQUEST, UnitId(1)), body_of(Ping(REQUEST, UnitId(1)))
+    wire = encode(message)
+    assert (wire.kind, wire.body) == (246, b"\x12\x34" + fields)
+    assert decoded(framed(wire)) == [message]
+    for kind, body in ((244, wire.body), (246, b""), (246, KIND_OF[Ping].to_bytes(2) + fields)):
+        with pytest.raises(WireError):
+            decode_body(kind, REQUEST, Epoch(0), Offset(0), body)
 
 
 @pytest.mark.sized

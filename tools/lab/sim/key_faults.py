@@ -10,8 +10,7 @@ from collections.abc import Callable
 from corfu.codec import Frame, encode_frame
 from corfu.keys import Role
 from corfu.link.cipher import DatagramCipher
-from corfu.messages import KIND_OF, KINDS, GetServer
-from corfu.messages.kinds import ROLES
+from corfu.messages import KIND_OF, ROLE_OF_KIND, GetServer
 from corfu.runtime.driver import Driver
 from corfu.types import Address, Epoch, Offset
 
@@ -125,7 +124,7 @@ class KeyFaults(Faults):
         assert driver.handshaker is not None
         self._tap.role_violators.add(driver.address)
         to = any_host(world, rng).address
-        kinds = [number for number, message in KINDS.items() if ROLES[message] > role]
+        kinds = [kind for kind, needed in ROLE_OF_KIND.items() if needed > role]
         frames = [(self._frame(driver, kind), to) for kind in kinds]
         driver._datagrams.send(driver.handshaker.outgoing(frames, world.loop.now))
 

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use ring::hmac;
 
-use crate::link::endpoint::LINK_KINDS_MIN;
+use crate::link::endpoint::is_link_kind;
 use crate::link::frame::{self, Fields, HEADER_BYTES, Head};
 use crate::link::gaps::FRAGMENT_ACK;
 use crate::link::outbox::Datagram;
@@ -413,7 +413,7 @@ impl DatagramCipher {
     fn client_key_of(&self, frame: &[u8]) -> Option<KeyName> {
         let (kind, name) = kind_and_requester(frame);
         let is_reply = match kind {
-            ..LINK_KINDS_MIN => self.answers[usize::from(kind)],
+            _ if !is_link_kind(kind) => self.answers[usize::from(kind)],
             _ if matches!(frame[HEADER_BYTES], HANDSHAKE | COOKIE) => true,
             // A `Forward` also carries its client's request id, but it came from a server.
             FRAGMENT_ACK => self.roles[usize::from(frame[HEADER_BYTES])] < SERVER,
@@ -608,7 +608,7 @@ impl DatagramCipher {
                 return false;
             }
             let permitted = if is_client {
-                self.answers[usize::from(kind)] || kind >= LINK_KINDS_MIN
+                self.answers[usize::from(kind)] || is_link_kind(kind)
             } else {
                 required_role <= role || planted("role-not-asked-for")
             };
@@ -625,8 +625,7 @@ impl DatagramCipher {
     fn handle_plaintext(&mut self, data: &mut [u8], sender: SocketAddr, now: f64) -> usize {
         let for_handshaker = data.len() >= HEADER_BYTES
             && (data[3] == REFUSAL
-                || (data[3] >= LINK_KINDS_MIN
-                    && data.get(HEADER_BYTES) == Some(&DIAGNOSTIC_PROBE)));
+                || (is_link_kind(data[3]) && data.get(HEADER_BYTES) == Some(&DIAGNOSTIC_PROBE)));
         if (self.required && !planted("plain-taken-after-require")) || for_handshaker {
             self.reports.drop("plain");
             let tries = &mut self.tries(now)[0];
@@ -643,7 +642,7 @@ impl DatagramCipher {
             if self.roles[usize::from(kind)] < SERVER {
                 // Servers trust the key name in a client's request id, so plaintext must not use
                 // one.
-                if kind < LINK_KINDS_MIN && self.keys.knows_key(&requester) {
+                if !is_link_kind(kind) && self.keys.knows_key(&requester) {
                     self.reports.drop("name");
                     return false;
                 }

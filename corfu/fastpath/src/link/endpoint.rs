@@ -20,8 +20,10 @@ use crate::link::reassembly::Reassembler;
 use crate::shared::Shared;
 use crate::unit::fills::FILL;
 
-/// The first message kind that is reserved for the link layer (`corfu/link/control.py`).
-pub const LINK_KINDS_MIN: u8 = 240;
+/// Whether frames of this kind carry no message (`corfu/link/control.py`).
+pub const fn is_link_kind(kind: u8) -> bool {
+    matches!(kind, 240..=242)
+}
 
 /// Maximum number of receive buffers kept for reuse.
 const SPARE_MAX: usize = 64;
@@ -198,7 +200,7 @@ impl Endpoint {
                 }
                 continue;
             }
-            if frame.head.flags != 0 || frame.head.kind >= LINK_KINDS_MIN {
+            if frame.head.flags != 0 || is_link_kind(frame.head.kind) {
                 return Some(Unhandled { data: data.slice_ref(frame.bytes), head: None, sender });
             }
             if frame.head.fragments > 1 {
