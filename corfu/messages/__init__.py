@@ -33,7 +33,7 @@ from corfu.messages.gateway_reports import *
 from corfu.messages.gateways import *
 from corfu.messages.groups import *
 from corfu.messages.keys import *
-from corfu.messages.kinds import EXTENDED_KINDS, EXTENDED_NUMBER_MIN, NUMBERED, ROLES
+from corfu.messages.kinds import EXTENDED_KINDS, EXTENDED_MESSAGE_MIN, NUMBERED, ROLES
 from corfu.messages.kinds import REPLIES as REPLIES
 from corfu.messages.kinds import Message as Message
 from corfu.messages.kinesis import *
@@ -58,7 +58,7 @@ NUMBER_OF: dict[type[Message], int] = {message: number for number, message in KI
 
 KIND_OF: dict[type[Message], int] = {
     message: number
-    if number < EXTENDED_NUMBER_MIN
+    if number < EXTENDED_MESSAGE_MIN
     else EXTENDED_KINDS[0 if message in REPLIES else ROLES[message]]
     for number, message in KINDS.items()
 }

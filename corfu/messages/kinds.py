@@ -35,7 +35,7 @@ Paxos messages are one-way: the Paxos roles match responses by ballot and slot.
 ROLES: dict[type[Message], Role] = {}
 """The minimum role needed to send each message."""
 
-EXTENDED_NUMBER_MIN = 256
+EXTENDED_MESSAGE_MIN = 256
 """The first number that does not fit a frame's kind, and precedes the message's body instead."""
 
 EXTENDED_KINDS = range(243, 248)
@@ -56,7 +56,7 @@ def numbered(
     servers may send them. Numbers are permanent: a removed message leaves its number unused.
     """
     assert number not in NUMBERED
-    assert 0 < number < 240 or 248 <= number < 254 or EXTENDED_NUMBER_MIN <= number <= 0xFFFF
+    assert 0 < number < 240 or 248 <= number < 254 or EXTENDED_MESSAGE_MIN <= number <= 0xFFFF
     assert reply == (role is None)
 
     def register(message: type[AnyMessage]) -> type[AnyMessage]:
