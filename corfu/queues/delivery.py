@@ -121,6 +121,9 @@ class JobDelivery:
                 self.letters.add(job.record, reason or f"retried in each of {job.deliveries} tries")
             else:
                 held.releases[job.position] = Release(due, counts=True)
+        for job, due in _popped(context.outcomes.releases):
+            if job._fence >= fence:
+                held.releases[job.position] = Release(due)
         for job, reason in rejections:
             if job._fence >= fence:
                 ended.append(job.position)

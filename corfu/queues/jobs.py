@@ -26,12 +26,14 @@ class Outcomes:
     Attributes:
         retries: Jobs, each with its due time and the error of this try, which may be empty.
         rejections: Jobs, each with the reason.
+        releases: Jobs to deliver again without using up a try, each with its due time.
     """
 
     def __init__(self, wall_time: Callable[[], float]) -> None:
         self.acks: deque[Job] = deque()
         self.retries: deque[tuple[Job, float, str]] = deque()
         self.rejections: deque[tuple[Job, str]] = deque()
+        self.releases: deque[tuple[Job, float]] = deque()
         self.wall_time = wall_time
         self.wake: Callable[[], None] = no_op
         self.is_open = True
