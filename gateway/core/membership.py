@@ -2,6 +2,7 @@
 
 The gateway sends group heartbeats but consumes no records. The heartbeats are sent from its main
 event loop on purpose: a gateway that is too stalled to send them cannot serve clients either.
+A gateway that is only busy sends them in time, because `turn_budget.py` keeps its turns short.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ As in Kafka, a request starts only when all earlier requests on its connection h
 The exception is Produce, which may start behind other Produce requests so that their batches can
 share a log entry.
 
+A connection starts requests and sends responses when the gateway's `TurnBudget` admits it.
 Decoding, handling and encoding are charged to the connection's `WorkBudget`. While one of them
 waits for a time slice, the later requests or responses of that connection wait behind it.
 
@@ -68,6 +69,8 @@ _STORAGE_ERROR_SINCE: dict[type[Response], int] = {ProduceResponse: 4, FetchResp
 """The versions from which clients know KAFKA_STORAGE_ERROR."""
 
 _SIZE_BYTES = 4
+_API_KEY_INDEX = _SIZE_BYTES + 1
+"""The position in a frame of the API key's low byte, which identifies every offered request."""
 _OVERHEAD_BYTES = 4096
 """Estimated memory use of a request in addition to its bytes."""
 _REQUEST_US = 20
@@ -223,7 +226,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._closing = True
         self._manager.leave_queue(self)
         if self._throttled_by is not None:
-            self._throttled_by.leave(self.advance)
+            self._throttled_by.leave(self._advance)
         if self._large is not None:
             self._release(len(self._large) + _OVERHEAD_BYTES)
         self._unread, self._large, self._missing_bytes = memoryview(b""), None, 0
@@ -240,6 +243,17 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def advance(self, _done: object = None) -> None:
         """Send the responses that are ready, in order, and start the requests that may start."""
+        kind: object = None
+        if self._in_flight and self._in_flight[0].response.done():
+            kind = type(self._in_flight[0].request)
+        elif len(self._unread) > _API_KEY_INDEX:
+            kind = self._unread[_API_KEY_INDEX]
+        if kind is None or self._manager.scheduler.admit(kind, self._advance):
+            self._advance()
+        else:
+            self._update_transport()
+
+    def _advance(self) -> None:
         if self._in_flight:
             self._send_responses()
         try:
@@ -249,6 +263,10 @@ class ClientConnection(asyncio.BufferedProtocol):
                     break
         except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
             self._close_with_error(error)
+        self._update_transport()
+
+    def _update_transport(self) -> None:
+        """Close the transport once nothing is left to send, or pause or resume its reading."""
         if self._transport is None:
             return
         if self._closing and not self._in_flight and self._decoding is None:
@@ -349,12 +367,12 @@ class ClientConnection(asyncio.BufferedProtocol):
         self.advance()
 
     def _is_throttled(self, principal: Principal) -> bool:
-        """Return True if the next request must wait for a quota, which then calls `advance`."""
+        """Return True if the next request must wait for a quota, which then resumes it."""
         api_key = self._unread[_SIZE_BYTES : _SIZE_BYTES + 2]
         if api_key not in (_PRODUCE_KEY, _FETCH_KEY):
             return False
         bucket = principal.produce if api_key == _PRODUCE_KEY else principal.fetch
-        if bucket.admit(self.advance):
+        if bucket.admit(self._advance):
             return False
         self._throttled_by = bucket
         if self._transport is None and bucket.waiting_count > _THROTTLED_MAX:

@@ -85,7 +85,7 @@ class RequestContext(Struct, frozen=True):
 
 
 class PartlyEncoded(list[T]):
-    """The topics or partitions of a Fetch response, followed by some that are already encoded."""
+    """The topics or partitions of a response, followed by some that are already encoded."""
 
     def __init__(self, items: Iterable[T], encoded: Collection[bytes]) -> None:
         super().__init__(items)

@@ -38,10 +38,10 @@ from .messages import (
     RESPONSES,
     ApiVersionsRequest,
     Buffer,
-    FetchRequest,
     FetchResponse,
     FindCoordinatorResponse,
     LeaveGroupResponse,
+    MetadataResponse,
     OffsetFetchResponse,
     PartlyEncoded,
     ProduceRequest,
@@ -61,6 +61,7 @@ _ROWS_MIN = 4
 _ERROR_ITEM_US = 5
 """Estimated cost of one item in an error response."""
 
+_INT32_READERS = [struct.Struct(f">{n}i").unpack_from for n in range(_ITEMS_PER_STEP + 1)]
 _SIZE = struct.Struct(">i")
 _REQUEST_HEADER = struct.Struct(">hhih")
 _RESPONSE_START = struct.Struct(">ii")
@@ -145,9 +146,9 @@ def write_response(
     return buffers
 
 
-def write_fetched(item: FetchResponse.Topic | FetchResponse.Partition, version: int) -> bytes:
-    """Encode a small part of a Fetch response, for use in a `PartlyEncoded` list."""
-    return b"".join(finish(_fetched_writer(type(item), version)(item, bytearray())))
+def write_item(kind: type[Request], item: Struct, version: int) -> bytes:
+    """Encode a small part of a response, for use in a `PartlyEncoded` list."""
+    return b"".join(finish(_item_writer(kind, version, type(item))(item, bytearray())))
 
 
 @functools.cache
@@ -476,6 +477,12 @@ class _ReaderGenerator(_CodeGenerator):
             self.add(f"{value} = []")
             if field.schema and all(map(_is_number, _fields(field.schema))):
                 self.rows(field.schema, kind, count, value)
+            elif field.form == "int32":
+                with self.block(f"if {count} <= {_ITEMS_PER_STEP}:"):
+                    self.add(
+                        f"{value} += {self.name(_INT32_READERS)}[{count}](data, at)",
+                        f"at += 4 * {count}; {count} = 0",
+                    )
             with self.loop(f"for _ in range({count}):"):
                 self.add(f"{value}.append({self.one(field, kind)})")
         return value
@@ -556,8 +563,13 @@ def _skip_tag(data: memoryview, at: int) -> int:
 
 _Writer = Callable[[Struct, bytearray], Steps[list[Buffer]]]
 
-_FETCHED: tuple[type[Struct], ...] = FetchResponse.Topic, FetchResponse.Partition
-"""The items that may be in a `PartlyEncoded` list, outermost first."""
+_ENCODED_ITEMS: dict[type[Struct], tuple[str, ...]] = {
+    FetchResponse.Topic: ("responses",),
+    FetchResponse.Partition: ("responses", "partitions"),
+    MetadataResponse.Topic: ("topics",),
+    OffsetFetchResponse.Partition: ("groups", "topics", "partitions"),
+}
+"""The items that may be in a `PartlyEncoded` list, and their paths. A version may lack a level."""
 
 
 @functools.cache
@@ -573,11 +585,11 @@ def _writer(kind: type[Request], version: int, written: type[Struct]) -> _Writer
 
 
 @functools.cache
-def _fetched_writer(written: type[Struct], version: int) -> _Writer:
-    source = _WriterGenerator(FetchRequest, version, response=True)
+def _item_writer(kind: type[Request], version: int, written: type[Struct]) -> _Writer:
+    source = _WriterGenerator(kind, version, response=True)
     schema = source.schema
-    for _ in range(1 + _FETCHED.index(written)):
-        schema = next(field.schema for field in _fields(schema) if field.schema)
+    for name in _ENCODED_ITEMS[written]:
+        schema = next((field.schema for field in _fields(schema) if field.name == name), schema)
     with source.generator("def write(message, out):"):
         source.add("buffers = [out]")
         source.part(schema, written, "message")
@@ -626,7 +638,7 @@ class _WriterGenerator(_CodeGenerator):
     def many(self, field: _Field, kind: type[Struct], value: str) -> None:
         count = f"({-field.nullable} if {value} is None else len({value}))"
         is_partly_encoded = f"type({value}) is {self.name(PartlyEncoded)}"
-        if kind in _FETCHED:
+        if kind in _ENCODED_ITEMS:
             count += f" + ({value}.encoded_count if {is_partly_encoded} else 0)"
         self.length("i", count)
         item = self.name()
@@ -635,7 +647,7 @@ class _WriterGenerator(_CodeGenerator):
                 self.part(field.schema, kind, item)
             else:
                 self.one(field, kind, item)
-        if kind in _FETCHED:
+        if kind in _ENCODED_ITEMS:
             add = self.name(_add_records)
             self.add(f"if {is_partly_encoded}: out = {add}(buffers, out, [{value}.encoded])")
 

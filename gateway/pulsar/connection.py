@@ -13,6 +13,7 @@ from typing import cast
 from corfu.gateway.core.connections import CONNECTIONS_MAX, SMALL_BYTES_MAX, ConnectionSet
 from corfu.gateway.core.quotas import EXPANSION_MAX, TokenBucket
 from corfu.gateway.core.reports import key_counters
+from corfu.gateway.core.turn_budget import TurnBudget
 from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import PulsarGatewayStatus
 
@@ -38,6 +39,8 @@ _FLUSH_BYTES = 256 << 10
 _COMMAND_COST = 4096
 _TURN_COST_MAX = 1 << 20
 """The work of one connection in one turn of the event loop: decoded bytes, and `_COMMAND_COST`."""
+_COST_PER_US = 256
+"""Converts that work to the estimated time that the gateway's `TurnBudget` counts."""
 _OTHER_PROTOCOLS = {
     b"\x16\x03": "it speaks TLS, and this port does not",
     **dict.fromkeys((b"GE", b"PU", b"PO", b"DE"), "it speaks HTTP, which has another port"),
@@ -50,6 +53,7 @@ class PulsarConnections(ConnectionSet["PulsarConnection"]):
     def __init__(self, dispatcher: CommandDispatcher) -> None:
         super().__init__(ProtocolError)
         self.dispatcher = dispatcher
+        self.turns = TurnBudget()
         self.held_bytes = 0
         self.is_congested = False
         self.awaiting_held: dict[PulsarConnection, None] = {}
@@ -181,10 +185,11 @@ class PulsarConnection(asyncio.BufferedProtocol):
             self._stop_timer("frame")
         elif self._transport is not None:
             self._unread = memoryview(b"".join((self._unread, self._shared.scratch[:nbytes])))
-        if self._is_scheduled:
-            self._update_reading()
-        else:
+        if not self._is_scheduled and self._shared.turns.admit(self._kind, self._advance):
             self._advance()
+        else:
+            self._is_scheduled = True
+            self._update_reading()
 
     # Calls from the session
 
@@ -224,10 +229,15 @@ class PulsarConnection(asyncio.BufferedProtocol):
     # Reading
 
     def advance_soon(self) -> None:
-        """Try to start the next command in the next turn of the event loop."""
+        """Try to start the next command in the next turn of the event loop that has room."""
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._loop.call_soon(self._advance)
+            self._shared.turns.defer(self._kind, self._advance)
+
+    @property
+    def _kind(self) -> str:
+        """The connection's queue in the `TurnBudget`."""
+        return "producer" if self.session.producers else "other"
 
     def _advance(self) -> None:
         self._is_scheduled, self._turn_cost = False, 0
@@ -238,6 +248,7 @@ class PulsarConnection(asyncio.BufferedProtocol):
                     break
         except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
             self.close(error)
+        self._shared.turns.spent_us += self._turn_cost // _COST_PER_US
         self._update_reading()
 
     def _update_reading(self) -> None:

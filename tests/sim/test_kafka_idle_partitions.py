@@ -64,7 +64,7 @@ async def test_work_for_a_record_is_independent_of_idle_partitions(
     for owner, name in [
         (fetching, "find_led_partition"),
         (fetching.FetchHandler, "_complete"),
-        (wire, "write_fetched"),
+        (wire, "write_item"),
     ]:
         work = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *args, f=work: calls.append(f) or f(*args))

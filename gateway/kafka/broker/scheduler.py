@@ -1,9 +1,9 @@
 """The scheduler, which limits the work that clients cause in one turn of the event loop.
 
-Each client has a `WorkBudget`. Code that works for a client charges estimated costs to it, so no
-clock is read. An ordinary request fits in the client's allowance and never waits. A client that
-exhausts its budget waits for a time slice. The scheduler grants one slice per turn, round robin, so
-other clients, replay and heartbeats run between any two slices.
+Each client has a `WorkBudget`, to which code that works for the client charges estimated costs. An
+ordinary request fits in the client's allowance. A client that exhausts its budget waits for a time
+slice, and the scheduler grants one slice per turn, round robin. All costs also count towards the
+gateway's `TurnBudget`, so that the length of a turn does not grow with the number of clients.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from itertools import islice
 from typing import TypeVar
 
+from corfu.gateway.core.turn_budget import TurnBudget
 from corfu.steps import Steps
 
 T = TypeVar("T")
@@ -25,14 +26,18 @@ ALLOWANCE_US = 500
 SLICE_US = 2000
 """The work in one time slice. A step that costs more takes a whole slice."""
 
+TURN_US = 12_000
+"""The work of all clients in one turn. Beyond it, even requests that were admitted wait."""
+
 LONG_JOBS_MAX = 2
 """Limit on suspended computations that have used a whole slice. Each may hold 64 MiB or more."""
 
 
-class SliceScheduler:
+class SliceScheduler(TurnBudget):
     """Grants time slices to the clients of one gateway, in the order in which they ask."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.long_jobs = asyncio.Semaphore(LONG_JOBS_MAX)
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -45,6 +50,7 @@ class SliceScheduler:
         return self._waiting[-1]
 
     def _grant(self) -> None:
+        self._schedule_turn()
         if not (first := self._waiting.popleft()).cancelled():
             first.set_result(None)
         if self._waiting:
@@ -65,17 +71,25 @@ class WorkBudget:
         self._left_us = max(self._left_us, ALLOWANCE_US)
 
     def try_spend(self, cost_us: int) -> bool:
-        """Charge a cost and return True, or return False if it exceeds what is left."""
-        if cost_us > self._left_us:
+        """Charge a cost and return True, or return False if the budget or the turn is used up."""
+        scheduler = self._scheduler
+        if cost_us > self._left_us or scheduler.spent_us >= TURN_US:
             return False
         self._left_us -= cost_us
+        scheduler.spent_us += cost_us
         return True
 
     async def spend(self, cost_us: int) -> None:
-        """Charge a cost, after waiting for a time slice if it exceeds what is left."""
-        if not self.try_spend(cost_us):
+        """Charge a cost, after waiting for a time slice or a later turn if necessary."""
+        if self.try_spend(cost_us):
+            return
+        if cost_us > self._left_us:
             await self._scheduler.next_slice()
-            self._left_us = max(SLICE_US - cost_us, 0)
+            self._left_us = SLICE_US
+        else:
+            await self._scheduler.wait("suspended")
+        self._left_us = max(self._left_us - cost_us, 0)
+        self._scheduler.spent_us += cost_us
 
     async def paced(self, items: Iterable[T], cost_us: int) -> AsyncIterator[T]:
         """Yield items, and charge `cost_us` for each. They must not change during the iteration."""
@@ -127,8 +141,8 @@ class WorkBudget:
         An exception is raised either here or by the task.
         """
         try:
-            while (cost_us := next(steps)) <= self._left_us:
-                self._left_us -= cost_us
+            while self.try_spend(cost_us := next(steps)):
+                pass
         except StopIteration as end:
             result: T = end.value
             return result

@@ -151,7 +151,7 @@ class IdlePartitions:
         if self._registry.watch(key, self):
             self._by_key[key] = topic, requested
             self._requested.add(self._by_key[key])
-            encoded = wire.write_fetched(response, self._version)
+            encoded = wire.write_item(FetchRequest, response, self._version)
             self._partitions.setdefault(topic, {})[requested.partition] = encoded
             self._outdate(topic)
 
@@ -167,7 +167,7 @@ class IdlePartitions:
                 self._outdate(name)
         for name in [each for each in self._outdated if each not in active]:
             yield _CHANGE_US + len(self._partitions[name]) // 64
-            self._topics[name] = wire.write_fetched(self._topic(name, []), self._version)
+            self._topics[name] = wire.write_item(FetchRequest, self._topic(name, []), self._version)
             del self._outdated[name]
         return PartlyEncoded(topics, self._topics.values())
 
