@@ -10,7 +10,6 @@ import math
 from collections.abc import Collection, Coroutine, Iterable
 from contextlib import aclosing, suppress
 from copy import copy
-from functools import partial
 from typing import Any, TypeVar
 
 from corfu.backend import TombstoneCheck
@@ -27,6 +26,7 @@ from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
+from corfu.table_loader import CheckpointState, TableLoad, load_table
 from corfu.table_reader import (
     DROP_MARKER_KEY,
     GAP_ERRORS,
@@ -35,7 +35,6 @@ from corfu.table_reader import (
     TableReader,
     TableSource,
     apply_record,
-    apply_records,
     checked_kind,
     explain_loss,
     snapshot_end,
@@ -75,6 +74,7 @@ class TableFollower:
 
     Attributes:
         rows: The rows of the loaded tables, by name. They are valid only while `has` is True.
+        checkpoints: The state of those loaded tables that may have checkpoints.
         was_loaded: The tables that are or were in `rows`.
         offset: The rows reflect exactly the entries below this offset.
         read_sets: The read sets of the running transactions.
@@ -83,6 +83,7 @@ class TableFollower:
 
     def __init__(self, scanner: Scanner) -> None:
         self.rows: dict[str, Rows] = {}
+        self.checkpoints: dict[str, CheckpointState] = {}
         self.was_loaded: set[str] = set()
         self.offset = Offset(0)
         self.read_sets: dict[ReadSet, None] = {}
@@ -99,7 +100,7 @@ class TableFollower:
         self.losses: dict[str, TrimmedError | LostError] = {}
         """Why each loaded table that may lack rows does so. Only `on_lost="skip"` accepts it."""
         self._step: asyncio.Task[None] | None = None
-        self._preloads: dict[str, asyncio.Task[tuple[TableReader, Rows]]] = {}
+        self._preloads: dict[str, asyncio.Task[TableLoad]] = {}
         """The first read of each new table. In a step, a slow file would delay all tables."""
 
     def has(self, tables: Iterable[TableSource]) -> bool:
@@ -126,11 +127,16 @@ class TableFollower:
 
     def on_dropped(self, table: GuardedInfo) -> None:
         """Forget a table that was dropped, and restart the transactions that have read it."""
-        for by_name in (self.rows, self.losses, self._preloads, self._unconfirmed):
+        for by_name in (self._preloads, self._unconfirmed):
             by_name.pop(table.name, None)
         self.was_loaded.discard(table.name)
+        self._unload_table(table.name)
+
+    def _unload_table(self, name: str) -> None:
+        for by_name in (self.rows, self.losses, self.checkpoints):
+            by_name.pop(name, None)
         for reads in list(self.read_sets):
-            reads.has_changed |= table.name in reads.keys
+            reads.has_changed |= name in reads.keys
 
     async def read(self, name: str, on_lost: OnLost, deadline: float) -> Rows:
         """Return a table's present rows, which may change when the caller next waits."""
@@ -234,7 +240,7 @@ class TableFollower:
             self._step = _start(self._advance())
             return self._step, True
         if (name := table.stream.name) not in self._preloads:
-            self._preloads[name] = _start(self._read_from_start(table.stream, "raise"))
+            self._preloads[name] = _start(self._first_read(table.stream, "raise"))
         if not self._preloads[name].done():
             return self._preloads[name], False
         self._step = _start(self._load(table))
@@ -251,40 +257,34 @@ class TableFollower:
             await self._read_rows(stream, "skip")
             if stream.name in self.rows:
                 self.losses[stream.name] = error.with_traceback(None)
+            if stream.name in self.checkpoints and isinstance(error, LostError):
+                self.checkpoints[stream.name].lost = error.offset
 
-    async def _read_from_start(
-        self, stream: GuardedInfo, on_lost: OnLost
-    ) -> tuple[TableReader, Rows]:
-        tombstones = TombstoneCheck.SINCE_FIRST_PAGE
-        reader = TableReader(
-            self._scanner, (stream,), stream.start, tombstones, on_lost, waits_for_files=False
-        )
-        rows: Rows = {}
-        await reader.read(self.offset, partial(self._apply_loaded, stream, rows))
-        return reader, rows
-
-    def _apply_loaded(self, stream: GuardedInfo, rows: Rows, records: list[StreamRecord]) -> None:
-        apply_records(rows, records)
-        if DROP_MARKER_KEY in [each.key for each in records if each.data is None]:
-            self._suspect_drop(stream, math.inf)
+    async def _first_read(self, stream: GuardedInfo, on_lost: OnLost) -> TableLoad:
+        return await load_table(self._scanner, TableSource(stream, on_lost), self.offset)
 
     async def _read_rows(self, stream: GuardedInfo, on_lost: OnLost) -> None:
         if not self._exists(stream):
             return
         preload = self._preloads.pop(stream.name, None)
         try:
-            reader, rows = await (preload or self._read_from_start(stream, on_lost))
+            load = await (preload or self._first_read(stream, on_lost))
+            reader = load.reader
             is_snapshot = reader.is_snapshot
             if reader.offset < self.offset:
                 # The other tables have advanced during the preload.
-                await reader.read(self.offset, partial(self._apply_loaded, stream, rows))
+                await load.read(self.offset)
         except MissedTombstoneError:
             return
         if not self._exists(stream):
             return
         if on_lost == "skip" or not (is_snapshot and reader.is_snapshot):
             self._suspect_drop(stream, self.offset)
-        self.rows[stream.name] = rows
+        if load.has_drop_marker:
+            self._suspect_drop(stream, math.inf)
+        if load.checkpoints is not None:
+            self.checkpoints[stream.name] = load.checkpoints
+        self.rows[stream.name] = load.rows
         self.was_loaded.add(stream.name)
         self._is_snapshot = is_snapshot and reader.is_snapshot
 
@@ -296,12 +296,15 @@ class TableFollower:
             self._scanner, tables, self.offset, TombstoneCheck.ALL, waits_for_files=False
         )
         if tables and self.offset < until:
+            read_before = {name: each.read_bytes for name, each in self.checkpoints.items()}
             try:
                 async with aclosing(reader.batches(until)) as batches:
                     async for records in batches:
                         self._is_snapshot &= reader.is_snapshot
                         self._apply(records)
                         self.offset = reader.offset
+                        if self.offset < until and self._unload_outdated(read_before):
+                            return
             except (*GAP_ERRORS, ArchiveFileError):
                 # Tables are loaded one at a time, so only those that are affected fail again.
                 self.unload()
@@ -311,6 +314,13 @@ class TableFollower:
         self.offset = max(self.offset, until)
         self._is_snapshot = reader.is_snapshot or not self.rows
 
+    def _unload_outdated(self, read_before: dict[str, int]) -> bool:
+        """Unload the tables that are far behind their checkpoints. Return True if there are any."""
+        names = [n for n, e in self.checkpoints.items() if e.is_reload_cheaper(read_before[n])]
+        for name in names:
+            self._unload_table(name)
+        return bool(names)
+
     def _apply(self, records: list[StreamRecord]) -> None:
         changed: dict[str, set[bytes | None]] = {}
         for record in records:
@@ -318,6 +328,8 @@ class TableFollower:
             if (rows := self.rows.get(record.stream)) is not None:
                 apply_record(rows, record)
                 changed.setdefault(record.stream, set()).add(record.key)
+                if record.stream in self.checkpoints:
+                    self.checkpoints[record.stream].apply((record,))
         for name in [name for name, own in changed.items() if DROP_MARKER_KEY in own]:
             self._suspect_drop(self._log.backend.guarded[name], math.inf)
         # A blocking transaction removes its read set from another thread.
@@ -331,6 +343,6 @@ class TableFollower:
 
     def unload(self) -> None:
         """Forget all rows, and fail the transactions that have read any."""
-        self.rows, self.losses = {}, {}
+        self.rows, self.losses, self.checkpoints = {}, {}, {}
         for reads in list(self.read_sets):
             reads.has_changed |= bool(reads.keys)

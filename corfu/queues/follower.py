@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
+from copy import deepcopy
 from functools import partial
 
 from corfu.backend import TombstoneCheck
@@ -15,9 +16,11 @@ from corfu.guarded import check_one_append
 from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_PREFIX, GuardedInfo
 from corfu.places import OnLost
+from corfu.queues.checkpointer import QueueCheckpointer, TableSnapshot
 from corfu.queues.ranges import RangeChange
 from corfu.queues.table import QueueTable
 from corfu.queues.view import QueueView
+from corfu.table_loader import CheckpointState
 from corfu.table_reader import GAP_ERRORS, TableReader
 from corfu.types import Offset, Position
 
@@ -27,6 +30,7 @@ class QueueFollower:
 
     Attributes:
         view: The rows, which reflect exactly the entries below `offset`.
+        checkpointer: Writes checkpoints of the view, while its `run` is a task.
     """
 
     def __init__(
@@ -34,6 +38,8 @@ class QueueFollower:
     ) -> None:
         self.view = QueueView({})
         self.offset = Offset(0)
+        self.checkpointer = QueueCheckpointer(log, self._snapshot, self.catch_up)
+        self._checkpoints = CheckpointState()
         self._log = log
         self._name = QUEUE_PREFIX + name
         self._table = QueueTable(log, name, on_lost)
@@ -50,6 +56,8 @@ class QueueFollower:
         self._existing_stream()
         if self._log.tables.offset > self.offset:
             self.view, self.offset = QueueView(rows), self._log.tables.offset
+            self._checkpoints = deepcopy(self._log.tables.checkpoints[self._name])
+            self.checkpointer.on_change()
             self._has_conflict = True
             self._on_change()
 
@@ -100,6 +108,10 @@ class QueueFollower:
             raise
         return Offset(positions[0].offset + 1)
 
+    def _snapshot(self) -> TableSnapshot:
+        assert self._stream is not None
+        return TableSnapshot(self._stream, self.view.rows, self.offset, self._checkpoints)
+
     def _existing_stream(self) -> GuardedInfo:
         present = self._log.backend.guarded.get(self._name)
         self._stream = self._stream or present
@@ -133,6 +145,8 @@ class QueueFollower:
                     if new:
                         self._has_conflict |= any(each.key in self._reads for each in new)
                         self.view.apply([(each.key or b"", each.data) for each in new])
+                        self._checkpoints.apply(new)
+                        self.checkpointer.on_change()
                         self._on_change()
             if reader.is_snapshot:
                 self.offset = max(self.offset, reader.offset)

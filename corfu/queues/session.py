@@ -81,9 +81,11 @@ class QueueSession:
                 await self._retrying(Stream(self._log, context.options.dead).create)
             await self._retrying(self._table.load)
             self._start(self._retrying(self._table.follow))
+            self._start(self._table.checkpointer.run())
             self._start(self._watch_group())
             while not self._is_done:
                 await self._retrying(self._step)
+            await self._table.checkpointer.finish()
         finally:
             context.buffer.clear()
             for task in self._tasks:

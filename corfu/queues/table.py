@@ -12,6 +12,7 @@ from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_PREFIX
 from corfu.places import OnLost
 from corfu.queues.change import QueueChange
+from corfu.queues.checkpointer import checkpoint_if_due
 from corfu.queues.claims import CLAIM_PREFIX, SPANS_KEY, fence_of
 from corfu.queues.ranges import (
     FENCE_KEY,
@@ -105,6 +106,7 @@ class QueueTable:
 
     async def _transact(self, function: Callable[..., Awaitable[T]], *args: object) -> T:
         result: T = await run_transaction(self._log, Caller(), function, args, None)
+        await checkpoint_if_due(self._log, self._table.name)
         return result
 
     async def _read(self, tx: Transaction) -> Rows:

@@ -52,13 +52,18 @@ class ValueSource(Protocol):
 
 
 class LastRecordQuery(NamedTuple):
-    """The record to find. A `key` of None matches every record of the stream."""
+    """The record to find. A `key` of None matches every record of the stream.
+
+    With `is_background`, the search waits for no missing archive file, and each step renews its
+    deadline by the log's timeout.
+    """
 
     stream: StreamId
     name: str
     key: bytes | None
     on_lost: OnLost
     on_entry: Callable[[Value], None] | None
+    is_background: bool = False
 
 
 async def find_suffix(
@@ -82,7 +87,9 @@ class LastRecordSearch:
         self._keys = None if query.key is None else (query.key,)
         self._only = key_filter((query.stream,), self._keys)
         # Rule `part-lost-all-lost`: a reader that skips losses must notice every lost part.
-        self._rules = _RULES._replace(joins_keys=query.on_lost != "skip")
+        self._rules = _RULES._replace(
+            joins_keys=query.on_lost != "skip", waits_for_files=not query.is_background
+        )
 
     async def run(self, begin: Offset, stop: Offset) -> StreamRecord | None:
         """Return the last record in `[begin, stop)`. See `Scanner.last_record`."""
@@ -126,6 +133,8 @@ class LastRecordSearch:
     def _time_left(self) -> float:
         """Return the seconds until the deadline. Raises UnavailableError if it has passed."""
         self._log.check()
+        if self._query.is_background:
+            self._deadline = self._log.deadline(None)
         if (left := self._deadline - self._log.now()) <= 0:
             raise UnavailableError(f"the last record of {self._query.name!r} was not found in time")
         return left

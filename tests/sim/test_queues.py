@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 import corfu
+from corfu.formats.table_checkpoint import CHECKPOINT_PREFIX
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.queues import state
 from corfu.queues.ranges import stored_ranges
@@ -151,7 +152,8 @@ async def test_rows_and_dead_letters_beyond_one_entry_take_several_writes(scenar
         async for job in queue:
             job.reject("x" * 100)
     assert sorted(int(data) for data, _ in await letters_of(log)) == list(range(4000))
-    assert len(await QueueTable(log.internals, "q").rows()) == 3
+    rows = await QueueTable(log.internals, "q").rows()
+    assert len([key for key in rows if not key.startswith(CHECKPOINT_PREFIX)]) == 3
 
 
 @pytest.mark.rule("scan-before-trim")

@@ -24,6 +24,7 @@ from .cancellation import Canceller
 from .client_processes import ClientProcesses, connect, start_task
 from .groups import LEASE_SHARE
 from .invariants import RuleBroken
+from .queue_checkpoints import check_checkpoints
 from .randomness import generator
 from .transactions import TIMEOUT_S, records_of
 from .world import World
@@ -38,6 +39,7 @@ RULES = {
     "job-waits": "the other workers finish a backlog while one is blocked by a job",
     "job-blamed": "while only jobs end workers, no other job uses up a try",
     "late-ack": "an acknowledgement after the worker's timeout finishes its job",
+    "queue-checkpoint": "a load from a checkpoint has the same rows as a read of all records",
 }
 
 QUEUE, JOBS, DEAD, TRIES = "work", "jobs", "jobs.dead", 3
@@ -141,6 +143,9 @@ class QueueWorkload:
         await self._producers.join()
         async with await connect(world) as log:
             await self._wait_for_jobs(log, "job-lost")
+            await until_available(
+                log.internals, QUEUE, partial(check_checkpoints, world, log, QUEUE)
+            )
             if world.options.queue_workers > 1:
                 jobs = self._new_jobs([ACK] * (world.options.job_burst or 8))
                 self._backlog = set(jobs)
