@@ -748,3 +748,12 @@ class ProduceCodec(Generic[_Header, _Request]):
     def write_response(
         self, version: int, correlation_id: int, response: object
     ) -> bytes | None: ...
+
+def accept_batches(
+    state: object,
+    labels: Sequence[object],
+    results: list[object],
+    at: int,
+    time_ms: int,
+    limits: tuple[int, int, int],
+) -> None: ...

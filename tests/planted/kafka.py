@@ -105,8 +105,10 @@ BUGS = (
                     "for first, end, fence",
                     "for topic in state.topics.values():\n"
                     "        for partition in topic.partitions:\n"
-                    "            for each in partition.producers.values():\n"
+                    "            for id_, each in partition.producers.items():\n"
                     "                each.batches, each.expected = [], planted(None)\n"
+                    "                table = partition.producers.with_newest(id_, each)\n"
+                    "                partition.producers = table\n"
                     "    for first, end, fence",
                 ),
             ),
@@ -194,11 +196,8 @@ BUGS = (
                 RecoveringReplayer,
                 "_write",
                 (
-                    "self._checkpoint_bytes =",
-                    "less = GatewayState.unpack(packed)\n"
-                    "    less.groups.named = planted({})\n"
-                    "    packed = less.pack()\n"
-                    "    self._checkpoint_bytes =",
+                    "StateSnapshot(state)",
+                    "StateSnapshot(replace(state, groups=planted(type(state.groups)())))",
                 ),
             ),
         ),

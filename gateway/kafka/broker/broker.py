@@ -105,7 +105,7 @@ A thousand new topics at once would keep the sequencer from granting tokens and 
 """
 
 _STOP_TIMEOUT_S = 3.0
-"""A graceful handover is abandoned after this long. By then the lease has expired anyway."""
+"""A graceful handover is abandoned after this long, unless its checkpoint is making progress."""
 
 _LEASE_POLL_S = 0.02
 
@@ -356,7 +356,9 @@ class Broker:
 
     async def _stop_timeout(self) -> None:
         await self._stopping.wait()
-        if self.node != NO_NODE:
+        checkpoints, written = self._replayer.checkpoints, -1
+        while self.node != NO_NODE and written < checkpoints.parts_written:
+            written = checkpoints.parts_written
             await self.log.endpoint.sleep(_STOP_TIMEOUT_S)
 
     # Writing.

@@ -7,9 +7,10 @@ format is in docs/reference/formats.md.
 
 from __future__ import annotations
 
+import asyncio
 import struct
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
@@ -24,8 +25,9 @@ from corfu.formats.labels import Label, encode_headers
 from corfu.formats.value import Value
 from corfu.gateway.kafka.state.errors import NewerFormatError
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
-from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.model import GatewayState, unpack_state
 from corfu.messages import Cell
+from corfu.steps import Steps
 from corfu.trim_holds import POINTER_CELL
 from corfu.types import Offset, State, StreamId
 
@@ -35,6 +37,12 @@ REQUEST_TIMEOUT_S = 10.0
 _POINTER = struct.Struct(">HQQQqQ")
 _PREVIOUS = struct.Struct(">q")
 _NO_PART = -1
+
+_SLICE_US = 4000
+"""Writing or reading a checkpoint yields to other tasks after about this much work."""
+
+_PIECE_US, _COMPRESSED_BYTES_PER_US = 4, 40
+"""The estimated costs of serializing a piece of the state, and of compressing it."""
 
 
 class CheckpointPointer(NamedTuple):
@@ -84,6 +92,9 @@ class CheckpointStore:
         self._number = 0
         self.pointer = CheckpointPointer()
         """The most recently seen pointer."""
+        self.parts_written = 0
+        self.state_bytes = 0
+        """The size of the last state that was written, before compression."""
 
     async def refresh(self) -> CheckpointPointer:
         """Fetch and return the current pointer."""
@@ -112,28 +123,80 @@ class CheckpointStore:
 
     async def write(
         self,
-        packed: bytes,
+        pieces: Iterable[bytes],
         stream: StreamId,
         part_bytes: int,
         time_us: int,
         reserve: Reserve,
     ) -> int:
         """Append a serialized state; return its last part's offset. May raise AppendError."""
+        size = 0
         previous, headers = _NO_PART, encode_headers([Label(stream, headers=reserve.headers)])
-        for start in range(0, len(packed), part_bytes):
-            part = _PREVIOUS.pack(previous) + zlib.compress(packed[start : start + part_bytes], 1)
-            entry = encode_entry([part], time_us, headers)
+        async for part, length in _compressed_parts(pieces, part_bytes):
+            entry = encode_entry([_PREVIOUS.pack(previous) + part], time_us, headers)
             previous = await self._log.append_entry(entry, timeout=REQUEST_TIMEOUT_S)
+            self.parts_written += 1
+            size += length
+        self.state_bytes = size
         return previous
 
-    async def read(self, last_part: int) -> GatewayState | None:
+    async def read(self, last_part: int, *, with_producers: bool = True) -> GatewayState | None:
         """Read a checkpoint from the log; see `read_checkpoint`."""
         read = partial(self._log.entry_at, timeout=REQUEST_TIMEOUT_S)
-        return await read_checkpoint(read, last_part)
+        return await read_checkpoint(read, last_part, with_producers=with_producers)
+
+
+async def _compressed_parts(
+    pieces: Iterable[bytes], part_bytes: int
+) -> AsyncIterator[tuple[bytes, int]]:
+    """Yield each compressed part with its original size. Other tasks run between slices."""
+    compressor = zlib.compressobj(1)
+    output: list[bytes] = []
+    size = work_us = 0
+    for piece in pieces:
+        rest = memoryview(piece)
+        while rest:
+            taken = rest[: min(part_bytes - size, _SLICE_US * _COMPRESSED_BYTES_PER_US)]
+            rest = rest[len(taken) :]
+            output.append(compressor.compress(taken))
+            size += len(taken)
+            work_us += _PIECE_US + len(taken) // _COMPRESSED_BYTES_PER_US
+            if size == part_bytes:
+                yield b"".join(output) + compressor.flush(), size
+                compressor = zlib.compressobj(1)
+                output.clear()
+                size = work_us = 0
+            elif work_us >= _SLICE_US:
+                work_us = 0
+                await asyncio.sleep(0)
+    if size:
+        yield b"".join(output) + compressor.flush(), size
+
+
+async def _run_in_slices(steps: Steps[GatewayState]) -> GatewayState:
+    work_us = 0
+    while True:
+        try:
+            work_us += next(steps)
+        except StopIteration as end:
+            state: GatewayState = end.value
+            return state
+        if work_us >= _SLICE_US:
+            work_us = 0
+            await asyncio.sleep(0)
+
+
+def _unpack_parts(parts: list[bytes], *, with_producers: bool) -> Steps[GatewayState]:
+    """Deserialize a state from its compressed parts, last part first. This empties the list."""
+    packed = bytearray()
+    while parts:
+        packed += zlib.decompress(part := parts.pop())
+        yield len(part) // _COMPRESSED_BYTES_PER_US
+    return (yield from unpack_state(packed, with_producers=with_producers))
 
 
 async def read_checkpoint(
-    read: Callable[[Offset], Awaitable[Value]], last_part: int
+    read: Callable[[Offset], Awaitable[Value]], last_part: int, *, with_producers: bool = True
 ) -> GatewayState | None:
     """Return the state in a checkpoint, or None if any part was trimmed or lost.
 
@@ -150,8 +213,8 @@ async def read_checkpoint(
                 return None
             part = b"".join(value.records)
             offset = min(offset - 1, _PREVIOUS.unpack_from(part)[0])
-            parts.append(zlib.decompress(part[_PREVIOUS.size :]))
-        return GatewayState.unpack(b"".join(reversed(parts)))
+            parts.append(part[_PREVIOUS.size :])
+        return await _run_in_slices(_unpack_parts(parts, with_producers=with_producers))
     except (struct.error, zlib.error, DecodeError) as error:
         raise ConflictError(
             f"the gateways' checkpoint at offset {last_part} is malformed ({error}): "

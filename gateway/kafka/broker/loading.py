@@ -18,7 +18,7 @@ from corfu.formats.disk_reserve import Reserve
 from corfu.formats.value import Value
 from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.core.tasks import LOG, retry_until_available, run_until_first
-from corfu.gateway.kafka.state.model import GatewayState, ParsedEntry
+from corfu.gateway.kafka.state.model import GatewayState, ParsedEntry, StateSnapshot
 from corfu.gateway.kafka.state.skipped import ALL_STREAMS, SkippedEntries
 from corfu.types import Offset, Range, State, StreamId
 
@@ -51,7 +51,7 @@ class LoadingReplayer(RecoveringReplayer):
         self.on_loaded: list[Callable[[], None]] = []
         self._may_skip = True
         self._skipped: SkippedEntries | None = None
-        self._packed_prefix = b""
+        self._prefix: StateSnapshot | None = None
         """The state before the skipped range, to which replay returns if it stops early."""
         self._requested: set[StreamId] = set()
         self._requests: asyncio.Queue[StreamId] = asyncio.Queue()
@@ -136,17 +136,17 @@ class LoadingReplayer(RecoveringReplayer):
             await super()._replay_until_stopped()
             return
         LOG.info("loading offsets %d to %d in the background", found.start, found.end - 1)
-        self._packed_prefix = self.state.pack()
+        self._prefix = StateSnapshot(self.state)
         self._skipped = SkippedEntries(self.state, found.end)
         self._wake()
         await run_until_first(super()._replay_until_stopped(), self._run_loads(self._skipped))
 
     async def _load_state(self) -> None:
-        if self._skipped is None:
+        if self._prefix is None:
             await super()._load_state()
             return
         # A rebuild needs a prefix of the log, so replay in log order finds the problem again.
-        self._set_state(GatewayState.unpack(self._packed_prefix))
+        self._set_state(self._prefix.restore())
         self._end_loading()
         await retry_until_available(self.log, self._load)
 
@@ -249,7 +249,7 @@ class LoadingReplayer(RecoveringReplayer):
         return not skipped.is_loaded(stream)
 
     def _end_loading(self) -> None:
-        self._skipped, self._packed_prefix = None, b""
+        self._skipped = self._prefix = None
         self._progress.set()
 
 

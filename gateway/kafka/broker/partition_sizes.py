@@ -29,9 +29,9 @@ class PartitionSizes:
     def size_of(self, key: PartitionKey, partition: Partition) -> int:
         """Return a partition's size in bytes. A part of an index page is estimated."""
         size, start = self._archived.get(key, 0), self._start
-        for each in partition.extents():
-            if isinstance(each, IndexPage) and each.first_at < start <= each.at:
+        for each in partition.extents_from_entry(start):
+            if isinstance(each, IndexPage) and each.first_at < start:
                 size += each.size * (each.at + 1 - start) // (each.at + 1 - each.first_at)
-            elif isinstance(each, SIZED_EXTENTS) and each.at >= start:
+            elif isinstance(each, SIZED_EXTENTS):
                 size += each.size
         return size

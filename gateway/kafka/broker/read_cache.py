@@ -169,9 +169,7 @@ class ReadCache:
 
     def walk(self, led: LedPartition, offset: int) -> Iterator[Extent]:
         """Yield extents from the one that contains `offset` on. Cached pages are expanded."""
-        for level in reversed(led.partition.levels):
-            if level and level[-1].end > offset:
-                yield from self._walk(led, level, offset)
+        return self._walk(led, led.partition.extents_from(offset), offset)
 
     def has(self, extent: Extent) -> bool:
         """Return True if an extent's batch is available without reading the log."""
@@ -297,13 +295,14 @@ class ReadCache:
 
     # Cached data.
 
-    def _walk(self, led: LedPartition, extents: Sequence[Extent], offset: int) -> Iterator[Extent]:
-        for extent in islice(extents, bisect_right(extents, offset, key=_END), None):
+    def _walk(self, led: LedPartition, extents: Iterator[Extent], offset: int) -> Iterator[Extent]:
+        for extent in extents:
             if (
                 isinstance(extent, IndexPage)
                 and (cached := self._cached_extents(led, extent)) is not None
             ):
-                yield from self._walk(led, cached, offset)
+                later = islice(cached, bisect_right(cached, offset, key=_END), None)
+                yield from self._walk(led, later, offset)
             else:
                 yield extent
 
@@ -312,20 +311,15 @@ class ReadCache:
         mark, partition = self._broker.trim_mark, led.partition
         if not mark:
             return partition.start, None
-        for level in reversed(partition.levels):
-            if level and level[-1].at >= mark:
-                break
-        else:
+        if (extent := next(partition.extents_from_entry(mark), None)) is None:
             return partition.end, None
-        extents: Sequence[Extent] = level
         while True:
-            extent = extents[bisect_left(extents, mark, key=_AT)]
             start = max(partition.start, extent.offset)
             if not isinstance(extent, IndexPage) or extent.first_at >= mark:
                 return start, None
             if (cached := self._cached_extents(led, extent)) is None:
                 return start, extent
-            extents = cached
+            extent = cached[bisect_left(cached, mark, key=_AT)]
 
     def _cached_extents(self, led: LedPartition, page: IndexPage) -> Sequence[Extent] | None:
         name = _cache_key(led.key, page)

@@ -31,10 +31,20 @@ from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.formats.value import Value
 from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
-from corfu.gateway.kafka.state.commands import RequestRebuild, apply_entry, encode_command
+from corfu.gateway.kafka.state.commands import (
+    AppliedEntry,
+    RequestRebuild,
+    apply_entry,
+    encode_command,
+)
 from corfu.gateway.kafka.state.deferred import complete
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
-from corfu.gateway.kafka.state.model import GatewayState, InternalStreams, ParsedEntry
+from corfu.gateway.kafka.state.model import (
+    GatewayState,
+    InternalStreams,
+    ParsedEntry,
+    StateSnapshot,
+)
 from corfu.gateway.kafka.state.partitions import ApplyContext
 from corfu.gateway.kafka.state.topics import TopicSpec
 from corfu.messages import INTERNAL_STREAMS, Retention
@@ -53,6 +63,12 @@ _OPEN_WAIT_S = 2.0
 
 _SMALL_BYTES, _BYTES_PER_WORK = 16 << 10, 64
 """A larger state is checkpointed less often, so that checkpoints stay a small part of the log."""
+
+_LARGE_ALLOWANCE, _LOADED_BYTES_PER_WORK = 20_000, 4096
+"""Beyond this much work, that delay is limited so that replay costs less than loading the state."""
+
+_EXTENTS_PER_WORK = 8
+"""Replaying this many further batches of an entry costs about as much as one more entry."""
 
 _CHECKPOINT_OFFSETS = 1 << 20
 """A checkpoint is also due after this many offsets outside streams, since startup reads them."""
@@ -107,7 +123,13 @@ class RecoveringReplayer(StateReplayer):
         self._wall_ms = wall_ms
         self._settings = settings
         self._floor_is_near = asyncio.Event()
-        self._checkpoint_bytes = 0
+        self._extents_since = 0
+        self._extents = 0
+        """The extents beyond one per entry that followed the checkpoint at `_extents_since`.
+
+        `GatewayState.work` omits them, because the gateways of all releases must agree on it.
+        """
+        self.on_applied.append(self._count_extents)
 
     async def open(self) -> None:
         """Create the gateways' internal streams and their group, unless they exist."""
@@ -181,8 +203,20 @@ class RecoveringReplayer(StateReplayer):
 
     def _excess_work(self) -> int:
         """Return the work since the newest checkpoint, minus an allowance for its size."""
-        size_cost = max(0, self._checkpoint_bytes - _SMALL_BYTES) // _BYTES_PER_WORK
-        return self.state.work - self.checkpoints.pointer.work - size_cost
+        pointer, size = self.checkpoints.pointer, self.checkpoints.state_bytes
+        allowance = min(
+            max(0, size - _SMALL_BYTES) // _BYTES_PER_WORK,
+            max(_LARGE_ALLOWANCE, size // _LOADED_BYTES_PER_WORK),
+        )
+        extents = self._extents if self._extents_since == pointer.at else 0
+        return self.state.work - pointer.work + extents // _EXTENTS_PER_WORK - allowance
+
+    def _count_extents(self, applied: AppliedEntry) -> None:
+        if len(applied.grown) > 1:
+            if self._extents_since != self.checkpoints.pointer.at:
+                self._extents_since = self.checkpoints.pointer.at
+                self._extents = 0
+            self._extents += len(applied.grown) - 1
 
     async def checkpoint_is_due(self) -> bool:
         """Return True if enough has changed, or retention is halfway to the newest checkpoint."""
@@ -225,7 +259,8 @@ class RecoveringReplayer(StateReplayer):
 
         The current state may never be such a prefix, and replay must not pause to make it one.
         """
-        state, packed, unapplied = self.state, self.state.pack(), self.deferred.unapplied()
+        state = self.state
+        snapshot, unapplied = StateSnapshot(state), self.deferred.unapplied()
         try:
             async with asyncio.timeout(_OPEN_WAIT_S):
                 await self.wait_until(state.at)
@@ -233,7 +268,7 @@ class RecoveringReplayer(StateReplayer):
             return await self._replay_from_checkpoint(self.deferred.applied_until)
         if self.state is not state:
             return None
-        copy = GatewayState.unpack(packed)
+        copy = snapshot.restore()
         complete(copy, unapplied)
         return copy
 
@@ -256,12 +291,12 @@ class RecoveringReplayer(StateReplayer):
         return state if state.at > pointer.at else None
 
     async def _write(self, state: GatewayState, reserve: Reserve) -> CheckpointPointer:
-        settings, packed = self._settings, state.pack()
+        settings = self._settings
+        pieces = StateSnapshot(state).pieces()
         floor = state.highest + settings.floor_step
         new = CheckpointPointer(state.era, floor, state.at, work=state.work, level=state.level)
-        self._checkpoint_bytes = len(packed)
         last_part = await self.checkpoints.write(
-            packed, state.streams.checkpoints, settings.part_bytes, self._wall_ms() * 1000, reserve
+            pieces, state.streams.checkpoints, settings.part_bytes, self._wall_ms() * 1000, reserve
         )
         return new._replace(last_part=last_part)
 
@@ -279,7 +314,7 @@ class RecoveringReplayer(StateReplayer):
             await self.log.endpoint.sleep(POLL_INTERVAL_S)
 
     async def _propose_next_era(self, pointer: CheckpointPointer) -> None:
-        draft = GatewayState.unpack(self.state.pack())
+        draft = StateSnapshot(self.state).restore()
         is_exact = draft.is_closed and draft.era == pointer.era
         draft.era = pointer.era + 1
         # The `RaiseLevel` command may be among the entries that the draft has not applied.

@@ -202,10 +202,7 @@ def apply_entry(
         results = [defer(*each) or apply_operation(state, *each) for each in operations_of(parsed)]
         applied.results = results if columns is None else []
     elif columns is None:
-        applied.results = [
-            state.apply_batch(label, ApplyContext(Position(value.offset, index), time_ms))
-            for index, label in enumerate(parsed.batches)
-        ]
+        applied.results = state.apply_batches(parsed.batches, value.offset, time_ms)
     else:
         state.append_native(value, columns, dict(columns.runs))
     state.add_work(parsed)
@@ -632,7 +629,7 @@ def next_index_command(
     count = max(2, min(PAGE_EXTENTS_MAX, bytes_max // _EXTENT_BYTES_MAX - 1))
     for level, extents in reversed(list(enumerate(partition.levels))):
         if len(extents) >= extents_min:
-            return CreateIndexPage(*key, level, extents[:count])
+            return CreateIndexPage(*key, level, extents.first(count))
     return None
 
 
@@ -643,13 +640,10 @@ def replace_with_page(
     level, count = command.level, len(command.pieces)
     if count < 2 or not 0 <= level < len(partition.levels):
         return None
-    if partition.levels[level][:count] != command.pieces:
+    if partition.levels[level].first(count) != command.pieces:
         return None
-    del partition.levels[level][:count]
-    if level + 1 == len(partition.levels):
-        partition.levels.append([])
     page = make_page(command.pieces, at)
-    partition.levels[level + 1].append(page)
+    partition.replace_oldest(level, count, page)
     return page
 
 

@@ -10,16 +10,17 @@ not rename them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-from msgspec import Struct, field, msgpack
-from msgspec.structs import replace
+from msgspec import Raw, Struct, field, msgpack
+from msgspec.structs import asdict, replace
 
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import MissingCodecError, WireError
+from corfu.fastpath import native
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.generations import GENERATION_STEP, stream_of
 from corfu.formats.labels import (
@@ -39,25 +40,33 @@ from corfu.formats.large import head_of_main, is_main, is_part
 from corfu.formats.value import Value
 from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import STREAMS_MAX
-from corfu.types import Offset, StreamId
+from corfu.steps import Steps, finish
+from corfu.types import Offset, Position, StreamId
 
 from .deleted_streams import DeletedStreams
 from .errors import Code
 from .groups import KafkaGroups
 from .levels import FIRST_LEVEL
 from .listeners import Listener
+from .packing import array_header, map_header
 from .partitions import (
     ALL_PRODUCERS,
     ApplyContext,
     Partition,
     native_slices,
+    producer_limits,
 )
 from .topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic, TopicSpec
 from .transactions import Transactions
 
+K = TypeVar("K", bound=int)
+
 NO_NODE = -1
 
 _WORK_BYTES = 32 << 10
+
+_UNPACK_US, _UNPACKED_BYTES_PER_US = 5, 40
+"""The estimated cost of deserializing a partition."""
 
 
 def slot_of_name(name: str) -> int:
@@ -177,12 +186,12 @@ class GatewayState(Struct, kw_only=True, dict=True):
 
     def pack(self) -> bytes:
         """Serialize the state for a checkpoint."""
-        return msgpack.encode(self)
+        return b"".join(StateSnapshot(self).pieces())
 
     @staticmethod
     def unpack(packed: bytes) -> GatewayState:
         """Deserialize the state from the bytes of a checkpoint."""
-        return msgpack.decode(packed, type=GatewayState)
+        return finish(unpack_state(packed))
 
     def raise_level(self, level: int, offset: int) -> None:
         """Apply the entries from the log offset `offset` on at this level, if it is higher."""
@@ -289,6 +298,19 @@ class GatewayState(Struct, kw_only=True, dict=True):
             return ParsedEntry(value, count, columns=decode_columns(summary, columns, count))
         except WireError as error:
             return ParsedEntry(value, problem=str(error))
+
+    def apply_batches(self, labels: Sequence[BatchLabel], at: Offset, time_ms: int) -> list[object]:
+        """Apply the batches of the entry at a log offset, and return their results."""
+        results: list[object] = []
+        module = native()
+        while len(results) < len(labels):
+            if module is not None:
+                # The fast path stops at the first batch that is not simply accepted.
+                module.accept_batches(self, labels, results, at, time_ms, producer_limits())
+            if (index := len(results)) < len(labels):
+                context = ApplyContext(Position(at, index), time_ms)
+                results.append(self.apply_batch(labels[index], context))
+        return results
 
     def apply_batch(self, label: BatchLabel, at: ApplyContext) -> int | Code:
         """Apply a Kafka batch; return its first offset, or the error code that rejects it."""
@@ -441,6 +463,92 @@ class GatewayState(Struct, kw_only=True, dict=True):
     def release_slots(self, node: int) -> None:
         """Mark all slots that a node leads as leaderless."""
         self.leaders = [NO_NODE if each == node else each for each in self.leaders]
+
+
+class StateSnapshot:
+    """A state at one moment, which can be serialized in pieces while replay continues.
+
+    It shares the packed producers and extents with the state, so taking it is fast.
+    """
+
+    def __init__(self, state: GatewayState) -> None:
+        self._topics = _copy_topics(state.topics)
+        self._unnamed = _copy_topics(state.unnamed)
+        rest = asdict(replace(state, topics={}, unnamed={}))
+        self._fields = {name: Raw(msgpack.encode(value)) for name, value in rest.items()}
+
+    def restore(self) -> GatewayState:
+        """Return a new state that equals the one of which the snapshot was taken."""
+        state = GatewayState.unpack(msgpack.encode(self._fields))
+        state.topics = _copy_topics(self._topics)
+        state.unnamed = _copy_topics(self._unnamed)
+        return state
+
+    def pieces(self) -> Iterator[bytes]:
+        """Yield the bytes of the checkpoint. Each partition is one piece."""
+        yield map_header(len(self._fields))
+        for name, packed in self._fields.items():
+            yield msgpack.encode(name)
+            if name == "topics":
+                yield from _pack_topics(self._topics)
+            elif name == "unnamed":
+                yield from _pack_topics(self._unnamed)
+            else:
+                yield bytes(packed)
+
+
+def _copy_topics(topics: dict[K, Topic]) -> dict[K, Topic]:
+    # A topic's configs are replaced and never modified.
+    return {
+        key: replace(each, partitions=list(map(replace, each.partitions)), earlier=each.earlier[:])
+        for key, each in topics.items()
+    }
+
+
+def _pack_topics(topics: dict[K, Topic]) -> Iterator[bytes]:
+    yield map_header(len(topics))
+    for key, topic in topics.items():
+        fields = asdict(topic)
+        pending = msgpack.encode(key) + map_header(len(fields))
+        for name, value in fields.items():
+            pending += msgpack.encode(name)
+            if name == "partitions":
+                yield pending + array_header(len(value))
+                yield from map(Partition.pack, value)
+                pending = b""
+            else:
+                pending += msgpack.encode(value)
+        yield pending
+
+
+class _StoredTopic(Topic):
+    """A topic whose partitions are not decoded yet."""
+
+    partitions: list[Raw]  # type: ignore[assignment]
+
+
+class _StoredState(GatewayState, kw_only=True):
+    """A state whose partitions are not decoded yet. As objects, all would take too much memory."""
+
+    topics: dict[int, _StoredTopic] = {}  # type: ignore[assignment]
+    unnamed: dict[StreamId, _StoredTopic] = {}  # type: ignore[assignment]
+
+
+def unpack_state(packed: bytes | bytearray, *, with_producers: bool = True) -> Steps[GatewayState]:
+    """Deserialize a checkpoint. A state without producers must not be used for replay.
+
+    Raises:
+        DecodeError: The checkpoint is malformed or incomplete.
+    """
+    fields = asdict(msgpack.decode(packed, type=_StoredState))
+    for topics in (fields["topics"], fields["unnamed"]):
+        for key, stored in topics.items():
+            partitions = []
+            for each in stored.partitions:
+                yield _UNPACK_US + len(each) // _UNPACKED_BYTES_PER_US
+                partitions.append(Partition.unpack(each, with_producers=with_producers))
+            topics[key] = Topic(**asdict(stored) | {"partitions": partitions})
+    return GatewayState(**fields)
 
 
 def find_partition(state: GatewayState, generation: int, number: int) -> Partition | None:

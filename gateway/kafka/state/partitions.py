@@ -11,13 +11,14 @@ This module does no I/O.
 
 from __future__ import annotations
 
+import struct
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, takewhile
 from typing import NamedTuple
 
-from msgspec import Struct, field
+from msgspec import DecodeError, Raw, Struct, field, msgpack
 from msgspec.structs import replace
 
 from corfu.formats.labels import BATCH_TRANSACTIONAL, SLOTS, BatchLabel, Columns, partition_of
@@ -25,6 +26,25 @@ from corfu.formats.value import Value
 from corfu.types import Offset, Position, StreamId
 
 from .errors import Code
+from .extents import (
+    SIZED_EXTENTS,
+    STORED_EXTENTS,
+    BatchExtent,
+    Extent,
+    ExtentList,
+    GapExtent,
+    IndexPage,
+    LeafExtent,
+    MarkerExtent,
+    NativeExtent,
+)
+from .producers import ProducerState, ProducerTable, sequence_after
+
+# Users of a partition get the types of its contents from here too.
+__all__ = [
+    "SIZED_EXTENTS", "STORED_EXTENTS", "BatchExtent", "Extent", "GapExtent", "IndexPage",
+    "LeafExtent", "MarkerExtent", "NativeExtent", "Partition", "sequence_after",
+]  # fmt: skip
 
 PartitionKey = tuple[int, int]
 """Identifies a partition: the topic's generation and the partition number."""
@@ -43,7 +63,10 @@ PRODUCERS_MAX = 4096
 _RECENT_BATCHES_MAX = 5
 """Batches kept per producer to detect duplicates. Clients have no more than this in flight."""
 
-_SEQUENCES = 2**31
+
+def producer_limits() -> tuple[int, int, int]:
+    """Return the three limits above, for the fast path."""
+    return PRODUCER_IDLE_MS, PRODUCERS_MAX, _RECENT_BATCHES_MAX
 
 
 class ApplyContext(NamedTuple):
@@ -51,66 +74,6 @@ class ApplyContext(NamedTuple):
 
     position: Position
     time_ms: int
-
-
-class _Extent(Struct, frozen=True, array_like=True, gc=False):
-    """The Kafka offsets `[offset, end)`. The last one was assigned by the log entry `at`."""
-
-    offset: int
-    end: int
-    at: Offset
-    newest_ms: int
-
-
-class BatchExtent(_Extent, frozen=True, tag=1):
-    """A producer's batch of `size` bytes, stored as record number `index` of its entry."""
-
-    index: int
-    size: int
-
-
-class NativeExtent(_Extent, frozen=True, tag=2):
-    """All records of one native entry that belong to the partition; about `size` bytes."""
-
-    size: int
-
-
-class MarkerExtent(_Extent, frozen=True, tag=3):
-    """A transaction marker. `aborted_from` is the first offset that it aborts, or `NEVER`."""
-
-    producer: int
-    epoch: int
-    commits: bool
-    aborted_from: int
-
-
-class GapExtent(_Extent, frozen=True, tag=4):
-    """A range of offsets that has no records."""
-
-
-class IndexPage(_Extent, frozen=True, tag=5):
-    """A summary of consecutive extents that were moved out of the state.
-
-    Attributes:
-        first_at: The log offset of the first extent.
-        size: The total size of the extents, in bytes.
-        aborted_from: The lowest `aborted_from` of the markers among them.
-        note: The position of the `CreateIndexPage` command that lists the extents. None if they are
-            not listed anywhere: they are then all native, and can be reconstructed by scanning the
-            log.
-    """
-
-    first_at: Offset
-    size: int
-    aborted_from: int
-    note: Position | None
-
-
-LeafExtent = BatchExtent | NativeExtent | MarkerExtent | GapExtent
-Extent = LeafExtent | IndexPage
-
-STORED_EXTENTS = BatchExtent, NativeExtent
-SIZED_EXTENTS = BatchExtent, NativeExtent, IndexPage
 
 
 def make_page(extents: Sequence[Extent], location: Position | None) -> IndexPage:
@@ -218,41 +181,24 @@ def time_ms_of(time_us: int) -> int:
     return max(NO_TIME, time_us // 1000)
 
 
-def sequence_after(sequence: int, count: int) -> int:
-    """Return the producer sequence number `count` records later. Sequences wrap around to 0."""
-    return (sequence + count) % _SEQUENCES
+class StoredPartition(Struct, array_like=True, gc=False):
+    """A `Partition` as a checkpoint has it."""
+
+    start: int
+    end: int
+    producers: dict[int, ProducerState]
+    forgotten: int
+    open: dict[int, int]
+    levels: list[list[Extent]]
 
 
-class ProducerState(Struct, array_like=True):
-    """The state that a partition keeps for one idempotent producer.
-
-    Attributes:
-        epoch: The producer's newest epoch.
-        seen_ms: The time of its last batch or marker.
-        expected: The sequence number expected in its next batch. None accepts any number, because
-            batches may have been missed.
-        batches: Sequence, record count, first offset and newest timestamp of its recent batches.
-        after_refused: The sequence number that follows its refused first batches. Its first
-            accepted batch may start there instead of at 0.
-    """
-
-    epoch: int
-    seen_ms: int
-    expected: int | None = 0
-    batches: list[tuple[int, int, int, int]] = field(default_factory=list)
-    after_refused: int = 0
-
-    @property
-    def last_sequence(self) -> int:
-        """The sequence number of the last record in this epoch, or -1 if there is none."""
-        if not self.batches:
-            return -1
-        sequence, count, *_ = self.batches[-1]
-        return sequence_after(sequence, count - 1)
+_decode_stored = msgpack.Decoder(StoredPartition).decode
 
 
-class Partition(Struct, array_like=True):
+class Partition(Struct, gc=False):
     """One partition of a topic.
+
+    The values of its fields are replaced and never modified, so a shallow copy is a snapshot.
 
     Attributes:
         start: Offsets below this were deleted by DeleteRecords. A trim may have removed more.
@@ -266,10 +212,27 @@ class Partition(Struct, array_like=True):
 
     start: int = 0
     end: int = 0
-    producers: dict[int, ProducerState] = field(default_factory=dict)
+    producers: ProducerTable = ProducerTable()
     forgotten: int = -1
-    open: dict[int, int] = field(default_factory=dict)
-    levels: list[list[Extent]] = field(default_factory=lambda: [[]])
+    open: Mapping[int, int] = field(default_factory=dict)
+    levels: tuple[ExtentList, ...] = (ExtentList(),)
+
+    def pack(self) -> bytes:
+        """Serialize the partition as a `StoredPartition`."""
+        producers = Raw(self.producers.pack())
+        levels = [Raw(level.pack()) for level in self.levels]
+        return msgpack.encode((self.start, self.end, producers, self.forgotten, self.open, levels))
+
+    @staticmethod
+    def unpack(packed: bytes | Raw, *, with_producers: bool = True) -> Partition:
+        """Deserialize a `StoredPartition`. Raises DecodeError."""
+        stored = _decode_stored(packed)
+        try:
+            producers = ProducerTable.of(stored.producers if with_producers else {})
+            levels = tuple(map(ExtentList.of, stored.levels))
+        except (ValueError, struct.error) as error:
+            raise DecodeError(f"a partition has a value that is out of range: {error}") from error
+        return Partition(stored.start, stored.end, producers, stored.forgotten, stored.open, levels)
 
     @property
     def last_stable_offset(self) -> int:
@@ -279,6 +242,16 @@ class Partition(Struct, array_like=True):
     def extents(self) -> list[Extent]:
         """Return the extents and pages that cover all offsets, in offset order."""
         return [extent for level in reversed(self.levels) for extent in level]
+
+    def extents_from(self, offset: int) -> Iterator[Extent]:
+        """Yield the extents and pages that end after a Kafka offset, decoding few others."""
+        for level in reversed(self.levels):
+            yield from level.from_offset(offset)
+
+    def extents_from_entry(self, at: int) -> Iterator[Extent]:
+        """Yield the extents and pages whose last entry is at or after a log offset."""
+        for level in reversed(self.levels):
+            yield from level.from_entry(at)
 
     def validate(self, label: BatchLabel) -> int | Code | None:
         """Return None for a new batch, the first offset of a duplicate, or an error code."""
@@ -317,8 +290,9 @@ class Partition(Struct, array_like=True):
             producer.expected = sequence_after(label.sequence, label.count)
             producer.batches.append((label.sequence, label.count, offset, label.newest_ms))
             del producer.batches[:-_RECENT_BATCHES_MAX]
-            if label.flags & BATCH_TRANSACTIONAL:
-                self.open.setdefault(label.producer, offset)
+            self.producers = self.producers.with_newest(label.producer, producer)
+            if label.flags & BATCH_TRANSACTIONAL and label.producer not in self.open:
+                self.open = {**self.open, label.producer: offset}
         return offset
 
     def awaits_first_batch(self, id_: int, epoch: int) -> bool:
@@ -331,7 +305,9 @@ class Partition(Struct, array_like=True):
         known = self.producers.get(id_)
         is_next = sequence in (0, 0 if known is None else known.after_refused)
         if is_next and self.awaits_first_batch(id_, epoch):
-            self._touch_producer(id_, epoch, now_ms).after_refused = sequence_after(sequence, count)
+            producer = self._touch_producer(id_, epoch, now_ms)
+            producer.after_refused = sequence_after(sequence, count)
+            self.producers = self.producers.with_newest(id_, producer)
 
     def append_native(self, slice_: NativeSlice, at: Offset) -> None:
         """Assign offsets to a native entry's records for this partition."""
@@ -339,21 +315,34 @@ class Partition(Struct, array_like=True):
         # No index pages are written while no gateway runs, which can be arbitrarily long. Collapse
         # native extents here to bound memory.
         newest = self.levels[0]
-        if len(newest) >= PAGE_EXTENTS_MAX and type(newest[-PAGE_EXTENTS_MAX]) is NativeExtent:
-            last = newest[-PAGE_EXTENTS_MAX:]
-            if all(type(extent) is NativeExtent for extent in last):
-                newest[-PAGE_EXTENTS_MAX:] = [make_page(last, None)]
+        if newest.count >= PAGE_EXTENTS_MAX:
+            last = newest.from_index(newest.count - PAGE_EXTENTS_MAX)
+            natives = list(takewhile(lambda extent: type(extent) is NativeExtent, last))
+            if len(natives) == PAGE_EXTENTS_MAX:
+                older = newest.without_newest(PAGE_EXTENTS_MAX)
+                self.levels = (older.with_newest(make_page(natives, None)), *self.levels[1:])
+
+    def replace_oldest(self, level: int, count: int, page: IndexPage) -> None:
+        """Replace the first `count` extents of a level with their page, one level higher."""
+        levels = list(self.levels)
+        if level + 1 == len(levels):
+            levels.append(ExtentList())
+        levels[level] = levels[level].without_oldest(count)
+        levels[level + 1] = levels[level + 1].with_newest(page)
+        self.levels = tuple(levels)
 
     def append_marker(
         self, producer: int, epoch: int, commit: bool, at: Offset, now_ms: int
     ) -> None:
         """End a producer's transaction with a marker. A higher epoch fences the older ones."""
-        first = self.open.pop(producer, NEVER)
+        self.open = still_open = dict(self.open)
+        first = still_open.pop(producer, NEVER)
         aborted_from = NEVER if commit else first
         self._add(
             MarkerExtent(self.end, self.end + 1, at, now_ms, producer, epoch, commit, aborted_from)
         )
-        self._touch_producer(producer, epoch, now_ms)
+        touched = self._touch_producer(producer, epoch, now_ms)
+        self.producers = self.producers.with_newest(producer, touched)
 
     def append_archived(self, end: int, at: Offset) -> None:
         """Continue at `end`, after records up to the log offset `at` that only the archive has."""
@@ -363,25 +352,27 @@ class Partition(Struct, array_like=True):
         """Continue at the offset `floor`, after log entries that could not be replayed."""
         if floor > self.end:
             # Reuse the previous extent's log offset, so that the gap is trimmed together with it.
-            at = next((level[-1].at for level in self.levels if level), Offset(0))
+            newest = (next(each.from_index(each.count - 1)).at for each in self.levels if each)
+            at = next(newest, Offset(0))
             self._add(GapExtent(self.end, floor, at, NO_TIME))
         self.forgotten = ALL_PRODUCERS
-        for producer in self.producers.values():
-            producer.expected = None
+        self.producers = ProducerTable.of(
+            {id_: replace(producer, expected=None) for id_, producer in self.producers.items()}
+        )
 
     def _add(self, extent: LeafExtent) -> None:
-        self.levels[0].append(extent)
+        self.levels = (self.levels[0].with_newest(extent), *self.levels[1:])
         self.end = extent.end
 
     def _touch_producer(self, id_: int, epoch: int, now_ms: int) -> ProducerState:
-        producer = self.producers.pop(id_, None)
+        """Return a producer's state for a batch or marker at this time. The caller stores it."""
+        producer = self.producers.get(id_)
         if producer is None:
             self._expire_producers(now_ms)
             producer = ProducerState(epoch, now_ms, None if id_ <= self.forgotten else 0)
         elif epoch > producer.epoch:
             producer = ProducerState(epoch, now_ms)
         producer.seen_ms = now_ms
-        self.producers[id_] = producer
         return producer
 
     def _expire_producers(self, now_ms: int) -> None:
@@ -392,6 +383,6 @@ class Partition(Struct, array_like=True):
                 break
             if id_ not in self.open:
                 idle.append(id_)
-        for id_ in idle:
-            del self.producers[id_]
-            self.forgotten = max(self.forgotten, id_)
+        if idle:
+            self.producers = self.producers.without_oldest(idle)
+            self.forgotten = max(self.forgotten, *idle)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 from msgspec import Struct, field
 
 from corfu.formats.generations import stream_of
@@ -48,20 +46,14 @@ class Topic(Struct):
     def slot(self, partition: int) -> int:
         """Return the hash slot of a partition. The slot's leader is the partition's leader."""
         first = self.earlier[0][1] if self.earlier else len(self.partitions)
-        return _slot(self.generation, first, partition)
+        # Fences are per slot, so a partition must keep its slot when partitions are added.
+        apart = first_slot(partition, first) if partition < first else 633 * partition
+        # 633 / 1024 approximates the golden ratio, which spreads consecutive topics far apart.
+        return (633 * self.generation + apart) % SLOTS
 
     def partitions_at(self, offset: Offset) -> int:
         """Return the number of partitions that the topic had at a log offset."""
         return next((count for end, count in self.earlier if offset < end), len(self.partitions))
-
-
-@lru_cache(maxsize=4096)
-def _slot(generation: int, first: int, partition: int) -> int:
-    """Return the hash slot of a partition, in a topic that was created with `first` partitions."""
-    # Fences are per slot, so a partition must keep its slot when partitions are added.
-    apart = first_slot(partition, first) if partition < first else 633 * partition
-    # 633 / 1024 approximates the golden ratio, which spreads consecutive topics far apart.
-    return (633 * generation + apart) % SLOTS
 
 
 class TopicSpec(Struct, frozen=True):

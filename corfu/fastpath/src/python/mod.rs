@@ -22,6 +22,7 @@ mod objects;
 mod page_cache;
 mod panics;
 mod parked;
+mod partitions;
 mod postings;
 mod produce;
 mod ready;
@@ -131,6 +132,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;
+    module.add_function(wrap_pyfunction!(partitions::accept_batches, module)?)?;
     module.add_class::<produce::ProduceCodec>()?;
     module.add_class::<selection::Selection>()?;
     module.add_class::<selection::EncodedReply>()?;

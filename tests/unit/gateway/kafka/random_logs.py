@@ -63,7 +63,7 @@ def random_command(state, rng):
         c.UpdateGroup(group, (OffsetsCommitted(commits),)),
         c.UpdateGroup(group, (GroupDeleted(),)),
         c.ConfigureGroup(group, {"x": state.at}),
-        c.CreateIndexPage(*key, 0, partition.levels[0][:2]),
+        c.CreateIndexPage(*key, 0, partition.levels[0].first(2)),
         c.DeleteRecords(*key, rng.choice((-1, partition.end))),
         c.SkipRefusedBatch(*key, 7, 0, 0, 1),
         c.AllocateProducerId(),

@@ -1,7 +1,6 @@
 """The state of a partition: offsets, producers and index pages."""
 
 import pytest
-from msgspec import msgpack
 from msgspec.structs import replace
 
 from corfu.formats.labels import BATCH_TRANSACTIONAL, BatchLabel
@@ -12,6 +11,7 @@ from corfu.gateway.kafka.state.commands import (
     replace_with_page,
 )
 from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.extents import ExtentList
 from corfu.gateway.kafka.state.partitions import (
     ALL_PRODUCERS,
     NEVER,
@@ -119,7 +119,7 @@ def test_index_pages_keep_a_partition_small_and_its_extents_contiguous():
     extents = partition.extents()
     assert [len(level) for level in partition.levels] == [9, 9, 9]
     assert [0, *(each.end for each in extents)] == [*(each.offset for each in extents), 999]
-    assert msgpack.decode(msgpack.encode(partition), type=Partition) == partition
+    assert Partition.unpack(partition.pack()) == partition
 
 
 @pytest.mark.parametrize(("level", "listed"), [(0, slice(0)), (0, slice(1, 3)), (-1, slice(3))])
@@ -129,11 +129,13 @@ def test_mismatched_index_command_changes_nothing(level, listed):
         append(partition, sequence)
     before = partition.extents()
     assert replace_with_page(partition, CreateIndexPage(*KEY, level, before[listed]), HERE) is None
-    assert partition.levels == [before]
+    assert partition.levels == (ExtentList.of(before),)
 
 
 def test_index_command_with_the_largest_extents_fits_its_size_limit():
-    partition = Partition(levels=[[IndexPage(*[NEVER] * 7, Position(NEVER, 4095))] * 200])
+    partition = Partition(
+        levels=(ExtentList.of([IndexPage(*[NEVER] * 7, Position(NEVER, 4095))] * 200),)
+    )
     assert 4000 < len(encode_command(next_index_command(partition, (NEVER, 1023), 2, 5000))) <= 5000
 
 

@@ -6,6 +6,7 @@ from msgspec import inspect
 
 from corfu.gateway.kafka.state.commands import COMMAND_TYPES
 from corfu.gateway.kafka.state.model import GatewayState
+from corfu.gateway.kafka.state.partitions import Partition, StoredPartition
 from tests.unit.formats_document import field_text
 
 TEXT = (Path(__file__).parents[4] / "docs" / "reference" / "formats.md").read_text()
@@ -24,6 +25,8 @@ def named(kind, values):
             return " or ".join(named(each, values) for each in kind.types).replace(" or none", "?")
         case inspect.EnumType():
             form, parts = "one of", ", ".join(f"{each.value} {each.name}" for each in kind.cls)
+        case inspect.StructType(cls=cls) if cls is Partition:
+            form, parts = "array", fields(inspect.type_info(StoredPartition), values)
         case inspect.StructType() | inspect.NamedTupleType():
             form = "array" if getattr(kind, "array_like", True) else "map"
             form += f", tag {kind.tag}" if getattr(kind, "tag", None) else ""
