@@ -34,6 +34,7 @@ from corfu.messages import (
 from corfu.types import Address, Offset
 
 from .catalog import Caches, Catalog
+from .consumers import read_consumer_cursors
 from .copies import Copies
 from .cut_pipeline import CutPipeline
 from .file_readers import BackgroundReader, QueryReader
@@ -212,7 +213,10 @@ class Archive:
                 view.status, view.manifest, {**view.states, own.stream: own}, view.revision
             )
         inventory = await Inventory.of(self.indexer, self._codec, view, {})
-        cutoffs = await inventory.cutoffs(ages, view.status.archived, self._usage_checkpoints)
+        consumers = await read_consumer_cursors(self._log, view)
+        cutoffs = await inventory.cutoffs(
+            ages, view.status.archived, self._usage_checkpoints, consumers
+        )
         if trial is not None and trial.stream in cutoffs.streams:
             cutoffs.streams[trial.stream] = max(cutoffs.streams[trial.stream], trial.start)
         usage = await inventory.usage(cutoffs)

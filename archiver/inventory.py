@@ -20,6 +20,7 @@ from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
+from .consumers import ConsumerCursors
 from .data_file import Contents, DataBlock, RowRun, StreamRange
 from .entries import describe
 from .kafka_offsets import CheckpointReader
@@ -29,6 +30,9 @@ from .partition_retention import PartitionRetention, limits_partitions
 from .store import FileError
 from .stream_index import DeadBytes, DeadSummary, FileGroup, IndexCursor, Indexer, StreamIndex
 from .view import ArchiveView
+
+_FINISHED_AGE_S_MIN = 10
+"""Younger records stay even if they are finished, since their eviction affects all readers."""
 
 
 def older_than(ages: AgesAre, age_s: int) -> Offset:
@@ -282,7 +286,13 @@ class Inventory:
 
     # Retention.
 
-    async def cutoffs(self, ages: AgesAre, limit: Offset, checkpoints: CheckpointReader) -> Cutoffs:
+    async def cutoffs(
+        self,
+        ages: AgesAre,
+        limit: Offset,
+        checkpoints: CheckpointReader,
+        consumers: ConsumerCursors,
+    ) -> Cutoffs:
         """Return the offsets below which retention deletes, at most `limit`."""
         view, retention = self.view, ages.retention
         states = [view.state_of(stream) for stream in self.ranges if stream != UNKNOWN_STREAM]
@@ -303,13 +313,20 @@ class Inventory:
                 )
                 if limits_partitions(state):
                     bound = limit if state.owner is PolicyOwner.TOPIC else min(limit, shared)
-                    by_size, partitions[state.stream] = await self._partitions.cutoffs(
+                    by_size, own = await self._partitions.cutoffs(
                         state, self._root, checkpoint, by_total=by_size, limit=bound
                     )
+                    hold = consumers.of_queues.get(state.stream, OFFSET_MAX)
+                    partitions[state.stream] = {
+                        key: min(at, hold) for key, at in own.items() if hold > view.cutoff_of(key)
+                    }
                     if self.failure_of(state.stream):
                         # The unreadable file may have the only records of a quiet partition.
                         by_size = Offset(0)
                 cutoff = max(by_time, by_size)
+            if policy.deletes_finished:
+                finished = consumers.of_all.get(state.stream, Offset(0))
+                cutoff = max(cutoff, min(finished, older_than(ages, _FINISHED_AGE_S_MIN)))
             if state.owner is PolicyOwner.UNADOPTED:
                 cutoff = min(cutoff, shared)
             if state.stream not in view.states:

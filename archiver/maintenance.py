@@ -22,6 +22,7 @@ from corfu.messages import (
 from corfu.types import Offset, StreamId
 
 from .compaction import due_streams
+from .consumers import read_consumer_cursors
 from .data_file import Contents
 from .eraser import Eraser
 from .eviction import eviction_target, request_eviction
@@ -145,13 +146,14 @@ class Maintenance:
     async def _evicted_cutoffs(self, inventory: Inventory, ages: AgesAre) -> Cutoffs:
         """Return the cutoffs up to the trim mark, and have the other due records evicted."""
         status = inventory.view.status
-        due = await inventory.cutoffs(ages, status.archived, self._checkpoints)
+        consumers = await read_consumer_cursors(self._log, inventory.view)
+        due = await inventory.cutoffs(ages, status.archived, self._checkpoints, consumers)
         if (target := await eviction_target(inventory, due, ages)) <= status.trim_mark:
             streams = {stream: min(at, status.trim_mark) for stream, at in due.streams.items()}
             return Cutoffs(streams, due.partitions)
         if not await request_eviction(self._log, target):
             self._warn("policies act up to --hot late until the sequencer's replicas are upgraded")
-        return await inventory.cutoffs(ages, status.trim_mark, self._checkpoints)
+        return await inventory.cutoffs(ages, status.trim_mark, self._checkpoints, consumers)
 
     async def _raise_starts(self, inventory: Inventory, ages: AgesAre) -> None:
         view = inventory.view

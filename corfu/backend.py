@@ -203,6 +203,10 @@ class Backend(abc.ABC):
         """
 
     @abc.abstractmethod
+    async def hold_jobs(self, group: str, start: Position, deadline: float) -> None:
+        """Lower the cursors of a queue's group, so that retention keeps jobs from `start` on."""
+
+    @abc.abstractmethod
     async def remove_group(self, name: str, deadline: float) -> None:
         """Remove a consumer group, if it exists. Raises UsageError if it has members."""
 

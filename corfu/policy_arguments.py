@@ -6,7 +6,7 @@ import math
 from datetime import timedelta
 
 from corfu.errors import UsageError
-from corfu.messages import StreamPolicy
+from corfu.messages import UNTIL_FINISHED, StreamPolicy
 from corfu.places import checked_integer, checked_timeout
 
 TOMBSTONES_S = 24 * 3600
@@ -26,6 +26,7 @@ def checked_policy(
     forever: bool,
     compact: bool,
     max_compaction_lag: Duration | None = None,
+    until_finished: bool = False,
 ) -> StreamPolicy:
     """Return the policy that the arguments describe. Raises UsageError if they are invalid."""
     time_s = 0 if time is None else _seconds(time, "time")
@@ -40,6 +41,10 @@ def checked_policy(
     if max_compaction_lag is not None and not compact:
         raise UsageError("max_compaction_lag applies only together with compact=True")
     lag_s = 0 if max_compaction_lag is None else _seconds(max_compaction_lag, "max_compaction_lag")
+    if until_finished and (forever or compact):
+        raise UsageError("until_finished=True cannot be combined with forever=True or compact=True")
+    if until_finished:
+        return StreamPolicy(False, time_s, size_bytes, tombstones_s=UNTIL_FINISHED)
     inherits = not (forever or compact or time_s or size_bytes)
     return StreamPolicy(
         inherits, time_s, size_bytes, bool(compact), tombstones_s if compact else 0, lag_s_max=lag_s

@@ -83,6 +83,7 @@ class Stream:
         time: Duration | None = None,
         size: int | None = None,
         forever: bool = False,
+        until_finished: bool = False,
         compact: bool = False,
         tombstones: Duration | None = None,
         max_compaction_lag: Duration | None = None,
@@ -91,12 +92,15 @@ class Stream:
         """Replace what this stream keeps. Without arguments, the log's retention applies again.
 
         In a cluster, this needs an admin key and an archiver. Records are deleted within
-        about a minute after they exceed a limit.
+        about a minute after they exceed a limit, but not beyond the oldest unfinished job of a
+        queue that reads the stream.
 
         Args:
             time: Delete records that are older than this, in seconds or as a timedelta.
             size: Delete records beyond the newest this many bytes.
             forever: Keep all records, whatever the log's retention is.
+            until_finished: Delete the records that all of the stream's queues and groups have
+                finished, if it has any. The consumers of gateways do not count.
             compact: Delete each record whose key has a later record. Without `time` and `size`,
                 the others are kept forever.
             tombstones: How long a null record outlives the records that it has deleted. The
@@ -114,6 +118,7 @@ class Stream:
             size,
             tombstones,
             forever=forever,
+            until_finished=until_finished,
             compact=compact,
             max_compaction_lag=max_compaction_lag,
         )

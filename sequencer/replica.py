@@ -23,6 +23,7 @@ from corfu.layout import Unit
 from corfu.limits import usage_counters
 from corfu.maintenance import COPIED_COUNTER
 from corfu.messages import (
+    CONSUMER_HOLDS_COUNTER,
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_TOKEN_STREAMS,
@@ -407,6 +408,7 @@ class ReplicaCore:
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
             "trim_held": int(bool(holds.descriptions(retention))),
+            CONSUMER_HOLDS_COUNTER: self.group_handler.holds.count if self.leads else 0,
             SLOW_CLIENTS_COUNTER: self.slow_clients.count(now),
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),

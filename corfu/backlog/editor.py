@@ -10,6 +10,7 @@ from corfu.backlog.queue_lookup import QueueInfo, queue_info
 from corfu.errors import UnavailableError, UsageError
 from corfu.log_internals import LogInternals
 from corfu.queues.change import QueueChange
+from corfu.queues.context import queue_group
 from corfu.queues.ranges import NO_WORKER
 from corfu.queues.reading import QueueReader
 from corfu.queues.view import QueueView
@@ -61,6 +62,12 @@ class QueueEditor:
             except _UnknownWorkerError as unknown:
                 self.queue = await queue_info(self.log, self.queue.name)
                 self._absent.add(unknown.worker)
+
+    async def hold(self, positions: Iterable[Position]) -> None:
+        """Have retention keep some jobs that become unfinished again."""
+        if (first := min(positions, default=None)) is not None and not self._is_dry_run:
+            group = queue_group(self.queue.name)
+            await self.log.backend.hold_jobs(group, first, self.log.deadline(None))
 
     def is_held(self, view: QueueView, position: Position) -> bool:
         """Return True if a live worker has claimed a job, or owns its whole slot."""

@@ -145,6 +145,8 @@ class Replay:
             replayed, unrecoverable = await self._editor.change(partial(self._park, jobs))
             self.replayed += replayed
             self.unrecoverable += unrecoverable
+            if replayed:
+                await self._editor.hold(position for _, position in jobs if position)
             if self._progress is not None:
                 self._progress(self.replayed)
 

@@ -16,6 +16,9 @@ from corfu.messages import (
     GroupMappingIs,
     GroupRefusal,
     GroupRefused,
+    GroupsAre,
+    GroupSummary,
+    ListGroups,
     PolicyOwner,
     SlotMapping,
     StreamState,
@@ -46,6 +49,19 @@ async def group_cursors(
     cursors = [(range(each.first, each.end), max(each.cursor, lowest)) for each in ranges]
     members = [each.member for each in info.members]
     return GroupCursors(info.summary.streams, cursors, members, mapping)
+
+
+async def list_groups(
+    directory: DirectoryClient, new_request: Callable[[], RequestId], deadline: Callable[[], float]
+) -> list[GroupSummary]:
+    """Return all groups, sorted by name. `deadline` returns that of the next request."""
+    found: list[GroupSummary] = []
+    while True:
+        message = ListGroups(new_request(), found[-1].name if found else "")
+        page = await directory.expect(GroupsAre, message, deadline(), "list groups")
+        found += page.groups
+        if not page.more:
+            return found
 
 
 async def deletions(

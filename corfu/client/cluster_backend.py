@@ -80,6 +80,7 @@ from corfu.messages import (
     HeldOffset,
     MemberId,
     Message,
+    OpenGroup,
     Rejected,
     Rejection,
     RemoveGroup,
@@ -276,6 +277,15 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         run = self._run if marker is None else self._run_change
         await run(self.guarded_directory.drop(table, marker, deadline))
+
+    async def hold_jobs(self, group: str, start: Position, deadline: float) -> None:
+        """See `Backend`."""
+        while True:
+            message = OpenGroup(self._endpoint.new_request(), group, (), start)
+            reply = await self._run(self.directory.ask(message, deadline, f"group {group}"))
+            # Other refusals mean that the queue was removed, or that the leader has no holds.
+            if not (isinstance(reply, GroupRefused) and reply.reason is GroupRefusal.OLD_FENCE):
+                return
 
     async def remove_group(self, name: str, deadline: float) -> None:
         """See `Backend`."""

@@ -22,6 +22,7 @@ from corfu.embedded.compaction import (
     check_policies,
     due_streams,
 )
+from corfu.embedded.groups import LocalCoordinator
 from corfu.embedded.index import LocalIndex
 from corfu.embedded.manifest import LocalManifest
 from corfu.embedded.names import LocalNames
@@ -61,6 +62,8 @@ _JOURNAL_FILES_MAX, _READ_BYTES_PER_APPENDED = 4, 8
 
 class CleanedLog(Protocol):
     """The log whose journal is cleaned."""
+
+    coordinator: LocalCoordinator
 
     @property
     def closed_until(self) -> Offset:
@@ -226,12 +229,20 @@ class Cleaner:
         if not self._is_enabled:
             return {}
         stored = {s: each.policy for s, each in self._catalog.manifest.streams.items()}
-        limits = {s: p for s, p in stored.items() if p.compacts or p.time_s or p.size_bytes}
+        limits = {
+            s: p
+            for s, p in stored.items()
+            if p.compacts or p.time_s or p.size_bytes or p.deletes_finished
+        }
         tables = {
             e.id: _INTERNAL_TABLE_POLICY if ":" in e.name else TABLE_POLICY
             for e in self._names.tables
         }
         return tables | limits
+
+    def _cursors(self, only_queues: bool) -> dict[StreamId, Offset]:
+        cursors = self._log.coordinator.lowest_cursors(only_queues=only_queues)
+        return {id_: at for name, at in cursors.items() if (id_ := self._names.known.get(name))}
 
     def _compacted(self) -> Policies:
         return {stream: policy for stream, policy in self._policies().items() if policy.compacts}
@@ -239,7 +250,9 @@ class Cleaner:
     def _journal_age_s_max(self) -> float:
         policies = self._policies().values()
         limits = [limit for each in policies for limit in (each.time_s, each.lag_s_max) if limit]
-        if self._catalog.manifest.erasures or any(each.size_bytes for each in policies):
+        if self._catalog.manifest.erasures or any(
+            p.size_bytes or p.deletes_finished for p in policies
+        ):
             limits.append(_JOURNAL_AGE_S_MAX)
         return min(limits, default=math.inf)
 
@@ -278,7 +291,7 @@ class Cleaner:
 
     async def _raise_starts(self) -> None:
         catalog, before = self._catalog, self._catalog.manifest
-        starts = await self._retention.new_starts(self._policies(), self._wall_us())
+        starts = await self._retention.new_starts(self._policies(), self._wall_us(), self._cursors)
         stored = {stream for each in catalog.segments for stream in each.streams}
         dropped = [each for each in self._names.dropped if each.start <= catalog.journal_start]
         for table in dropped:

@@ -20,13 +20,14 @@ from corfu.journal.planner import replace_file
 from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,
+    QUEUE_GROUP_SUFFIX,
     GroupHeartbeatReply,
     MemberId,
     RangeCursor,
     SlotRange,
 )
 from corfu.ports import DiskWorker
-from corfu.types import NO_INCARNATION, Position, RequestId
+from corfu.types import NO_INCARNATION, OFFSET_MAX, Offset, Position, RequestId
 
 _HEARTBEAT_MS = 1000
 _LEASE_MS = 2**53
@@ -44,6 +45,8 @@ class LocalGroup:
         self.revision = stored.revision
         self.member_ids: set[MemberId] = set()
         self._fence = stored.fence
+        self._lowered_fence = 0
+        """Cursors that are reported under a lower fence are void."""
         self._cursors = [cursor for length, cursor in stored.cursors for _ in range(length)]
         self._owners: list[tuple[_Member, int] | None] = [None] * GROUP_SLOTS
         """Each slot's member and fence."""
@@ -64,7 +67,7 @@ class LocalGroup:
     def handle_heartbeat(self, member: _Member, payload: HeartbeatPayload) -> GroupHeartbeatReply:
         """Apply a member's cursors and released slots, and give it the free slots of its share."""
         for run in (*payload.cursors, *payload.released):
-            for slot in range(run.first, run.end):
+            for slot in range(run.first, run.end) if run.fence >= self._lowered_fence else ():
                 self._cursors[slot] = max(self._cursors[slot], run.cursor)
         for run in payload.released:
             self._owners[run.first : run.end] = [None] * (run.end - run.first)
@@ -80,6 +83,12 @@ class LocalGroup:
                 self._owners[slot] = member, self._fence
         ranges = self._ranges_of(member)
         return GroupHeartbeatReply(_NO_REQUEST, 0, ranges, target, _LEASE_MS, _HEARTBEAT_MS)
+
+    def lower_cursors(self, cursor: Position) -> None:
+        """Move all later cursors back to a position, under a new fence."""
+        self._fence = self._lowered_fence = self._fence + 1
+        self._cursors = [min(each, cursor) for each in self._cursors]
+        self._owners = [each and (each[0], self._fence) for each in self._owners]
 
     def remove(self, member: _Member) -> None:
         """Free the slots of a member that has ended, even if it has not released them."""
@@ -142,6 +151,23 @@ class LocalCoordinator:
     def reader_of(self, stream: str) -> str | None:
         """Return the name of a group that reads a stream; None if there is none."""
         return next((name for name, each in self._groups.items() if stream in each.streams), None)
+
+    def lowest_cursors(self, *, only_queues: bool) -> dict[str, Offset]:
+        """Return the offset below which each stream's consumers have durably finished it."""
+        found: dict[str, Offset] = {}
+        for name, group in self._groups.items():
+            if name.endswith(QUEUE_GROUP_SUFFIX) or not only_queues:
+                present = group.stored
+                runs = (*present.cursors, *self._stored.get(name, present).cursors)
+                lowest = min(cursor.offset for _, cursor in runs)
+                found |= {each: min(found.get(each, OFFSET_MAX), lowest) for each in group.streams}
+        return found
+
+    async def lower_cursors(self, name: str, cursor: Position) -> None:
+        """See `Backend.hold_jobs`."""
+        if name in self._groups:
+            self._groups[name].lower_cursors(cursor)
+            await self.store(name)
 
     async def remove(self, name: str) -> None:
         """See `Backend.remove_group`."""

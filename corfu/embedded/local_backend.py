@@ -242,6 +242,10 @@ class LocalBackend(Backend):
         except TimeoutError:
             raise UnavailableError("not dropped in time: the disk is slow", "unknown") from None
 
+    async def hold_jobs(self, group: str, start: Position, deadline: float) -> None:
+        """See `Backend`."""
+        await self.coordinator.lower_cursors(group, start)
+
     async def remove_group(self, name: str, deadline: float) -> None:
         """See `Backend`."""
         await self.coordinator.remove(name)

@@ -1,9 +1,11 @@
-"""Finds how far the time and size limits of an embedded log's streams raise their starts.
+"""Finds how far the policies of an embedded log's streams raise their starts.
 
 A start is just above the last deleted record (rule `start-after-last-removed`).
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable, Mapping
 
 from corfu.embedded.compaction import Policies
 from corfu.embedded.row_reader import RowReader
@@ -11,7 +13,7 @@ from corfu.embedded.rows import stream_sizes, time_us_of
 from corfu.embedded.segment import StreamSummary
 from corfu.formats.filters import Filter
 from corfu.messages import StreamPolicy
-from corfu.types import Offset, StreamId
+from corfu.types import OFFSET_MAX, Offset, StreamId
 
 
 class RetentionPlanner:
@@ -25,14 +27,41 @@ class RetentionPlanner:
         self._measured: dict[StreamId, tuple[Offset, Offset, int]] = {}
         """The start, last offset and size limit with which a stream is known to fit."""
 
-    async def new_starts(self, policies: Policies, now_us: int) -> dict[StreamId, Offset]:
-        """Return the starts that must rise."""
-        starts = {}
+    async def new_starts(
+        self, policies: Policies, now_us: int, cursors: Callable[[bool], Mapping[StreamId, Offset]]
+    ) -> dict[StreamId, Offset]:
+        """Return the starts that must rise.
+
+        `cursors` returns the lowest cursor of each stream's consumers, or with True, of its queues.
+        """
+        starts, finished, holds = {}, cursors(False), cursors(True)
         for stream, policy in policies.items():
             start = await self._start_for(stream, policy, now_us)
+            if policy.deletes_finished and finished.get(stream, 0) > start:
+                start = max(start, await self._after_last_below(stream, finished[stream]))
+            if holds.get(stream, start) < start:
+                # Rule `jobs-hold-retention`.
+                start = await self._after_last_below(stream, holds[stream])
             if start > self._catalog.start_of(stream):
                 starts[stream] = start
+        # A consumer that has appeared or moved back meanwhile postpones its streams.
+        for before, now in ((finished, cursors(False)), (holds, cursors(True))):
+            for stream, at in now.items():
+                if at < before.get(stream, OFFSET_MAX):
+                    starts.pop(stream, None)
         return starts
+
+    async def _after_last_below(self, stream: StreamId, end: Offset) -> Offset:
+        """Return the offset after a stream's last record below `end`, or else its start."""
+        start, only = self._catalog.start_of(stream), Filter(frozenset([stream]))
+        for summary in self._catalog.summaries_of(stream):
+            if summary.last < end:
+                start = max(start, Offset(summary.last + 1))
+            elif (first := max(start, summary.first)) < end:
+                async for row in self._reader.rows(only, first, end):
+                    if stream in stream_sizes(row, self._catalog.codec):
+                        start = Offset(row.offset + 1)
+        return start
 
     async def _start_for(self, stream: StreamId, policy: StreamPolicy, now_us: int) -> Offset:
         start = self._catalog.start_of(stream)

@@ -84,6 +84,13 @@ class StoredFile(Struct, frozen=True):
     digest: int
 
 
+UNTIL_FINISHED = 2**62
+"""`StreamPolicy.tombstones_s` of a policy that deletes finished records.
+
+Older programs reject unknown fields, but ignore this one unless the policy compacts.
+"""
+
+
 class StreamPolicy(Struct, frozen=True):
     """What a stream keeps.
 
@@ -104,6 +111,11 @@ class StreamPolicy(Struct, frozen=True):
     tombstones_s: int = 0
     lag_s_min: int = 0
     lag_s_max: int = 0
+
+    @property
+    def deletes_finished(self) -> bool:
+        """Whether a record is deleted once the stream's queues and groups have all finished it."""
+        return self.tombstones_s == UNTIL_FINISHED and not self.compacts
 
 
 KEEP_FOREVER = StreamPolicy(inherits=False)

@@ -102,6 +102,9 @@ class OpenGroup(GroupMessage, frozen=True):
     """Create the group if it does not exist.
 
     `start` is used only on creation. None means the beginning of the log.
+
+    Without `streams`, it instead lowers the cursors of a queue's group to `start`, where a job has
+    become unfinished again (rule `jobs-hold-retention`). An older leader refuses that as malformed.
     """
 
     name: str
@@ -337,3 +340,32 @@ class RemoveGroup(GroupMessage, frozen=True):
 
     name: str
     group: GroupId
+
+
+CONSUMER_HOLDS_COUNTER = "consumer_holds"
+
+
+class ConsumerHold(NamedTuple):
+    """A group whose oldest unfinished record keeps retention from deleting.
+
+    `stream` is empty if it holds back the whole log.
+    """
+
+    group: str
+    stream: str
+    offset: Offset
+    age_s: int
+    has_members: bool
+
+
+@numbered(260, Role.READER)
+class GetConsumerHolds(GroupMessage, frozen=True):
+    """Tool to a leader with `CONSUMER_HOLDS_COUNTER`: return the groups that hold back space."""
+
+
+@numbered(261, reply=True)
+class ConsumerHoldsAre(Message, frozen=True):
+    """Reply to `GetConsumerHolds`: the oldest holds, and the number of all."""
+
+    holds: tuple[ConsumerHold, ...]
+    total: int

@@ -1,7 +1,7 @@
 """A queue worker's membership of its consumer group. No I/O.
 
 The group decides which workers are alive, and which hash slots older workers may own.
-The cursors that a worker reports give the group its lag, and a new queue its start.
+The cursors that a worker reports hold back retention, and give a new queue its start.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class QueueMembership:
             self.wake_heartbeat()
 
     def report(self, served: SlotAssignment, cursor: Position) -> None:
-        """Record that the table reflects all records of some slots below `cursor`."""
+        """Record that all jobs of some slots below `cursor` are finished."""
         self._progress = served, cursor
 
     def leave(self) -> None:

@@ -86,6 +86,9 @@ class QueueSession:
             while not self._is_done:
                 await self._retrying(self._step)
             await self._table.checkpointer.finish()
+            # The last heartbeat must not hold back retention for the jobs of the last write.
+            await self._retrying(partial(self._table.reach, self._written_until))
+            self._move_window()
         finally:
             context.buffer.clear()
             for task in self._tasks:
@@ -287,7 +290,9 @@ class QueueSession:
         has_backlog = view.spans[1:] or self._window.indexes(start, UNSET)
         cursor = view.spans[0].start if has_backlog else max(start, self._window.reached)
         slots, fence = self._assignment
-        membership.report(SlotAssignment(slots & view.shared, fence), cursor)
+        membership.report(
+            SlotAssignment(slots & view.shared, fence), min(cursor, view.first_parked)
+        )
 
     async def _read(self, window: RecordWindow) -> None:
         batches = self._reader.follow(window.start, self._context.membership.cursor)
@@ -306,8 +311,12 @@ class QueueSession:
         """After each heartbeat, look for dead workers if that is necessary."""
         context, membership, liveness = self._context, self._context.membership, self._liveness
         group = queue_group(context.options.name)
+        held = UNSET
         while True:
             self._changed.set()
+            # An older worker, or a replay that was interrupted, may have left a job without a hold.
+            if (first := self._table.view.first_parked) < membership.cursor and first != held:
+                await self._retrying(partial(self._hold_jobs, group, held := first))
             assigned = membership.assigned
             if is_new := assigned != self._assignment:
                 await self._retrying(self._table.catch_up)
@@ -320,6 +329,9 @@ class QueueSession:
                 liveness.on_members(rows, members, context.now(), expired)
                 self._changed.set()
             await self._replied.wait_and_clear()
+
+    async def _hold_jobs(self, group: str, start: Position) -> None:
+        await self._log.backend.hold_jobs(group, start, self._log.deadline(None))
 
     async def _list_members(self, group: str) -> frozenset[int]:
         return await self._connection.list_members(group, self._log.deadline(None))

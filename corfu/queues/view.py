@@ -126,6 +126,14 @@ class QueueView:
         """The start of the first span that no worker holds."""
         return next(each.start for each in self.spans if each.worker == NO_WORKER)
 
+    @property
+    def first_parked(self) -> Position:
+        """The lowest position of a parked job, or `UNSET`."""
+        heap = self._by_position
+        while heap and heap[0] not in self.parked:
+            heapq.heappop(heap)
+        return heap[0] if heap else UNSET
+
     def claimable(self) -> Iterator[tuple[float, Position]]:
         """Yield the due time and position of each parked job that may be claimed, in that order."""
         heap, last = self._due, None
@@ -177,6 +185,8 @@ class QueueView:
         self._claims: dict[Position, Claim] = {}
         self._due: list[tuple[float, Position]] = []
         """A heap of the jobs that may be claimed. It may also hold others, and duplicates."""
+        self._by_position: list[Position] = []
+        """A heap of the parked jobs, with the same surplus."""
         self._index(self.rows)
 
     def _index(self, rows: Mapping[bytes, bytes | None]) -> None:
@@ -192,6 +202,8 @@ class QueueView:
             self._index_job(PARKED_PREFIX + suffix, CLAIM_PREFIX + suffix)
         if len(self._due) > 2 * len(self.parked) + 1000:
             self._due = list(self.claimable())
+        if len(self._by_position) > 2 * len(self.parked) + 1000:
+            self._by_position = sorted(self.parked)
 
     def _index_job(self, parked_key: bytes, claim_key: bytes) -> None:
         position = job_position(parked_key)
@@ -207,6 +219,7 @@ class QueueView:
         if parked is None:
             return
         job = self.parked[position] = decode_parked(parked_key, parked)[3]
+        heapq.heappush(self._by_position, position)
         if claim != NO_CLAIM:
             self._claims[position] = claim
         if claim.crashes:

@@ -83,6 +83,7 @@ from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
 
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
+from .groups import ConsumerGroupHandler
 
 ARCHIVER_DEAD_S = 5.0
 """An archiver counts as dead after this long without a heartbeat."""
@@ -100,6 +101,8 @@ def _activates(command: DirectoryCommand) -> bool:
 
 class ArchiveContext(HandlerContext, Protocol):
     """The replica as the archive's handler sees it."""
+
+    group_handler: ConsumerGroupHandler
 
     def ages_at(self, now: float) -> OffsetAges:
         """Return the ages of the log's offsets."""
@@ -357,6 +360,10 @@ class ArchiveHandler:
         if message.erasures:
             self._change_erasures(FinishErasures(message.erasures), message, sender, now)
         elif self._fits(message, sender, (*updates.starts, *updates.written, *updates.empty)):
+            if self._core.leads and updates.starts:
+                groups = self._core.group_handler
+                groups.mark_leading(now)
+                updates = replace(updates, starts=groups.holds.allowed_starts(updates.starts))
             self._change(ChangeStarts(updates), message, sender, now)
 
     def _on_run(self, message: RunArchive, sender: Address, now: float) -> None:

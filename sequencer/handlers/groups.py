@@ -14,9 +14,14 @@ from corfu.messages import (
     BY_KEY_NONCE,
     CUT_OFF_SUFFIX,
     GATEWAY_GROUPS,
+    GROUP_SLOTS,
     GROUP_STREAMS_MAX,
     QUEUE_GROUP_SUFFIX,
+    QUEUE_PREFIX,
     STANDBY_SUFFIX,
+    ConsumerHold,
+    ConsumerHoldsAre,
+    GetConsumerHolds,
     GetGroup,
     GetGroupMapping,
     GroupDone,
@@ -34,6 +39,7 @@ from corfu.messages import (
     MemberStatus,
     Message,
     OpenGroup,
+    RangeCursor,
     RangeStatus,
     RemoveGroup,
     ResetGroup,
@@ -59,10 +65,11 @@ from corfu.sequencer.state.groups import (
     find_group,
     mapping_of,
 )
-from corfu.sequencer.state.guarded_rows import all_guarded, readable_id
+from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readable_id
 from corfu.sequencer.state.model import ApplyResult
 from corfu.types import Address, Offset, Position, RequestId, StreamId
 
+from .consumer_holds import ConsumerHolds
 from .context import Handler
 from .group_coordinator import GroupCoordinator, GroupHandlerContext
 from .group_sessions import GroupSessions
@@ -76,6 +83,7 @@ REPORT_WAIT_S = 0.2
 
 _REPORT_POLL_S = 0.005
 _REPORTS_MAX = 16
+_HOLDS_LISTED_MAX = 5
 
 _REFUSALS = {
     NO_GROUP: GroupRefusal.NO_GROUP,
@@ -112,12 +120,14 @@ class ConsumerGroupHandler:
         self._report_timer = core.timers.add(self._send_reports)
         self._reports: dict[RequestId, _WaitingReport] = {}
         self._current_coordinator: GroupCoordinator | None = None
+        self.holds = ConsumerHolds(core, self.sessions)
         self._stream_names: dict[int, str] = {}
         self._requests: dict[type[Message], Callable[[Any, Address], None]] = {
             OpenGroup: self._open,
             ListGroups: self._list,
             GetGroup: self._show,
             GetGroupMapping: self._show_mapping,
+            GetConsumerHolds: self._show_holds,
             ResetGroup: self._reset,
             RemoveGroup: self._remove,
         }
@@ -222,7 +232,9 @@ class ConsumerGroupHandler:
     def _open(self, message: OpenGroup, sender: Address) -> None:
         directory, names = self._core.directory, tuple(sorted(set(message.streams)))
         problem = next(filter(None, map(name_problem, names)), None)
-        if problem or not 0 < len(names) <= GROUP_STREAMS_MAX:
+        if not names and message.start is not None and self._is_queue(message.name):
+            self._lower_hold(message, sender, message.start)
+        elif problem or not 0 < len(names) <= GROUP_STREAMS_MAX:
             text = problem or f"a group reads 1 to {GROUP_STREAMS_MAX} streams, not {len(names)}"
             self._refuse(message, sender, GroupRefusal.MALFORMED, text)
         elif (found := find_group(directory, message.name)) is None:
@@ -246,6 +258,20 @@ class ConsumerGroupHandler:
         command = CreateGroup(message.name, tuple(filter(None, ids)), start)
         # Check again afterwards: another client may create the group first, with other streams.
         self._decide(command, message, sender, lambda: self._open(message, sender))
+
+    def _is_queue(self, group: str) -> bool:
+        name = group.removesuffix(QUEUE_GROUP_SUFFIX)
+        return name != group and find_guarded(self._core.directory, QUEUE_PREFIX + name) is not None
+
+    def _lower_hold(self, message: OpenGroup, sender: Address, cursor: Position) -> None:
+        if (group := self.sessions(message.name)) is None:
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
+        elif any(slots.cursor <= cursor for slots in group.table.ranges):
+            self._directory_handler.send(sender, GroupDone(message.request, group.id))
+        else:
+            to = RangeCursor(0, GROUP_SLOTS, group.table.fence, cursor)
+            command = ResetRanges(group.id, to, False, to.fence + 1)
+            self._decide(command, message, sender, lambda: self._open(message, sender))
 
     def _reset(self, message: ResetGroup, sender: Address) -> None:
         def then() -> None:
@@ -381,6 +407,15 @@ class ConsumerGroupHandler:
         else:
             mapping = mapping_of(self._core.directory, found[0])
             self._directory_handler.send(sender, GroupMappingIs(message.request, mapping))
+
+    def _show_holds(self, message: GetConsumerHolds, sender: Address) -> None:
+        held, holds = self.holds.current(), []
+        for name, group, id_ in nsmallest(_HOLDS_LISTED_MAX, held, key=lambda e: e[1].frontier):
+            offset, stream = group.frontier.offset, self._names([id_])[0] if id_ else ""
+            age_s = int(self._core.ages.age_s(offset))
+            holds.append(ConsumerHold(name, stream, offset, age_s, group.has_owners))
+        reply = ConsumerHoldsAre(message.request, tuple(holds), len(held))
+        self._directory_handler.send(sender, reply)
 
     def _summarize(self, name: str, group: GroupSessions, tail: Offset) -> GroupSummary:
         cursor, members = min(slots.cursor for slots in group.table.ranges), self._members(group)

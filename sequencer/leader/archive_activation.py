@@ -214,7 +214,9 @@ class ArchiveActivator:
             return False
         age_s = context.core.ages_at(context.now()).age_s(start)
         is_old = age_s >= min(config.hot_s, policies.time_s or config.hot_s)
-        if is_old or policies.has_deletion or self._lacks_space():
+        # Without the archive, one unfinished job holds back the retention of all streams.
+        is_held = context.core.group_handler.holds.count > 0
+        if is_old or is_held or policies.has_deletion or self._lacks_space():
             return True
         size_bytes = _lowest(config.hot_bytes, policies.size_bytes)
         return bool(size_bytes) and await self._exceeds(size_bytes)

@@ -28,6 +28,7 @@ from corfu.messages import (
     SetRetention,
 )
 from corfu.sequencer.state.directory import Kind
+from corfu.sequencer.state.groups import consumer_groups
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.sequencer.state.retention import ChangeRetention, retention_of, retention_problem
 from corfu.types import Address, Offset, Range, RequestId, UnitId
@@ -117,12 +118,21 @@ class RetentionManager:
             # With an archive, its worker enforces the policy.
             if not self._context.core.directory.has_archive:
                 await self._trim()
+            await self._update_holds()
             sample_s = self._context.settings.sample_s
             if self._context.core.directory.entries(Kind.POLICY):
                 sample_s = min(sample_s, _POLICY_SAMPLE_S)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(sample_s):
                     await self._wake.wait()
+
+    async def _update_holds(self) -> None:
+        """Find the groups that hold back the deletion of finished records."""
+        core = self._context.core
+        for name in consumer_groups(core.directory) if core.directory.has_archive else ():
+            core.group_handler.holds.check_lag(name)
+            await self._context.driver.sleep(0)
+        core.group_handler.holds.current()
 
     async def _record_tail(self) -> None:
         context = self._context
@@ -151,10 +161,14 @@ class RetentionManager:
         mark = self._mark(retention, by_size)
         await record_size_hold(context, is_held=mark < by_size)
         scanned = current_holds(context).allowed(mark)
+        queues = context.core.group_handler.holds
+        if scanned > context.state.trim_mark:
+            queues.skip_trimmed()
         await prepare_trim(context, scanned)
         async with self._deciding:
             # A topic may have been configured to keep more in the meantime.
             allowed = current_holds(context).allowed(min(scanned, self._mark(retention, by_size)))
+            allowed = queues.allowed_mark(allowed)
             if retention == self._enforced and allowed > context.state.trim_mark:
                 # All offsets below the mark are closed, and probes carry the mark to the units.
                 await context.decide(RaiseTrimMark(allowed))

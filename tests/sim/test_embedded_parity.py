@@ -8,19 +8,9 @@ import asyncio
 import pytest
 
 import corfu
-from tests.sim.archive import ArchiveScenario, fill, read, whole
+from tests.sim.archive import fill, read, whole
 from tests.sim.embedded import Folder, all_bytes
-
-
-def on_both(body):
-    @pytest.mark.parametrize("kind", ["embedded", pytest.param("cluster", marks=pytest.mark.more)])
-    def test(kind):
-        async def run(place):
-            await body(place, await (place.log() if kind == "embedded" else place.archive_on()))
-
-        (Folder() if kind == "embedded" else ArchiveScenario()).play(run)
-
-    return test
+from tests.sim.parity import on_both
 
 
 def stored(place):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing
 
+from corfu.client.backlog_queries import list_groups
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
@@ -19,9 +20,7 @@ from corfu.messages import (
     GroupMappingIs,
     GroupRefusal,
     GroupRefused,
-    GroupsAre,
     GroupSummary,
-    ListGroups,
     Message,
     OpenGroup,
     RangeCursor,
@@ -70,13 +69,8 @@ async def read_groups(source: LogClient, spec: MirrorSpec) -> dict[str, Mirrored
 
 async def groups_reading(log: LogClient, streams: Iterable[str]) -> list[GroupSummary]:
     """Return a cluster's native groups that read one of these streams."""
-    found: list[GroupSummary] = []
-    names, has_more = set(streams), True
-    while has_more:
-        message = ListGroups(log.endpoint.new_request(), found[-1].name if found else "")
-        page = await log.directory.expect(GroupsAre, message, request_deadline(log), "list groups")
-        found += page.groups
-        has_more = page.more
+    names, request = set(streams), log.endpoint.new_request
+    found = await list_groups(log.directory, request, lambda: request_deadline(log))
     return [each for each in found if names.intersection(each.streams)]
 
 

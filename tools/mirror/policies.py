@@ -130,6 +130,8 @@ def limits_text(limits: StreamPolicy | Retention) -> str:
 
 def _policy_text(owner: PolicyOwner, policy: StreamPolicy) -> str:
     parts = ["the log's retention" if policy.inherits else f"keeps {limits_text(policy)}"]
+    if policy.deletes_finished:
+        parts.append("until it is finished")
     if policy.compacts and owner is not PolicyOwner.UNADOPTED:
         times = {
             "tombstones": policy.tombstones_s,

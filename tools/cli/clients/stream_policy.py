@@ -32,9 +32,11 @@ def policy_text(state: StreamState) -> str:
     text = retention_text(policy.time_s, policy.size_bytes)
     if policy.inherits:
         text = "what the log keeps"
+    limit = "" if text == "everything" else f" within {text}"
+    if policy.deletes_finished:
+        text = f"what its queues and groups have not finished{limit}"
     if policy.compacts:
         tombstones = retention_text(max(1, policy.tombstones_s), 0).removeprefix("the last ")
-        limit = "" if text == "everything" else f" within {text}"
         text = f"the last record of each key{limit}, and tombstones for {tombstones}"
         if policy.lag_s_max:
             lag = retention_text(policy.lag_s_max, 0).removeprefix("the last ")
@@ -50,6 +52,7 @@ def policy_json(state: StreamState) -> dict[str, object]:
         "inherits": policy.inherits,
         "time_s": policy.time_s or None,
         "bytes": policy.size_bytes or None,
+        "until_finished": policy.deletes_finished,
         "compact": policy.compacts,
         "tombstones_s": policy.tombstones_s if policy.compacts else None,
         "max_compaction_lag_s": policy.lag_s_max or None,

@@ -87,6 +87,7 @@ from corfu.tools.cli.reports.status_archive import (
     with_archive,
     with_idle_archive,
 )
+from corfu.tools.cli.reports.status_consumers import with_consumer_holds
 from corfu.tools.cli.reports.status_mirrors import read_mirrors
 from corfu.tools.cli.reports.status_reports import (
     kinesis_line,
@@ -207,6 +208,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
     health, sizes = with_archive(health, archive), await read_sizes(client, health, archive)
     idle_archivers = await read_idle_archivers(client, health, counts)
     health = with_idle_archive(health, idle_archivers)
+    health = await with_consumer_holds(client, health, counts)
     health, mirrors = await read_mirrors(client, cluster, health, counts)
     if leader_with(health, counts, "can_upgrade") is not None:
         health = replace(health, remarks=(*health.remarks, _UPGRADE_NOTE))

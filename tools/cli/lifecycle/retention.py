@@ -43,9 +43,10 @@ Examples:
 def retention() -> None:
     """Delete old entries automatically, by age and by size.
 
-    Deletion does not wait for consumer groups. Each stream can have its own policy, and the log's
-    retention covers all other streams together. Policies need an archiver (see corfu archive), and
-    so does a retention beside tables, or beside Kafka topics that keep more.
+    The limits wait for the unfinished jobs of queues, but not for consumer groups. Each stream can
+    have its own policy, and the log's retention covers all other streams together. Policies need an
+    archiver (see corfu archive), and so does a retention beside tables, or beside Kafka topics that
+    keep more.
     """
 
 
@@ -67,6 +68,7 @@ Examples:
   corfu retention set --bytes 100G --dry-run      show what would be deleted
   corfu retention set --stream clicks --time 7d --bytes 100G
   corfu retention set --stream orders --forever
+  corfu retention set --stream jobs --until-finished
   corfu retention set --stream prices --compact --tombstones 1d
   corfu retention set --stream users --compact --max-compaction-lag 7d
 
@@ -75,7 +77,7 @@ and keeps entries when in doubt. Age counts only while the cluster runs, startin
 of streams or retention. Sizes are rounded down, so about a quarter more than --bytes may remain.
 
 Records are deleted within about a minute after they exceed a limit.
---compact can be combined with --time and --bytes.
+--compact or --until-finished can be combined with --time and --bytes.
 """,
 )
 @click.option(
@@ -89,6 +91,11 @@ Records are deleted within about a minute after they exceed a limit.
 )
 @_stream_option
 @click.option("--forever", is_flag=True, help="Keep the stream's records whatever the log keeps.")
+@click.option(
+    "--until-finished",
+    is_flag=True,
+    help="Delete the records that all of the stream's queues and groups have finished.",
+)
 @click.option(
     "--compact", is_flag=True, help="Keep only the last record of each key in the stream."
 )
@@ -112,6 +119,7 @@ def set_(
     size_bytes: int | None,
     stream: str | None,
     forever: bool,
+    until_finished: bool,
     compact: bool,
     tombstones_s: int | None,
     lag_s: int | None,
@@ -120,8 +128,20 @@ def set_(
     """Set how long and how much the log or a stream keeps. The rest is deleted permanently."""
     if lag_s is not None and not compact:
         raise click.UsageError("--max-compaction-lag needs --stream NAME and --compact")
+    if until_finished and (stream is None or forever or compact):
+        raise click.UsageError(
+            "--until-finished needs --stream NAME, and excludes --forever and --compact"
+        )
     if stream is not None:
-        policy = _policy(time_s, size_bytes, tombstones_s, lag_s, forever=forever, compact=compact)
+        policy = _policy(
+            time_s,
+            size_bytes,
+            tombstones_s,
+            lag_s,
+            forever=forever,
+            until_finished=until_finished,
+            compact=compact,
+        )
         change_stream(stream, policy, opts)
         return
     if forever or compact or tombstones_s is not None:
@@ -141,6 +161,7 @@ def _policy(
     lag_s: int | None,
     *,
     forever: bool,
+    until_finished: bool,
     compact: bool,
 ) -> StreamPolicy:
     has_limit = time_s is not None or size_bytes is not None
@@ -148,10 +169,16 @@ def _policy(
         raise click.UsageError("--forever cannot be combined with --time or --bytes")
     if tombstones_s is not None and not compact:
         raise click.UsageError("--tombstones needs --compact")
-    if not (has_limit or forever or compact):
-        raise click.UsageError("give --time, --bytes, --forever or --compact")
+    if not (has_limit or forever or until_finished or compact):
+        raise click.UsageError("give --time, --bytes, --until-finished, --forever or --compact")
     return checked_policy(
-        time_s, size_bytes, tombstones_s, forever=forever, compact=compact, max_compaction_lag=lag_s
+        time_s,
+        size_bytes,
+        tombstones_s,
+        forever=forever,
+        until_finished=until_finished,
+        compact=compact,
+        max_compaction_lag=lag_s,
     )
 
 

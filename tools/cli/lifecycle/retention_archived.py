@@ -79,7 +79,7 @@ class StreamPlan:
         limits = self.log_retention if policy.inherits else policy
         # Records that are not archived yet were not measured.
         is_measured = self.size.due == 0 and self.status.archived >= self.status.closed_until
-        has_limit = bool(limits.time_s or limits.size_bytes)
+        has_limit = bool(limits.time_s or limits.size_bytes or policy.deletes_finished)
         return self.starts_compaction or (has_limit and not is_measured)
 
     def keeps_text(self, *, dry_run: bool) -> str:
@@ -192,6 +192,8 @@ def _print_stream(plan: StreamPlan, output: str, *, dry_run: bool) -> None:
         f"{'would delete' if dry_run else 'deletes'} from the archive: {plan.deletes_text()}"
     )
     notes = _archive_notes(plan.status)
+    if plan.new.policy.deletes_finished:
+        notes.append("this does not wait for mirrors, or for Kafka, Kinesis and Pulsar consumers")
     if plan.new.owner is PolicyOwner.UNADOPTED:
         notes.append(f"these configs delete nothing until you run corfu archive adopt {plan.name}")
     if plan.old.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED) and plan.new != plan.old:

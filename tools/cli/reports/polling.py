@@ -58,6 +58,7 @@ from corfu.tools.cli.reports.status_archive import (
     read_loss,
     with_archive,
 )
+from corfu.tools.cli.reports.status_consumers import with_consumer_holds
 from corfu.tools.cli.reports.status_reports import read_kinesis_gateways, read_pulsar_gateways
 from corfu.tools.cli.reports.unit_status import DepartedUnit, missing_units
 from corfu.types import Address, ClusterId, Offset, Range
@@ -338,6 +339,7 @@ async def _take_snapshot(
     health = with_limits(with_reduced_paths(health, counts), counts)
     health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
     health = await client.with_trim_holds(health, counts)
+    health = await with_consumer_holds(client, health, counts)
     archive = await read_archive(client, health, counts)
     archive = await read_loss(client, archive, None if before is None else before.archive)
     health = with_certificates(with_archive(health, archive), counts, time.time())

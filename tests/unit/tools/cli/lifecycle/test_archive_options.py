@@ -22,7 +22,10 @@ def test_hot_is_a_time_with_an_optional_size(text, limits):
         ("archive on --store s3://name:secret@bucket", "without credentials"),
         ("archive serve --data unused --file-bytes 2G", "4KiB to 1GiB"),
         ("retention set --compact", "need --stream NAME"),
-        ("retention set --stream a", "give --time, --bytes, --forever or --compact"),
+        (
+            "retention set --stream a",
+            "give --time, --bytes, --until-finished, --forever or --compact",
+        ),
         ("retention set --stream a --forever --time 1d", "cannot be combined"),
         ("retention set --stream a --time 1d --tombstones 1d", "needs --compact"),
         ("stream trim a -1", "is not an offset"),

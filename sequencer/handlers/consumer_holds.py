@@ -1,0 +1,115 @@
+"""The holds of queues and groups on retention (rule `jobs-hold-retention`). No I/O.
+
+The cursors of a queue's group never pass an unfinished job, so the leader needs no queue's table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+from corfu.formats.labels import NO_STREAM
+from corfu.messages import QUEUE_GROUP_SUFFIX
+from corfu.sequencer.state.groups import consumer_groups
+from corfu.sequencer.state.policies import state_of
+from corfu.sequencer.state.retention import retention_of
+from corfu.types import Offset, StreamId
+
+from .group_coordinator import GroupHandlerContext
+from .group_sessions import GroupSessions
+
+_LAGGING_S = 60
+"""A consumer holds back a stream that deletes finished records once it is this far behind."""
+
+
+class _Deletion(NamedTuple):
+    """A deletion below `end` that a group has held back, and the settings that asked for it."""
+
+    stream: StreamId
+    end: Offset
+    settings: object
+
+
+class ConsumerHolds:
+    """Limits the deletions of retention, and remembers for `corfu status` which groups did so."""
+
+    def __init__(
+        self, core: GroupHandlerContext, sessions: Callable[[str], GroupSessions | None]
+    ) -> None:
+        self._core = core
+        self._sessions = sessions
+        self._held: dict[str, _Deletion] = {}
+
+    @property
+    def count(self) -> int:
+        """An upper bound on the number of groups that hold back a deletion."""
+        return len(self._held)
+
+    def allowed_mark(self, mark: Offset) -> Offset:
+        """Return how far towards `mark` retention may trim a log without an archive."""
+        if mark <= self._core.log_start:
+            return mark
+        queues = self._groups(only_queues=True)
+        limits = (self._limit(name, q, NO_STREAM, mark) if q else Offset(0) for name, q in queues)
+        return min(limits, default=mark)
+
+    def skip_trimmed(self) -> None:
+        """Let scans continue for queues that a trim has passed, in a log without an archive."""
+        mark = self._core.log_start
+        for _, queue in self._groups(only_queues=True):
+            if queue and queue.frontier.offset < mark:
+                queue.gaps.add_scanned(queue.frontier, mark, 0)
+
+    def allowed_starts(
+        self, starts: Iterable[tuple[StreamId, Offset]]
+    ) -> tuple[tuple[StreamId, Offset], ...]:
+        """Return how far an archiver may raise the starts of these streams. Needs a term."""
+        wanted = dict(starts)
+        allowed = dict(wanted)
+        # A group may have been created or reset since the archiver listed the groups.
+        for_groups = set(filter(self._waits_for_groups, wanted))
+        for name, group in self._groups(only_queues=not for_groups):
+            assert group is not None
+            for stream in sorted(group.streams & (wanted.keys() if group.of_queue else for_groups)):
+                limit = self._limit(name, group, stream, wanted[stream])
+                allowed[stream] = min(allowed[stream], limit)
+        return tuple(allowed.items())
+
+    def check_lag(self, name: str) -> None:
+        """Record whether a group lags in a stream that deletes finished records."""
+        group, end = self._sessions(name), self._core.ages.older_than(_LAGGING_S)
+        if group is not None and group.frontier.offset < end:
+            for stream in sorted(group.streams):
+                if state_of(self._core.directory, stream).policy.deletes_finished:
+                    self._limit(name, group, stream, end)
+
+    def current(self) -> list[tuple[str, GroupSessions, StreamId]]:
+        """Return each group that still holds back a stream or the log, and forget the others."""
+        found = []
+        for name, (stream, end, settings) in list(self._held.items()):
+            group = self._sessions(name)
+            if group and group.frontier.offset < end and settings == self._settings(group, stream):
+                found.append((name, group, stream))
+            else:
+                del self._held[name]
+        return found
+
+    def _groups(self, *, only_queues: bool) -> Iterator[tuple[str, GroupSessions | None]]:
+        """Yield groups with their sessions, which exist only during a term."""
+        for name in consumer_groups(self._core.directory):
+            if name.endswith(QUEUE_GROUP_SUFFIX) or not only_queues:
+                yield name, self._sessions(name)
+
+    def _waits_for_groups(self, stream: StreamId) -> bool:
+        policy = state_of(self._core.directory, stream).policy
+        return policy.deletes_finished and not (policy.time_s or policy.size_bytes)
+
+    def _limit(self, name: str, group: GroupSessions, stream: StreamId, end: Offset) -> Offset:
+        if group.frontier.offset < end:
+            self._held[name] = _Deletion(stream, end, self._settings(group, stream))
+        return min(end, group.frontier.offset)
+
+    def _settings(self, group: GroupSessions, stream: StreamId) -> object:
+        directory = self._core.directory
+        policy = state_of(directory, stream).policy
+        return group.streams, policy, retention_of(directory), directory.has_archive
