@@ -151,10 +151,7 @@ class EachItem(Check, frozen=True):
             allowed = copy.copy(request)
             setattr(allowed, self.items, list(compress(items, is_allowed)))
             response = await serve(allowed)
-        # A Fetch response's list may carry encoded items, so it is extended and not rebuilt.
-        results = getattr(response, self.results)
-        if not isinstance(results, list):
-            setattr(response, self.results, results := list(results))
+        setattr(response, self.results, results := list(getattr(response, self.results)))
         for item, is_item_allowed in zip(items, is_allowed, strict=True):
             if not is_item_allowed:
                 error = denial(self.operation, self.resource_of(request, item)[0])
@@ -164,21 +161,6 @@ class EachItem(Check, frozen=True):
                 error = RefusedError(Code.OPERATION_NOT_ATTEMPTED)
             results.append(await budget.run(wire.error_item(kind, self.results, item, error)))
         return response
-
-
-class FetchedTopics(EachItem, frozen=True):
-    """The topics of a Fetch, which may wait for records for longer than its rights last."""
-
-    async def apply(
-        self, tenant: Principal, context: RequestContext, serve: Serve, request: Any
-    ) -> Any:
-        """Check and serve the request again if the rules have changed meanwhile."""
-        while True:
-            rules = tenant.rules
-            response = await EachItem.apply(self, tenant, context, serve, request)
-            if tenant.rules is rules:
-                return response
-            request.max_wait_ms = 0
 
 
 class CoordinatorKeys(EachItem, frozen=True):

@@ -263,6 +263,9 @@ class ClientConnection(asyncio.BufferedProtocol):
                     break
         except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
             self._close_with_error(error)
+        if self._in_flight and self._in_flight[0].response.done():
+            # A Fetch of cached batches is answered before the gateway reads ahead for it.
+            self._send_responses()
         self._update_transport()
 
     def _update_transport(self) -> None:
@@ -450,8 +453,8 @@ class ClientConnection(asyncio.BufferedProtocol):
                     request.max_bytes, principal.fetch.rate // _FETCHES_PER_S + 1
                 )
             if self._transport is None:
-                # The client is gone, so do not read any records.
-                request.topics = ()
+                # The client is gone, so do not read any records or keep a session.
+                request.topics, request.session_epoch = (), -1
         context = RequestContext(
             header.version, header.client_id, self.session.host, self.session, self._budget
         )

@@ -8,7 +8,7 @@ class lacks is skipped when reading, and written with the schema's default.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import ClassVar, TypeVar
+from typing import ClassVar, Self, TypeVar
 
 from msgspec import Struct
 
@@ -23,6 +23,10 @@ from corfu.keys import Role
 T = TypeVar("T")
 
 Buffer = bytes | bytearray | memoryview
+
+TopicReference = str | bytes
+"""A topic in a Fetch: its name, or its id from version `FETCH_BY_ID_SINCE` on."""
+FETCH_BY_ID_SINCE = 13
 
 NO_ID = bytes(16)
 """The null topic id."""
@@ -145,7 +149,7 @@ class ProduceResponse(Response):
 
 
 class FetchRequest(Request):
-    api_key, versions = 1, (4, 12)
+    api_key, versions = 1, (4, 18)
 
     class Partition(Struct, frozen=True, gc=False):
         partition: int = 0
@@ -157,6 +161,17 @@ class FetchRequest(Request):
     class Topic(Struct):
         topic: str = ""
         partitions: Sequence[FetchRequest.Partition] = ()
+        topic_id: bytes = NO_ID
+
+        @classmethod
+        def of(cls, topic: TopicReference, partitions: Sequence[FetchRequest.Partition]) -> Self:
+            """Return the item for a topic's name or id."""
+            return cls(topic, partitions) if isinstance(topic, str) else cls("", partitions, topic)
+
+    class ForgottenTopic(Struct):
+        topic: str = ""
+        partitions: Sequence[int] = ()
+        topic_id: bytes = NO_ID
 
     max_wait_ms: int = 0
     min_bytes: int = 0
@@ -165,6 +180,7 @@ class FetchRequest(Request):
     session_id: int = 0
     session_epoch: int = -1
     topics: Sequence[FetchRequest.Topic] = ()
+    forgotten_topics_data: Sequence[FetchRequest.ForgottenTopic] = ()
     rack_id: str = ""
 
 
@@ -185,6 +201,12 @@ class FetchResponse(Response):
     class Topic(Struct):
         topic: str = ""
         partitions: Sequence[FetchResponse.Partition] = ()
+        topic_id: bytes = NO_ID
+
+        @classmethod
+        def of(cls, topic: TopicReference, partitions: Sequence[FetchResponse.Partition]) -> Self:
+            """Return the item for a topic's name or id."""
+            return cls(topic, partitions) if isinstance(topic, str) else cls("", partitions, topic)
 
     error_code: Code = Code.NONE
     session_id: int = 0

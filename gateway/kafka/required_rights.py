@@ -12,7 +12,6 @@ from .authorization import (
     ConfigResources,
     CoordinatorKeys,
     EachItem,
-    FetchedTopics,
     InHandler,
     Listed,
     Named,
@@ -45,7 +44,7 @@ REQUIRED_RIGHTS: dict[type[m.Request], tuple[Check, ...]] = {
     m.DescribeClusterRequest: UNRESTRICTED,
     # Records
     m.ProduceRequest: (InHandler(_WRITE, _TRANSACTION), InHandler(_WRITE, _TOPIC)),
-    m.FetchRequest: (FetchedTopics(_READ, _TOPIC, "topics", "topic", "responses"),),
+    m.FetchRequest: (InHandler(_READ, _TOPIC),),
     m.ListOffsetsRequest: (EachItem(_DESCRIBE, _TOPIC, "topics", "name", "topics"),),
     m.OffsetForLeaderEpochRequest: (EachItem(_DESCRIBE, _TOPIC, "topics", "topic", "topics"),),
     m.DescribeProducersRequest: (_READ_TOPICS,),

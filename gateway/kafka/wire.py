@@ -34,10 +34,12 @@ from corfu.steps import Steps, finish
 
 from .messages import (
     FEATURES,
+    FETCH_BY_ID_SINCE,
     NO_ID,
     RESPONSES,
     ApiVersionsRequest,
     Buffer,
+    FetchRequest,
     FetchResponse,
     FindCoordinatorResponse,
     LeaveGroupResponse,
@@ -183,6 +185,12 @@ def _feature_tags() -> bytes:
     write(without, untagged)
     write(with_tags, tagged)
     return with_tags.getvalue()[without.tell() - 1 :]
+
+
+def newest_version(request: Request) -> int:
+    """Return the newest version in which a client can send this request."""
+    has_names = isinstance(request, FetchRequest) and any(each.topic for each in request.topics)
+    return FETCH_BY_ID_SINCE - 1 if has_names else request.versions[1]
 
 
 def write_request(request: Request, version: int, correlation_id: int, client_id: str) -> bytes:

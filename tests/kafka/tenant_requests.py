@@ -66,7 +66,7 @@ def produce_in_transaction(n, sequence=0):
 
 def fetch(*topics, offset=0, **fields):
     partitions = [m.FetchRequest.Partition(0, -1, offset, -1, 1 << 20)]
-    return m.FetchRequest(topics=[m.FetchRequest.Topic(t, partitions) for t in topics], **fields)
+    return m.FetchRequest(topics=[m.FetchRequest.Topic.of(t, partitions) for t in topics], **fields)
 
 
 def create(name, partitions=1, **fields):
@@ -141,7 +141,8 @@ SAMPLES = [
     Sample(lambda n: m.DescribeClusterRequest(True), {}),
     Sample(lambda n: produce(n.topic), {TOPIC: Op.WRITE}),
     Sample(produce_in_transaction, {TOPIC: Op.WRITE, TXN: Op.WRITE}, variant="transactional"),
-    Sample(lambda n: fetch(n.topic), {TOPIC: Op.READ}),
+    Sample(lambda n: fetch(n.topic), {TOPIC: Op.READ}, until=12),
+    Sample(lambda n: fetch(n.topic_id), {TOPIC: Op.READ}, since=13, variant="by id"),
     Sample(
         lambda n: m.ListOffsetsRequest(topics=_topics(m.ListOffsetsRequest, n, -1, -1)),
         _DESCRIBE_TOPIC,

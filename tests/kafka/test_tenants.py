@@ -92,7 +92,7 @@ class Connection:
             yield self
 
     async def ask(self, request, version=None):
-        version = request.versions[1] if version is None else version
+        version = wire.newest_version(request) if version is None else version
         self.writer.write(wire.write_request(request, version, 1, "test"))
         async with asyncio.timeout(DEADLINE_S):
             frame = await self.reader.readexactly(int.from_bytes(await self.reader.readexactly(4)))

@@ -1,8 +1,8 @@
 """Planted bugs in a gateway's rights and quotas, each with the simulated scenario that finds it."""
 
 from corfu.gateway.core.access import AccessControl
-from corfu.gateway.kafka.authorization import FetchedTopics
 from corfu.gateway.kafka.handlers import metadata, produce_rights
+from corfu.gateway.kafka.handlers.fetch import FetchHandler
 from corfu.gateway.kafka.rebalance.subscriptions import TopicCatalog
 from corfu.gateway.kafka.router import RequestRouter
 from tests.sim import test_kafka_quotas as quotas
@@ -53,7 +53,7 @@ BUGS = {
         rights.test_batch_with_a_foreign_producer_id_does_not_join_that_transaction,
     ),
     "waiting-fetch-keeps-its-rights": (
-        edit(FetchedTopics, "apply", ("tenant.rules is rules", "planted()")),
+        edit(FetchHandler, "_serve", ("tenant.rules is rules", "planted()")),
         rights.test_removed_right_ends_a_waiting_fetch_and_an_idle_partitions_response,
     ),
     "anonymous-beside-tenants": (

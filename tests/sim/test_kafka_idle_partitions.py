@@ -10,7 +10,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.handlers import fetch as fetching
-from corfu.gateway.kafka.handlers import idle_partitions
+from corfu.gateway.kafka.handlers import fetch_sessions
 from corfu.gateway.kafka.state.commands import CreateTopic
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.gateways import scenario_test
@@ -47,7 +47,7 @@ async def idle_consumer(scenario, offsets):
 
 
 def registry_of(scenario):
-    return scenario.gateways[0].gateway._routes[m.FetchRequest][0].__self__._idle
+    return scenario.gateways[0].gateway._routes[m.FetchRequest][0].__self__._sessions
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ async def test_work_for_a_record_is_independent_of_idle_partitions(
     line, calls = await idle_consumer(scenario, offsets), []
     for owner, name in [
         (fetching, "find_led_partition"),
-        (fetching.FetchHandler, "_complete"),
+        (fetching.FetchHandler, "_offsets"),
         (wire, "write_item"),
     ]:
         work = getattr(owner, name)
@@ -82,10 +82,10 @@ async def test_work_for_a_record_is_independent_of_idle_partitions(
         offsets[key] += 1
 
 
-@pytest.mark.parametrize("limit", [pytest.param(5, marks=pytest.mark.more), 1000])
+@pytest.mark.parametrize("limit", [pytest.param(12_000, marks=pytest.mark.more), 100_000])
 @scenario_test(settings=ALWAYS_WIDE)
 async def test_responses_equal_those_on_a_new_connection(scenario, monkeypatch, limit):
-    monkeypatch.setattr(idle_partitions, "IDLE_PARTITIONS_MAX", limit)
+    monkeypatch.setattr(fetch_sessions, "SESSIONS_BYTES_MAX", limit)
     rng, log = random.Random(limit), await scenario.log()
     for name in "ab":
         await scenario.create(name, 4)
@@ -116,14 +116,14 @@ async def test_responses_equal_those_on_a_new_connection(scenario, monkeypatch, 
             await scenario.create("b", 4)
         found = await fetch(line, asked, version, isolation_level=isolation)
         assert found == await fetch(scenario, asked, version, isolation_level=isolation), step
-        most = max(most, registry_of(scenario).count)
+        most = max(most, registry_of(scenario).bytes)
         for key, answer in found.items():
             offsets[key] = rng.randrange(4) if answer.error_code else answer.high_watermark
-    assert most == min(limit, 8)
+    assert 0 < most <= limit
     line.close()
     await asyncio.sleep(1)
     registry = registry_of(scenario)
-    assert (registry.count, registry.by_session, registry.by_partition) == (0, {}, {})
+    assert (registry.bytes, registry.by_client, registry._watchers) == (0, {}, {})
 
 
 @scenario_test(settings=ALWAYS_WIDE)

@@ -478,7 +478,9 @@ async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive
     part = m.FetchRequest.Partition(0, partition_max_bytes=1 << 20)
     request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", [part])])
 
-    context = m.RequestContext(12, "", "", None, WorkBudget(SliceScheduler()))
+    context = m.RequestContext(
+        12, "", "", m.ClientSession(None, list), WorkBudget(SliceScheduler())
+    )
 
     async def fetched():
         return (await handler(request, context)).responses[0].partitions[0].records[1].obj

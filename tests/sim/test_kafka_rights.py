@@ -91,7 +91,7 @@ async def test_request_with_own_and_foreign_items_serves_only_the_own(world):
     site = await Site.start(world)
     shop = await site.add_key("shop", own("shop."))
     mine, bank = await r.populate(shop, "shop"), await r.populate(site.admin, "bank")
-    served, denied = (await shop.ask(r.fetch(bank.topic, mine.topic))).responses
+    denied, served = (await shop.ask(r.fetch(bank.topic, mine.topic))).responses
     assert (served.topic, bool(served.partitions[0].records)) == (mine.topic, True)
     assert (codes(denied), denied.partitions[0].records) == (TOPIC_DENIED, [])
 
@@ -227,6 +227,23 @@ async def test_removed_right_ends_a_waiting_fetch_and_an_idle_partitions_respons
         assert sorted(each.topic for each in response.responses) == sorted(names)
         (prices,) = (each for each in response.responses if each.topic == "prices")
         assert (codes(prices), prices.partitions[0].records) == (TOPIC_DENIED, [])
+
+
+@pytest.mark.more
+@keyed_test(replicas=1)
+async def test_fetch_session_follows_the_rights_to_a_topic_that_requests_omit(world):
+    site, read = await Site.start(world), Rule(TOPIC, "prices", False, Op.READ)
+    shop = await site.add_key("shop", [read])
+    (topic,) = (await site.admin.ask(r.create("prices"))).topics
+    id_ = (await shop.ask(r.fetch(topic.topic_id, session_epoch=0))).session_id
+    waiting = shop.ask(r.fetch(session_id=id_, session_epoch=1, max_wait_ms=60_000, min_bytes=1))
+    await site.change("shop", remove=[read])
+    await site.admin.ask(r.produce("prices", b"secret"))
+    for response in (await waiting, await shop.ask(r.fetch(session_id=id_, session_epoch=2))):
+        assert (codes(response), response.responses[0].partitions[0].records) == (TOPIC_DENIED, [])
+    await site.change("shop", add=[read])
+    response = await shop.ask(r.fetch(session_id=id_, session_epoch=3))
+    assert response.responses[0].partitions[0].records
 
 
 @pytest.mark.more

@@ -106,7 +106,7 @@ class BrokerSettings:
     large_batch_bytes: int = LARGE_BYTES_MAX
     initial_level: int = LATEST_LEVEL
     deleted_streams_kept: int = 1000
-    wide_fetch_partitions: int = 16
+    wide_fetch_partitions: int = 8
     skipped_offsets_min: int = 256
     load_delay_s: float = 1.0
 

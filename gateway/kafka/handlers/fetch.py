@@ -1,13 +1,12 @@
 """The Fetch handler: returns batches, waits for new ones, and reads ahead for lagging consumers.
 
-Fetch sessions are not supported, so each request lists all its partitions. Those that have not
-changed since the connection's previous request are left to `idle_partitions.py`.
+A request visits only the partitions that its session marks as changed; see `fetch_sessions.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice, zip_longest
@@ -16,6 +15,7 @@ from msgspec import Struct, field
 
 from corfu.errors import UnavailableError
 from corfu.formats.batches import at_offset, is_transactional, make_empty
+from corfu.gateway.core.access import Principal
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import (
     CacheMiss,
@@ -25,23 +25,31 @@ from corfu.gateway.kafka.broker.read_cache import (
     find_led_partition,
 )
 from corfu.gateway.kafka.broker.scheduler import ALLOWANCE_US, WorkBudget
-from corfu.gateway.kafka.messages import Buffer, FetchRequest, FetchResponse, RequestContext
-from corfu.gateway.kafka.state.commands import AppliedEntry
+from corfu.gateway.kafka.messages import (
+    FETCH_BY_ID_SINCE,
+    Buffer,
+    FetchRequest,
+    FetchResponse,
+    RequestContext,
+    TopicReference,
+)
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import (
     STORED_EXTENTS,
+    BatchExtent,
     Extent,
     GapExtent,
     IndexPage,
     MarkerExtent,
     NativeExtent,
-    PartitionKey,
 )
+from corfu.rights import Operation, ResourceType
 from corfu.steps import Steps
 
 from .coalescing import Coalescer
-from .idle_partitions import IdlePartitions, IdleRegistry
+from .delayed_fetch import DelayedFetch, FetchSteps, FetchTimers
+from .fetch_sessions import INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
+from .idle_partitions import IdlePartitions
 from .offsets import READ_COMMITTED
 
 _RESPONSE_BYTES_MAX = 16 << 20
@@ -79,14 +87,14 @@ class _PartitionFetch(Struct, eq=False):
         pending_read: The read that this partition is waiting for.
     """
 
+    cached: CachedPartition
     led: LedPartition
-    requested: FetchRequest.Partition
-    response: FetchResponse.Partition
     offset: int
     bytes_left: int
     records: list[Buffer] = field(default_factory=list)
     is_full: bool = False
     has_transactions: bool = False
+    aborted: Sequence[FetchResponse.Aborted] = ()
     pending_read: PendingRead | None = None
 
 
@@ -96,37 +104,63 @@ class _Fetch(Struct, eq=False):
     Attributes:
         bytes_left: The number of bytes that may still be added to the response.
         bytes_needed: The number of bytes still needed to respond before the wait time is over.
-        idle: The requested partitions that are not in `parts` or `topics`, if there can be any.
-        notified: The partitions to check again.
-        watched: The pending reads that will notify this request, with their callbacks.
+        current_topics: The topics on which the gateway has caught up since the request arrived.
+        parts: The progress or the error of each partition that may be in the response.
+        failed_topics: The names of the topics with errors other than denials; "" for unknown ids.
+        denied_count: The number of partitions that the client has no right to read.
+        watched: The pending reads that will wake this request, with their callbacks.
+        full: The partitions to read ahead for, once the response has been sent.
     """
 
-    budget: WorkBudget
+    session: FetchSession
+    tenant: Principal | None
     read_committed: bool
     bytes_left: int
     bytes_needed: int
-    idle: IdlePartitions | None
-    parts: list[_PartitionFetch] = field(default_factory=list)
-    topics: dict[str, list[FetchResponse.Partition]] = field(default_factory=dict)
+    current_topics: Collection[str]
+    parts: dict[CachedPartition, _PartitionFetch | Code] = field(default_factory=dict)
+    failed_topics: dict[str, None] = field(default_factory=dict)
+    rights: dict[str, bool] = field(default_factory=dict)
+    denied_count: int = 0
     is_empty: bool = True
-    has_error: bool = False
-    notified: dict[_PartitionFetch, None] = field(default_factory=dict)
+    has_transactions: bool = False
     watched: list[tuple[PendingRead, partial[None]]] = field(default_factory=list)
-    woken: asyncio.Future[None] | None = None
-
-    def notify(self, part: _PartitionFetch, _cause: object = None) -> None:
-        self.notified[part] = None
-        self.wake()
-
-    def wake(self) -> None:
-        if self.woken is not None and not self.woken.done():
-            self.woken.set_result(None)
+    full: list[_PartitionFetch] = field(default_factory=list)
 
     def fail(self, part: _PartitionFetch, code: Code) -> None:
         """Stop waiting. A partition with records returns them; its next fetch gets the error."""
-        self.has_error = True
+        self.bytes_needed, part.is_full = 0, True
         if not part.records:
-            part.response.error_code = code
+            self.parts[part.cached] = code
+
+    def may_read(self, tenant: Principal, topic: str) -> bool:
+        """Check the right to a topic, and count a denial once for all its partitions."""
+        if topic not in self.rights:
+            self.rights[topic] = tenant.check(Operation.READ, ResourceType.TOPIC, topic)
+        return self.rights[topic]
+
+    def mark_full(self, part: _PartitionFetch) -> None:
+        """Stop waiting for `min_bytes`, which would only throttle a consumer with a backlog."""
+        self.bytes_needed, part.is_full = 0, True
+        self.full.append(part)
+
+    def valid_parts(self) -> list[_PartitionFetch]:
+        return [each for each in self.parts.values() if isinstance(each, _PartitionFetch)]
+
+    def is_reading(self) -> bool:
+        """Return True if a partition has no records yet and is waiting for a read."""
+        return any(part.pending_read and not part.records for part in self.valid_parts())
+
+    def on_read(self, cached: CachedPartition, _read: PendingRead) -> None:
+        # A callback that is already scheduled cannot be removed, and may follow the response.
+        if self.watched:
+            self.session.mark_changed(cached)
+
+    def unwatch_reads(self) -> None:
+        """Remove the callbacks, so that a slow read does not keep the response in memory."""
+        while self.watched:
+            pending_read, callback = self.watched.pop()
+            pending_read.remove_done_callback(callback)
 
 
 class FetchHandler:
@@ -136,188 +170,257 @@ class FetchHandler:
         self._broker = broker
         self._cache = cache
         self._coalescer = coalescer
-        self._waiting: dict[PartitionKey, dict[_PartitionFetch, _Fetch]] = {}
-        self._idle = IdleRegistry()
-        self._topics_revision = -1
-        broker.on_applied.append(self._on_applied)
-        broker.on_slots.append(lambda _gained, _lost: self._check_leadership())
+        self._loop = asyncio.get_running_loop()
+        self._sessions = FetchSessionCache(broker)
+        self._timers = FetchTimers(self._loop, broker.now)
 
-    async def fetch(self, request: FetchRequest, context: RequestContext) -> FetchResponse:
+    def fetch(
+        self, request: FetchRequest, context: RequestContext
+    ) -> asyncio.Future[FetchResponse]:
         """Return whole batches, starting with the one that contains each requested offset.
 
         The first batch of a response is returned even if it exceeds a size limit.
         """
-        if request.session_epoch > 0:
-            return FetchResponse(Code.FETCH_SESSION_ID_NOT_FOUND)
-        budget, topics = context.budget, request.topics
-        if (idle := self._idle.by_session.get(context.session)) is not None:
-            conditions = request.isolation_level, self._broker.trim_mark
-            topics = await budget.run(idle.begin(topics, context.version, conditions))
-        fetch = _new_fetch(request, budget, idle)
-        await budget.run(self._resolve(fetch, topics, Code.NOT_LEADER_OR_FOLLOWER))
-        if fetch.has_error:
-            # Another gateway may have shown the client a newer state than ours. Unless we can catch
-            # up, do not return an error that makes the consumer reset its offset.
-            with suppress(UnavailableError):
-                await self._broker.catch_up_on(each.topic for each in topics)
-                fetch = _new_fetch(request, budget, idle)
-                await budget.run(self._resolve(fetch, topics, Code.OFFSET_OUT_OF_RANGE))
-        try:
-            applied = self._broker.applied_count
-            await budget.run(self._advance(fetch, fetch.parts))
-            if self._broker.applied_count != applied:
-                # Partitions may have grown between the steps, before `_wait` watches them.
-                fetch.notified = dict.fromkeys(fetch.parts)
-            deadline = self._broker.now() + request.max_wait_ms / 1000
-            if (fetch.parts or idle) and (fetch.bytes_needed > 0 or _is_reading(fetch)):
-                await self._wait(fetch, deadline)
-            if len(fetch.parts) + len(idle or ()) > 1 and self._coalescer.is_busy:
-                await self._coalesce(fetch, deadline)
-        finally:
-            # A slow read must not keep the responses of finished requests in memory.
-            while fetch.watched:
-                pending_read, notify = fetch.watched.pop()
-                pending_read.remove_done_callback(notify)
+        delayed = DelayedFetch(self._loop, self._broker.scheduler, context.budget)
+        if isinstance(session := self._sessions.find(request, context), FetchSession):
+            assert session.fetch is None
+            session.fetch = delayed
+            delayed.start(self._serve(delayed, session, request, context.session.tenant))
+        else:
+            delayed.response.set_result(FetchResponse(session))
+        return delayed.response
+
+    def _serve(
+        self,
+        delayed: DelayedFetch,
+        session: FetchSession,
+        request: FetchRequest,
+        tenant: Principal | None,
+    ) -> FetchSteps:
+        deadline = self._timers.deadline(request.max_wait_ms)
+        is_incremental = request.session_epoch > INITIAL_EPOCH
+        if not is_incremental:
+            yield from session.apply_full(request.topics)
+        elif request.topics or request.forgotten_topics_data:
+            yield from session.apply_incremental(request)
+        # A response without a session id makes the client send a full request next.
+        is_kept = session.reserve_memory()
+        current_topics: set[str] | None = None
+        while True:
+            rules = tenant and tenant.rules
+            conditions = request.isolation_level, self._broker.trim_mark, rules
+            if conditions != session.conditions:
+                session.conditions = conditions
+                session.mark_all_changed()
+            fetch = _new_fetch(request, session, tenant, current_topics or ())
+            try:
+                if session.changed:
+                    yield from self._advance(fetch)
+                if fetch.failed_topics and current_topics is None:
+                    current_topics = set()
+                    yield partial(self._catch_up, fetch.failed_topics, current_topics)
+                else:
+                    yield from self._collect(delayed, fetch, deadline)
+                    # A request may wait for longer than its rights last.
+                    if tenant is None or tenant.rules is rules:
+                        break
+                    delayed.is_expired = True
+            finally:
+                fetch.unwatch_reads()
+            session.changed = dict.fromkeys(fetch.parts) | session.changed
+        topics = (yield from self._list_topics(fetch)) if fetch.parts or session.idle else ()
+        session.fetch = None
+        if not is_kept:
+            session.close()
+        delayed.response.set_result(FetchResponse(Code.NONE, session.id if is_kept else 0, topics))
+        if fetch.full:
+            # Send the response first, so that the client and the gateway work in parallel.
+            delayed.wake_soon()
+            yield None
+            yield from self._read_ahead(fetch.full, len(fetch.full))
+
+    async def _catch_up(self, topics: Collection[str], current_topics: set[str]) -> None:
+        # Another gateway may have shown the client a newer state than ours. Unless we can catch up,
+        # do not return an error that makes the consumer reset its offset.
+        with suppress(UnavailableError):
+            await self._broker.catch_up_on(filter(None, topics))
+            current_topics.update(topics)
+
+    def _collect(self, delayed: DelayedFetch, fetch: _Fetch, deadline: float) -> FetchSteps:
+        """Wait for records, and add everything else that the response needs to `fetch.parts`."""
+        session = fetch.session
+        allowed_count = len(session.partitions) - fetch.denied_count
+        if allowed_count and (fetch.bytes_needed > 0 or fetch.watched):
+            yield from self._wait(delayed, fetch, deadline)
+        if allowed_count > 1 and fetch.parts and self._coalescer.is_busy and _is_at_end(fetch):
+            yield partial(self._coalescer.wait, _COALESCING_TURNS, deadline - self._broker.now())
+            yield from self._advance(fetch)
         if fetch.is_empty and self._broker.should_redirect_clients:
             # Otherwise consumers would wait here forever while the new leader has records.
-            if idle:
-                idle.mark_all_changed()
-                await budget.run(self._resolve_changed(fetch, idle))
-            for part in fetch.parts:
-                fetch.fail(part, Code.NOT_LEADER_OR_FOLLOWER)
-        return await self._respond(fetch, context)
-
-    async def _coalesce(self, fetch: _Fetch, deadline: float) -> None:
-        """Wait briefly for more batches, unless the consumer has a backlog or an error."""
-        if fetch.has_error or any(part.is_full or part.pending_read for part in fetch.parts):
-            return
-        await self._coalescer.wait(_COALESCING_TURNS, deadline - self._broker.now())
-        fetch.budget.refill()
-        if fetch.idle and fetch.idle.changed:
-            await fetch.budget.run(self._resolve_changed(fetch, fetch.idle))
-        await fetch.budget.run(self._advance(fetch, fetch.parts))
-
-    async def _respond(self, fetch: _Fetch, context: RequestContext) -> FetchResponse:
-        budget, idle = fetch.budget, fetch.idle
-        for part in fetch.parts:
-            if not budget.try_spend(_PARTITION_US):
-                await budget.spend(_PARTITION_US)
-            if part.has_transactions:
-                await self._list_aborted(part)
-            if part.response.error_code is Code.NONE:
-                self._complete(part)
-        if idle is None:
-            if len(fetch.parts) >= self._broker.settings.wide_fetch_partitions:
-                self._idle.open(context.session)
-            topics = [FetchResponse.Topic(*each) for each in fetch.topics.items()]
-            return FetchResponse(responses=topics)
-        response = FetchResponse(responses=await budget.run(idle.merge(fetch.topics)))
-        await budget.run(self._keep_idle(fetch, idle))
-        return response
-
-    def _keep_idle(self, fetch: _Fetch, idle: IdlePartitions) -> Steps[None]:
-        """Keep the responses of the partitions that are still led here and have no new records."""
-        for part in fetch.parts:
-            if part.records or part.response.error_code:
-                continue
-            yield _IDLE_US
-            key, topic, partition, _ = part.led
-            is_led = (
-                self._broker.leads(key) and find_partition(self._broker.state, *key) is partition
-            )
-            if is_led and part.offset == partition.end:
-                # The partition may have changed between the steps.
-                self._complete(part)
-                idle.add(key, topic.name, part.requested, part.response)
-
-    def _resolve(
-        self, fetch: _Fetch, topics: Sequence[FetchRequest.Topic], beyond: Code
-    ) -> Steps[None]:
-        """Add each partition once. `beyond` is the error for an offset past the end."""
-        state, seen = self._broker.state, set()
-        aborted = () if fetch.read_committed else None
-        for topic in topics:
-            yield _PARTITION_US
-            responses = fetch.topics.setdefault(topic.topic, [])
-            for requested in topic.partitions:
+            session.mark_all_changed()
+            for cached in session.partitions.values():
                 yield _PARTITION_US
-                name = topic.topic, requested.partition
-                if name in seen or (fetch.idle and fetch.idle.has(*name)):
+                if not isinstance(fetch.parts.get(cached), Code):
+                    fetch.parts[cached] = Code.NOT_LEADER_OR_FOLLOWER
+        if fetch.has_transactions:
+            yield partial(self._list_aborted, fetch, delayed.budget)
+
+    def _wait(self, delayed: DelayedFetch, fetch: _Fetch, deadline: float) -> FetchSteps:
+        while True:
+            now, is_reading = self._broker.now(), fetch.watched and fetch.is_reading()
+            if fetch.bytes_needed <= 0:
+                deadline = min(deadline, now + _LINGER_S) if is_reading else now
+            is_expired = now >= deadline or delayed.is_expired
+            # Existing records are returned even if reading them outlasts the client's wait time.
+            if is_expired and not (is_reading and fetch.is_empty):
+                return
+            if not fetch.session.changed:
+                if not is_expired:
+                    self._timers.start(delayed, deadline)
+                try:
+                    yield None
+                finally:
+                    self._timers.stop(delayed, deadline)
+            if fetch.session.changed:
+                yield from self._advance(fetch)
+
+    def _list_topics(self, fetch: _Fetch) -> Steps[Sequence[FetchResponse.Topic]]:
+        """Return the topics of the response, and mark the partitions for the next request."""
+        session, served, idle = fetch.session, [], []
+        is_wide = len(session.partitions) >= self._broker.settings.wide_fetch_partitions
+        topics: dict[TopicReference, list[FetchResponse.Partition]] = {}
+        for cached, part in fetch.parts.items():
+            yield _PARTITION_US
+            response = FetchResponse.Partition(cached.requested.partition)
+            if isinstance(part, _PartitionFetch):
+                offsets = self._offsets(part.led)
+                response.high_watermark, response.last_stable_offset = offsets[:2]
+                response.log_start_offset, response.records = offsets[2], part.records
+                response.aborted_transactions = part.aborted if fetch.read_committed else None
+                if part.records:
+                    served.append(cached)
+                elif part.offset != response.high_watermark or not (session.id or is_wide):
+                    session.changed[cached] = None
+                elif not session.id:
+                    idle.append((cached, response))
+                if offsets == cached.reported and not part.records:
                     continue
-                seen.add(name)
-                response = FetchResponse.Partition(
-                    requested.partition, aborted_transactions=aborted
-                )
-                responses.append(response)
-                led, offset = find_led_partition(self._broker, *name), requested.fetch_offset
-                if isinstance(led, Code) or offset > led.partition.end:
-                    response.error_code = led if isinstance(led, Code) else beyond
-                    fetch.has_error = True
-                else:
-                    bytes_max = requested.partition_max_bytes
-                    fetch.parts.append(_PartitionFetch(led, requested, response, offset, bytes_max))
-        if self._broker.state is not state:
-            raise RefusedError(Code.NOT_LEADER_OR_FOLLOWER, "the gateway state was rebuilt")
-
-    def _resolve_changed(self, fetch: _Fetch, idle: IdlePartitions) -> Steps[list[_PartitionFetch]]:
-        """Add the idle partitions that have changed to the fetch, and return them."""
-        before, topics = len(fetch.parts), (yield from idle.take_changed())
-        yield from self._resolve(fetch, topics, Code.NOT_LEADER_OR_FOLLOWER)
-        return fetch.parts[before:]
-
-    def _advance(self, fetch: _Fetch, parts: Iterable[_PartitionFetch]) -> Steps[None]:
-        """Add cached batches, and start reading the rest for this request or the next one."""
-        behind: list[tuple[_PartitionFetch, Extent]] = []
-        for part in parts:
-            if part.offset == part.led.partition.end or part.is_full or part.response.error_code:
-                continue
-            if part.pending_read is not None and not part.pending_read.done():
-                continue
-            try:
-                while True:
-                    cost_us, extent = self._add_cached_batches(fetch, part)
-                    yield cost_us
-                    if extent is not None or cost_us < ALLOWANCE_US:
-                        break
-            except RefusedError as error:
-                fetch.fail(part, error.code)
+                cached.reported = offsets if session.id else None
             else:
-                if extent is not None:
-                    behind.append((part, extent))
-        if behind:
-            yield from self._read_ahead(fetch, behind)
+                response.error_code, cached.reported, session.changed[cached] = part, None, None
+                response.aborted_transactions = () if fetch.read_committed else None
+            topics.setdefault(cached.topic, []).append(response)
+        for cached in served:
+            # Served partitions go last, so that each gets a turn within the size limit.
+            session.changed[cached] = session.changed.pop(cached, None)
+        if session.idle is None:
+            if not idle:
+                return list(map(FetchResponse.Topic.of, topics, topics.values()))
+            session.idle = IdlePartitions(session.version)
+        merged = yield from session.idle.merge(topics)
+        for cached, response in idle:
+            yield _IDLE_US
+            session.idle.add(cached.topic, cached.requested, response)
+        return merged
 
-    def _read_ahead(
-        self, fetch: _Fetch, behind: list[tuple[_PartitionFetch, Extent]]
-    ) -> Steps[None]:
-        """Start reading for partitions, each from its first extent that is not in the response."""
-        # Interleave, so that each partition gets its first extent before any gets a second.
-        misses = []
-        for part, _ in behind:
-            misses.append(self._read_ahead_misses(part, len(behind)))
-            yield _PARTITION_US + _EXTENT_US * len(misses[-1])
-        self._cache.load(list(filter(None, chain.from_iterable(zip_longest(*misses)))))
-        for part, extent in behind:
-            if part.is_full:
-                continue
+    def _offsets(self, led: LedPartition) -> tuple[int, int, int]:
+        return led.partition.end, led.partition.last_stable_offset, self._cache.start(led)
+
+    def _resolve(self, fetch: _Fetch, cached: CachedPartition) -> _PartitionFetch | Code | None:
+        """Begin a partition, or return its error. Return None if the client knows its state."""
+        led, requested = cached.led, cached.requested
+        if fetch.session.idle is not None:
+            fetch.session.idle.discard(cached.topic, requested)
+        name = self._topic_name(cached.topic) if led is None else led.topic.name
+        if not name and fetch.session.version >= FETCH_BY_ID_SINCE:
+            code = Code.UNKNOWN_TOPIC_ID
+        elif fetch.tenant and not fetch.may_read(fetch.tenant, name):
+            fetch.denied_count += 1
+            return Code.TOPIC_AUTHORIZATION_FAILED
+        elif isinstance(
+            found := led or find_led_partition(self._broker, name, requested.partition),
+            LedPartition,
+        ):
+            if led is None:
+                self._sessions.watch(fetch.session, cached, found)
+            offset, end = requested.fetch_offset, found.partition.end
+            if offset == end and cached.reported and cached.reported == self._offsets(found):
+                return None
+            if offset <= end:
+                return _PartitionFetch(cached, found, offset, requested.partition_max_bytes)
+            is_current = name in fetch.current_topics
+            code = Code.OFFSET_OUT_OF_RANGE if is_current else Code.NOT_LEADER_OR_FOLLOWER
+        else:
+            code = found
+        fetch.failed_topics[name], fetch.bytes_needed = None, 0
+        return code
+
+    def _topic_name(self, reference: TopicReference) -> str:
+        """Return a topic's name, or "" for an unknown id."""
+        if isinstance(reference, str):
+            return reference
+        return topic.name if (topic := self._broker.state.topic_by_id(reference)) else ""
+
+    def _advance(self, fetch: _Fetch) -> Steps[None]:
+        """Visit the changed partitions: add their cached batches, and start reading the others."""
+        changed, fetch.session.changed = fetch.session.changed, {}
+        missing: dict[_PartitionFetch, Extent] = {}
+        for cached in changed:
+            yield _PARTITION_US
+            if (part := fetch.parts.get(cached) or self._resolve(fetch, cached)) is not None:
+                fetch.parts[cached] = part
+            if isinstance(part, _PartitionFetch):
+                if part.led is not cached.led:
+                    fetch.fail(part, Code.NOT_LEADER_OR_FOLLOWER)
+                elif part.offset != part.led.partition.end and (
+                    extent := (yield from self._fill(fetch, part))
+                ):
+                    missing[part] = extent
+        if missing:
+            yield from self._read_ahead(missing, len(missing) + len(fetch.full))
+        for part, extent in missing.items():
             if pending_read := self._cache.pending_read(part.led, extent):
                 self._await_read(fetch, part, pending_read)
             else:
                 # Another request has loaded the extent between the steps.
-                fetch.notify(part)
+                fetch.session.mark_changed(part.cached)
+
+    def _fill(self, fetch: _Fetch, part: _PartitionFetch) -> Steps[Extent | None]:
+        """Add a partition's cached batches. Return the extent that must be read, if any."""
+        try:
+            while not part.is_full and (part.pending_read is None or part.pending_read.done()):
+                loaded, part.pending_read = part.pending_read, None
+                if loaded is not None and not loaded.result():
+                    fetch.fail(part, Code.KAFKA_STORAGE_ERROR)
+                    break
+                cost_us, extent = self._add_cached_batches(fetch, part)
+                yield cost_us
+                if extent is not None or cost_us < ALLOWANCE_US:
+                    return extent
+        except RefusedError as error:
+            fetch.fail(part, error.code)
+        return None
+
+    def _read_ahead(self, parts: Iterable[_PartitionFetch], partition_count: int) -> Steps[None]:
+        """Start reading for partitions, each from its first extent that is not in the response."""
+        misses = []
+        for part in parts:
+            if not part.is_full or part.offset not in part.cached.read_ahead:
+                misses.append(self._read_ahead_misses(part, partition_count))
+                yield _PARTITION_US + _EXTENT_US * len(misses[-1])
+        if any(misses):
+            # Interleave, so that each partition gets its first extent before any gets a second.
+            self._cache.load(list(filter(None, chain.from_iterable(zip_longest(*misses)))))
 
     def _add_cached_batches(
         self, fetch: _Fetch, part: _PartitionFetch
     ) -> tuple[int, Extent | None]:
         """Add batches to the response, until that has cost `ALLOWANCE_US`.
 
-        Return the cost, and the first extent that is uncached or too large if one was reached.
+        Return the cost, and the first uncached extent if one was reached.
         """
         cost_us = _PARTITION_US
         led, cache, trim_mark = part.led, self._cache, self._broker.trim_mark
-        loaded, part.pending_read = part.pending_read, None
-        if loaded is not None and not loaded.result():
-            raise RefusedError(Code.KAFKA_STORAGE_ERROR)
         if part.offset < led.partition.start:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         end = led.partition.last_stable_offset if fetch.read_committed else led.partition.end
@@ -329,6 +432,10 @@ class FetchHandler:
                 raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
             if part.offset >= end or cost_us >= ALLOWANCE_US:
                 break
+            bytes_left = min(part.bytes_left, fetch.bytes_left)
+            if isinstance(extent, BatchExtent) and extent.size > bytes_left and not fetch.is_empty:
+                fetch.mark_full(part)
+                break
             if isinstance(extent, IndexPage) or not cache.has(extent):
                 return cost_us, extent
             cost_us += _EXTENT_US
@@ -339,13 +446,12 @@ class FetchHandler:
                 # Send an empty batch, as after compaction: consumers skip it, and their lag reaches
                 # 0.
                 batch, offset = make_empty(), extent.end - 1
-            size, bytes_left = len(batch), min(part.bytes_left, fetch.bytes_left)
-            if size > bytes_left and not fetch.is_empty:
-                part.is_full = True
-                fetch.bytes_needed -= max(0, bytes_left)
-                return cost_us, extent
+            if (size := len(batch)) > bytes_left and not fetch.is_empty:
+                fetch.mark_full(part)
+                break
             part.records += at_offset(batch, offset)
-            part.has_transactions |= fetch.read_committed and is_transactional(batch)
+            if fetch.read_committed and is_transactional(batch):
+                part.has_transactions = fetch.has_transactions = True
             part.offset = extent.end
             part.bytes_left -= size
             fetch.bytes_left -= size
@@ -357,7 +463,7 @@ class FetchHandler:
         """Add one page of the archive, or start reading it. It is all that the partition gets."""
         led, cache, offset = part.led, self._cache, part.offset
         share = max(_ARCHIVE_BYTES_MIN, _AHEAD_BYTES // len(fetch.parts))
-        bytes_max = max(1, min(share, part.requested.partition_max_bytes))
+        bytes_max = max(1, min(share, part.cached.requested.partition_max_bytes))
         page = None if part.records else cache.archived.page(led.key, offset)
         if page is not None and offset < page.start:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
@@ -383,7 +489,7 @@ class FetchHandler:
 
     def _await_read(self, fetch: _Fetch, part: _PartitionFetch, pending_read: PendingRead) -> None:
         part.pending_read = pending_read
-        fetch.watched.append((pending_read, notify := partial(fetch.notify, part)))
+        fetch.watched.append((pending_read, notify := partial(fetch.on_read, part.cached)))
         pending_read.add_done_callback(notify)
 
     def _read_ahead_misses(self, part: _PartitionFetch, partition_count: int) -> list[CacheMiss]:
@@ -391,80 +497,31 @@ class FetchHandler:
         misses: list[CacheMiss] = []
         requested_bytes = max(part.bytes_left, 0) + sum(map(len, part.records))
         bytes_left = min(_AHEAD_BYTES // partition_count, _AHEAD_REQUESTS * requested_bytes)
-        extents = self._cache.walk(part.led, part.offset)
+        extents, end = self._cache.walk(part.led, part.offset), part.offset
         for extent in islice(extents, _AHEAD_EXTENTS // partition_count + 1):
             if not self._cache.has(extent):
                 misses.append((part.led, extent))
             if isinstance(extent, STORED_EXTENTS):
-                bytes_left -= extent.size
+                bytes_left, end = bytes_left - extent.size, extent.end
             elif isinstance(extent, IndexPage):
                 bytes_left -= max(extent.size, _AHEAD_BYTES // _AHEAD_PAGES)
             if bytes_left <= 0:
                 break
+        # The window is refilled when half of it is used, or a page has revealed further extents.
+        has_pages = any(isinstance(extent, IndexPage) for _, extent in misses)
+        part.cached.read_ahead = range(part.offset, 0 if has_pages else (part.offset + end) // 2)
         return misses
 
-    async def _wait(self, fetch: _Fetch, deadline: float) -> None:
-        loop, idle = asyncio.get_running_loop(), fetch.idle
-        watched = self._watch(fetch, fetch.parts)
-        if idle is not None:
-            idle.on_changed = fetch.wake
-        try:
-            while True:
-                now, is_reading = self._broker.now(), _is_reading(fetch)
-                if fetch.bytes_needed <= 0 or fetch.has_error:
-                    deadline = min(deadline, now + _LINGER_S * is_reading)
-                # Existing records are returned even if reading them outlasts the client's wait
-                # time.
-                if now >= deadline and not (is_reading and fetch.is_empty):
-                    return
-                if not (fetch.notified or (idle and idle.changed)):
-                    fetch.woken = loop.create_future()
-                    timer = loop.call_later(deadline - now, fetch.wake) if now < deadline else None
-                    try:
-                        await fetch.woken
-                    finally:
-                        if timer is not None:
-                            timer.cancel()
-                    fetch.budget.refill()
-                if idle and idle.changed:
-                    changed = await fetch.budget.run(self._resolve_changed(fetch, idle))
-                    watched += self._watch(fetch, changed)
-                    fetch.notified |= dict.fromkeys(changed)
-                notified, fetch.notified = fetch.notified, {}
-                if not notified:
-                    deadline = now
-                await fetch.budget.run(self._advance(fetch, notified))
-        finally:
-            if idle is not None:
-                idle.on_changed = None
-            for part in watched:
-                waiting = self._waiting[part.led.key]
-                del waiting[part]
-                if not waiting:
-                    del self._waiting[part.led.key]
-
-    def _watch(self, fetch: _Fetch, parts: list[_PartitionFetch]) -> list[_PartitionFetch]:
-        """Notify the fetch when one of these partitions changes. Return a copy of the list."""
-        for part in parts:
-            self._waiting.setdefault(part.led.key, {})[part] = fetch
-        return parts.copy()
-
-    def _complete(self, part: _PartitionFetch) -> None:
-        response, partition = part.response, part.led.partition
-        response.records = part.records
-        response.high_watermark = partition.end
-        response.last_stable_offset = partition.last_stable_offset
-        response.log_start_offset = self._cache.start(part.led)
-
-    async def _list_aborted(self, part: _PartitionFetch) -> None:
-        try:
-            markers = await self._abort_markers(part, part.led.partition.extents())
-        except RefusedError as error:
-            part.response.error_code = error.code
-            return
-        part.response.aborted_transactions = [
-            FetchResponse.Aborted(marker.producer, marker.aborted_from) for marker in markers
-        ]
+    async def _list_aborted(self, fetch: _Fetch, budget: WorkBudget) -> None:
+        async for part in budget.paced(fetch.valid_parts(), _PARTITION_US):
+            if not part.has_transactions:
+                continue
+            try:
+                markers = await self._abort_markers(part, part.led.partition.extents())
+            except RefusedError as error:
+                fetch.parts[part.cached] = error.code
+            else:
+                part.aborted = [FetchResponse.Aborted(e.producer, e.aborted_from) for e in markers]
 
     async def _abort_markers(
         self, part: _PartitionFetch, extents: Sequence[Extent]
@@ -474,7 +531,10 @@ class FetchHandler:
         for extent in extents:
             if not isinstance(extent, MarkerExtent | IndexPage):
                 continue
-            if extent.end <= part.requested.fetch_offset or extent.aborted_from >= part.offset:
+            if (
+                extent.end <= part.cached.requested.fetch_offset
+                or extent.aborted_from >= part.offset
+            ):
                 continue
             if isinstance(extent, MarkerExtent):
                 found.append(extent)
@@ -488,37 +548,21 @@ class FetchHandler:
             found += await self._abort_markers(part, children)
         return found
 
-    def _on_applied(self, applied: AppliedEntry) -> None:
-        for key in applied.grown:
-            self._idle.mark_changed(key)
-            if key in self._waiting:
-                for part, fetch in self._waiting[key].items():
-                    fetch.notify(part)
-        if self._topics_revision != self._broker.state.topics_revision:
-            self._topics_revision = self._broker.state.topics_revision
-            self._check_leadership()
 
-    def _check_leadership(self) -> None:
-        for key in self._idle.by_partition:
-            if not self._broker.leads(key):
-                self._idle.mark_changed(key)
-        for key, waiting in self._waiting.items():
-            if not self._broker.leads(key):
-                for part, fetch in waiting.items():
-                    fetch.fail(part, Code.NOT_LEADER_OR_FOLLOWER)
-                    fetch.wake()
+def _new_fetch(
+    request: FetchRequest,
+    session: FetchSession,
+    tenant: Principal | None,
+    current_topics: Collection[str],
+) -> _Fetch:
+    bytes_max = min(request.max_bytes, _RESPONSE_BYTES_MAX)
+    bytes_min = min(request.min_bytes, bytes_max)
+    read_committed = request.isolation_level == READ_COMMITTED
+    return _Fetch(session, tenant, read_committed, bytes_max, bytes_min, current_topics)
 
 
-def _new_fetch(request: FetchRequest, budget: WorkBudget, idle: IdlePartitions | None) -> _Fetch:
-    bytes_max, read_committed = (
-        min(request.max_bytes, _RESPONSE_BYTES_MAX),
-        request.isolation_level == READ_COMMITTED,
-    )
-    return _Fetch(budget, read_committed, bytes_max, min(request.min_bytes, bytes_max), idle)
-
-
-def _is_reading(fetch: _Fetch) -> bool:
-    """Return True if a partition has no records yet and is waiting for a read."""
-    return any(
-        part.pending_read and not (part.records or part.response.error_code) for part in fetch.parts
+def _is_at_end(fetch: _Fetch) -> bool:
+    """Return True if the consumer has neither a backlog nor an error."""
+    return not any(
+        isinstance(part, Code) or part.is_full or part.pending_read for part in fetch.parts.values()
     )

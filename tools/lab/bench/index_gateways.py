@@ -29,7 +29,7 @@ async def _count_kafka(gateway: Process, stream: str) -> int:
     reader, writer = await asyncio.open_connection(address.host, address.port)
 
     async def ask(request: m.Request) -> Any:
-        version = request.versions[1]
+        version = wire.newest_version(request)
         writer.write(wire.write_request(request, version, 1, "bench"))
         frame = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
         return wire.read_response(type(request), version, memoryview(frame))

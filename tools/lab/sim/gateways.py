@@ -118,7 +118,7 @@ class SimConnection(SimTransport):
 
         The future yields the response (None for acks=0) or raises ConnectionResetError.
         """
-        version = request.versions[1] if version is None else version
+        version = wire.newest_version(request) if version is None else version
         response = self._loop.create_future()
         self._count += 1
         if self._closed:

@@ -45,6 +45,7 @@ from .gateways import GatewayHost
 from .groups import LEASE_SHARE
 from .invariants import RuleBroken
 from .kafka_clients import EARLIEST, KEYS, LATEST, PARTITIONS, TOPIC, Client, Observations, retry
+from .kafka_sessions import consume_in_sessions
 from .kafka_transactions import CounterWorkload
 from .kafka_trims import TopicChanges, TrimFaults
 from .levels import LevelChecker
@@ -133,6 +134,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         programs = [*[Client.producing, Client.consuming] * 2, Client.watching, Client.remaking]
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
+        self.launch("sessions", partial(consume_in_sessions, self.hosts))
         self.launch("native", partial(_append_natively, log))
         for number in range(self._world.options.stalled_writers):
             self.launch(f"stalling{number}x", partial(_append_with_stalls, self._world))

@@ -214,7 +214,13 @@ class Client:
             if start <= offset:
                 raise RuleBroken(f"end: {partition} has no offset {offset}, and begins at {start}")
             return [], start
-        names = []
+        return self.check_fetched(found, offset)
+
+    def check_fetched(
+        self, found: m.FetchResponse.Partition, offset: int
+    ) -> tuple[list[bytes], int]:
+        """Check a partition's response. Return the same as `fetch`."""
+        partition, names = found.partition_index, []
         for first, end, batch in batches_of(b"".join(found.records)):
             records = open_batch(batch) if len(batch) > BATCH_HEAD_BYTES else []
             if records and first > offset and not self.observed.may_have_gaps:

@@ -160,6 +160,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "gateway.kafka.broker.replay.YIELD_EVERY_ENTRIES": (1, 4),
     "gateway.kafka.broker.replay.REREAD_MAX": (1, 4),
     "gateway.kafka.handlers.fetch.RESPONSE_BYTES_MAX": (500, 5000),
+    "gateway.kafka.handlers.fetch_sessions.SESSIONS_BYTES_MAX": (4000, 12_000),
     "gateway.kafka.handlers.produce.ENTRIES_IN_FLIGHT_MAX": (1, 2),
     "gateway.kafka.handlers.produce.SHARED_BYTES": (100, 1000),
     "gateway.kafka.state.deferred.OPEN_OFFSETS_MAX": (1, 4),

@@ -211,7 +211,7 @@ def test_long_list_of_numbers_agrees_with_kio(version):
 
 def test_long_list_of_numbers_with_a_tagged_field_is_read():
     parts = [m.FetchRequest.Partition(n, partition_max_bytes=0x7070_0000 + n) for n in range(300)]
-    request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", parts)])
+    request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", parts)], forgotten_topics_data=[])
     frame = wire.write_request(request, 12, 7, "")[4:]
     tagged = frame.replace(b"pp\x00\xc8\x00", b"pp\x00\xc8\x01\x09\x02ab")
     assert len(tagged) == len(frame) + 4
