@@ -12,6 +12,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from corfu.runtime.native_threads import wait_for_native_threads_at_exit
 
@@ -29,10 +30,34 @@ _URL = re.compile(r"s3://([A-Za-z0-9][\w.-]{1,254})((?:/[\w.=+-]+)*)/?", re.ASCI
 _SMALL_BYTES = 1 << 20
 """A larger transfer may take longer than the time within which obstore retries a request."""
 
+_INVALID_PATH = "InvalidPath"
+"""obstore's error for a key that is not a valid path."""
+
 _UNLIMITED = timedelta(days=1)
 
 _CHECKSUM_REFUSALS = {"NotImplemented", "InvalidArgument", "InvalidRequest", "400", "501"}
 """The codes with which a store may refuse a checksum header that it does not know."""
+
+_THROTTLING_CODES = (
+    "SlowDown",
+    "Throttling",
+    "ThrottlingException",
+    "ThrottledException",
+    "RequestThrottled",
+    "RequestThrottledException",
+    "TooManyRequestsException",
+    "RequestLimitExceeded",
+    "BandwidthLimitExceeded",
+    "LimitExceededException",
+)
+_CONFLICT_CODES = "OperationAborted", "PriorRequestNotComplete", "ConditionalRequestConflict"
+_TRANSIENT_CODES = {
+    *_THROTTLING_CODES,
+    *_CONFLICT_CODES,
+    "RequestTimeout",
+    "RequestTimeoutException",
+}
+"""The codes that are retried with any status. obstore decides by the status alone."""
 
 _CHECK_KEYS = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, or the profile"
 _CHECK_ENDPOINT = "check AWS_ENDPOINT_URL, AWS_REGION and the network"
@@ -51,7 +76,8 @@ _EXPLANATIONS = {
     "AuthorizationHeaderMalformed": _WRONG_REGION,
     "InvalidObjectState": "the file is in an offline storage class: restore it",
     "RequestTimeout": "the server has waited too long for the data: check the network",
-    "SlowDown": _THROTTLED,
+    **dict.fromkeys(_THROTTLING_CODES, _THROTTLED),
+    **dict.fromkeys(_CONFLICT_CODES, "another request is changing the file: try again later"),
     "429": _THROTTLED,
     "401": _WRONG_KEYS,
     "403": f"access is denied: {_CHECK_KEYS}, and the bucket's policy",
@@ -95,6 +121,9 @@ def open_s3(url: str, limits: S3Limits | None = None) -> ArchiveStore:
         raise StoreError("S3 needs the package obstore: pip install 'corfu-log[s3]'") from error
     wait_for_native_threads_at_exit()
     bounds = limits or S3Limits()
+    if environment.attempts:
+        bounds = replace(bounds, retries=environment.attempts - 1)
+    credentials = environment.credentials
     errors = BaseError, OSError, ValueError
 
     def connect(*, uploads: bool, has_checksum: bool = False) -> Client:
@@ -110,7 +139,7 @@ def open_s3(url: str, limits: S3Limits | None = None) -> ArchiveStore:
             prefix=prefix or None,
             config=config,
             client_options=options,
-            credential_provider=environment.profile,
+            credential_provider=None if credentials.is_unsigned else credentials,
             retry_config={
                 "max_retries": bounds.retries,
                 "retry_timeout": timedelta(seconds=bounds.retry_s),
@@ -210,7 +239,7 @@ class S3Store:
     ) -> None:
         self._url = url
         self._server = environment.server
-        self._profile = environment.profile
+        self._environment = environment
         self._client, self._uploader, self._uploader_without_checksum = clients
         self._deadlines = _UploadDeadlines(limits)
         self._limits = limits
@@ -287,7 +316,15 @@ class S3Store:
                     break
             return sizes
 
-        return await self._call("list", list_pages)
+        try:
+            return await self._call("list", list_pages)
+        except _RequestError as error:
+            if error.code != _INVALID_PATH:
+                raise
+        from .s3_listing import list_valid_names
+
+        arguments = self._environment, *parse_s3_url(self._url), prefix, where
+        return await self._call("list", lambda: asyncio.to_thread(list_valid_names, *arguments))
 
     async def delete(self, name: str) -> None:
         """See `ArchiveStore`."""
@@ -303,20 +340,21 @@ class S3Store:
         code = why = ""
         for attempt in range(1 + limits.retries):
             if attempt:
-                await asyncio.sleep(limits.backoff_s * 2 ** (attempt - 1))
+                await asyncio.sleep(limits.backoff_s * min(2 ** (attempt - 1), 20))
             began = now()
             try:
                 return await call()
             except self._errors as error:
                 code, why = _explain(error, self._server)
+                is_transient = code in _TRANSIENT_CODES and not _is_temporary(error)
                 was_long = size > _SMALL_BYTES and now() - began >= limits.retry_s
                 is_unretried = isinstance(error, TimeoutError) or (
                     was_long and _is_temporary(error)
                 )
-            if not code and self._profile is not None and self._profile.problem:
-                why = self._profile.problem
+            if not code and (problem := self._environment.credentials.problem):
+                why = problem
                 break
-            if code != "RequestTimeout":
+            if not is_transient:
                 if not (is_unretried and may_repeat):
                     break
                 may_repeat = False
@@ -331,6 +369,8 @@ def _is_temporary(error: Exception) -> bool:
 def _explain(error: Exception, server: str) -> tuple[str, str]:
     """Return the code of a failure, and its cause with a remedy. obstore has both only as text."""
     text = str(error)
+    if type(error).__name__.startswith(_INVALID_PATH):
+        return _INVALID_PATH, "a key is not a valid path"
     status = match[1] if (match := re.search(r"status code: (\d{3})", text)) else ""
     code = (
         match[1] if (match := re.search(r"(?:<Code>|\(code: )([A-Za-z]{1,40})[<)]", text)) else ""

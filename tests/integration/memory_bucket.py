@@ -73,6 +73,8 @@ class _Handler(BaseHTTPRequestHandler):
             else self.server.refusal(self)
         ):
             return refusal[0], f"<Error><Code>{refusal[1]}</Code></Error>".encode(), {}
+        if self.command == "GET" and "Range" not in self.headers:
+            return 200, files[key], {}
         if self.command == "GET":
             first, last = map(int, re.findall(r"\d+", self.headers["Range"]))
             headers = {"Content-Range": f"bytes {first}-{last}/{len(files[key])}"}

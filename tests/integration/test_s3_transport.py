@@ -11,7 +11,7 @@ from datetime import timedelta
 
 import pytest
 
-from corfu.archiver import s3_environment
+from corfu.archiver import s3_credentials, s3_environment
 from corfu.archiver.s3 import S3Limits, open_s3
 from corfu.archiver.store import StoreError
 from corfu.tools.cli.local.free_ports import HOST
@@ -184,10 +184,13 @@ def test_profile_provides_the_endpoint(server, config, monkeypatch, section):
     monkeypatch.delenv("AWS_ENDPOINT_URL")
     config.write_text(f"[default]\n{section}endpoint_url = {endpoint}\n")
     assert s3_environment.read_environment().endpoint == endpoint
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "made-up")
+    assert s3_environment.read_environment().endpoint == endpoint
 
 
 async def test_rotated_keys_of_a_profile_are_used_without_a_restart(server, config, monkeypatch):
-    monkeypatch.setattr(s3_environment, "_CREDENTIALS_LIFETIME", timedelta(0))
+    monkeypatch.setattr(s3_credentials, "_CREDENTIALS_LIFETIME", timedelta(0))
     config.write_text(f"[default]\n{keys('FIRST')}")
     store = open_s3(URL)
     assert (await signer(server, store))[0] == "FIRST"
@@ -212,3 +215,44 @@ async def test_unusable_profile_is_explained(server, config, monkeypatch, text, 
         await round_trip(open_s3(URL, FAST))
     assert "hidden" not in str(caught.value)
     assert not server.requests
+
+
+@pytest.mark.parametrize(
+    "refusal", [(409, "OperationAborted"), (400, "ThrottlingException"), (503, "SlowDown")]
+)
+async def test_transient_refusal_gets_the_configured_attempts(server, monkeypatch, refusal):
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "3")
+    server.refusal = lambda _: refusal
+    with pytest.raises(StoreError, match="try again later"):
+        await open_s3(URL, FAST).put("file", b"x")
+    assert len(server.requests) == 3
+
+
+async def test_key_that_is_not_a_path_does_not_break_a_listing(server):
+    row = "<Contents><Key>p/{}</Key><Size>3</Size><LastModified>{}</LastModified></Contents>"
+    rows = "".join(
+        row.format(key, "2026-01-01T00:00:00Z") for key in ("a", "b//c", "d/../e", "f/g")
+    )
+    server.files["/shop"] = f"<ListBucketResult>{rows}</ListBucketResult>".encode()
+    assert await open_s3(f"{URL}/p").sizes() == {"a": 3, "f/g": 3}
+
+
+async def test_container_role_is_used_with_empty_keys_and_named_when_it_fails(
+    server, tmp_path, monkeypatch
+):
+    for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "SESSION_TOKEN", "PROFILE"):
+        monkeypatch.setenv(f"AWS_{name}", "")
+    role = dict.fromkeys(("AccessKeyId", "SecretAccessKey", "Token"), "ROLE")
+    server.files["/role"] = json.dumps(role | {"Expiration": "2099-01-01T00:00:00Z"}).encode()
+    url, token = f"http://{HOST}:{server.server_port}/role", tmp_path / "token"
+    monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", url)
+    monkeypatch.setenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", str(token))
+    store = open_s3(URL, FAST)
+    for error, next_text in (("No such file", "hidden\n"), ("line break", "hidden")):
+        with pytest.raises(StoreError, match=f"role provides no credentials .*{error}"):
+            await round_trip(store)
+        token.write_text(next_text)
+    assert (await signer(server, store))[0] == "ROLE"
+    server.refusal = lambda _: (404, "NotFound")
+    with pytest.raises(StoreError, match="check AWS_CONTAINER_CREDENTIALS_FULL_URI"):
+        await round_trip(open_s3(URL, FAST))
