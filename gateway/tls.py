@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,6 +14,46 @@ from corfu.gateway.core.tasks import LOG
 from corfu.types import Address
 
 POLL_INTERVAL_S = 1.0
+HANDSHAKE_LOG_INTERVAL_S = 10.0
+"""Each reason for a failed handshake is logged at most once in this time."""
+
+
+class HandshakeLog:
+    """Logs failed handshakes at a limited rate. OpenSSL has a fixed set of reasons."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._next_line_at: dict[str, float] = {}
+        self._omitted: Counter[str] = Counter()
+
+    def write(self, reason: str) -> None:
+        """Log a failure, or count it for the next line with this reason."""
+        now = self._now()
+        if now < self._next_line_at.get(reason, now):
+            self._omitted[reason] += 1
+            return
+        self._next_line_at[reason] = now + HANDSHAKE_LOG_INTERVAL_S
+        omitted = self._omitted.pop(reason, 0)
+        more = f" ({omitted:,} earlier ones were not logged)" if omitted else ""
+        LOG.warning("a client's TLS handshake failed: %s%s", reason, more)
+
+
+class _LoggingSslObject(ssl.SSLObject):
+    """The server's side of a connection. Event loops do not report why a handshake has failed."""
+
+    failures = HandshakeLog(time.monotonic)
+
+    def do_handshake(self) -> None:
+        try:
+            super().do_handshake()
+        except ssl.SSLCertVerificationError as error:
+            self.failures.write(f"its certificate is refused: {error.verify_message}")
+            raise
+        except ssl.SSLError as error:
+            # Other codes mean that the handshake waits for data, or that the client has left.
+            if error.errno == ssl.SSL_ERROR_SSL:
+                self.failures.write(str(error.reason).lower().replace("_", " "))
+            raise
 
 
 class TlsContext:
@@ -43,6 +85,7 @@ class TlsContext:
         self._polled = self._tried
         self.context = self._newest
         self.context.sni_callback = self._choose
+        self.context.sslobject_class = _LoggingSslObject
 
     def reload(self) -> None:
         """Reload the files for new connections. If they are unusable, keep the old context."""
@@ -99,6 +142,9 @@ class TlsContext:
                 wanted = f"certificates in {client_ca}"
                 context.load_verify_locations(client_ca)
                 context.verify_mode = self._verify_mode
+                # An issuing CA can then be trusted without its root, and so without its siblings.
+                context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+                _warn_of_parent_ca(context, client_ca)
                 # A resumed session is not verified again, and tickets can be renewed forever, even
                 # after the CA is removed. The session cache of TLS 1.2 expires after two hours.
                 context.options |= ssl.OP_NO_TICKET
@@ -109,6 +155,17 @@ class TlsContext:
             )
             raise UsageError(f"TLS needs {wanted}: {reason}") from error
         return context
+
+
+def _warn_of_parent_ca(context: ssl.SSLContext, file: str) -> None:
+    authorities = context.get_ca_certs()
+    parents = [each["issuer"] for each in authorities if each["issuer"] != each["subject"]]
+    if any(each["subject"] in parents for each in authorities):
+        LOG.warning(
+            "%s has an issuing CA and its parent, so the parent's other CAs are trusted too: "
+            "remove the parent to trust only the issuing CA",
+            file,
+        )
 
 
 def certified_address(address: Address, tls: TlsContext | None) -> Address:

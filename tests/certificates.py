@@ -26,10 +26,11 @@ def issue(file, expires_s, key=None, hosts=()):
 class CertificateAuthority:
     """A CA whose own certificate is in `file`."""
 
-    def __init__(self, file):
+    def __init__(self, file, parent=None):
         self.file, self._key = file, ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name.from_rfc4514_string(f"CN={file.stem}")
-        file.write_bytes(self._sign(self._name, self._key, 2**32, is_ca=True))
+        file.write_bytes((parent or self)._sign(self._name, self._key, 2**32, is_ca=True))
+        self._chain = file.read_bytes() if parent else b""
 
     def issue(self, name, expires_s=2**32):
         """Return the path of a new file with a certificate for a common name, and its key."""
@@ -37,7 +38,7 @@ class CertificateAuthority:
         certificate = self._sign(x509.Name.from_rfc4514_string(f"CN={name}"), key, expires_s)
         private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         file = self.file.with_name(f"{name}-{x509.random_serial_number():x}.pem")
-        file.write_bytes(private + certificate)
+        file.write_bytes(private + certificate + self._chain)
         return str(file)
 
     def _sign(self, subject, key, expires_s, *, is_ca=False):

@@ -1,12 +1,14 @@
 """Reloading of certificates, and the leader's list of their expiry times."""
 
 import shutil
+import ssl
+from contextlib import suppress
 from ipaddress import ip_address
 
 import pytest
 from cryptography.x509 import DNSName, IPAddress
 
-from corfu.gateway.tls import TlsContext, certified_address
+from corfu.gateway.tls import HANDSHAKE_LOG_INTERVAL_S, HandshakeLog, TlsContext, certified_address
 from corfu.messages import (
     REPORT_VALID_S,
     REPORTS_MAX,
@@ -17,7 +19,7 @@ from corfu.messages import (
 from corfu.sequencer.handlers.gateway_reports import CertificateList, LoginCounterList
 from corfu.tools.console.login_metrics import jwks_gauge
 from corfu.types import Address
-from tests.certificates import issue
+from tests.certificates import CertificateAuthority, issue
 
 
 def expiries(tls, polls):
@@ -86,3 +88,34 @@ def test_leader_lists_a_limited_number_of_recent_login_reports():
     names = {labels["gateway"] for labels, _ in jwks_gauge(listed.counts(1))[2]}
     assert names == set(map(str, range(REPORTS_MAX)))
     assert jwks_gauge(listed.counts(REPORT_VALID_S))[2] == [({"gateway": "0"}, 1)]
+
+
+def handshake(tls, certificate):
+    """Connect in memory, and return the certificate that the server has verified."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.load_cert_chain(certificate)
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = context.wrap_bio(down, up), tls.context.wrap_bio(up, down, server_side=True)
+    for side in (client, server) * 3:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return server.getpeercert()
+
+
+def test_issuing_ca_is_trusted_alone_and_refusals_are_logged(tmp_path, caplog, monkeypatch):
+    root = CertificateAuthority(tmp_path / "root")
+    own, sibling = (CertificateAuthority(tmp_path / name, root) for name in ("own", "sibling"))
+    tls = TlsContext(root.issue("gateway"), None, str(own.file), requires_certificate=False)
+    times = iter([0, 1, 2, HANDSHAKE_LOG_INTERVAL_S])
+    monkeypatch.setattr(tls.context.sslobject_class, "failures", HandshakeLog(times.__next__))
+    assert handshake(tls, own.issue("ads"))["subject"] == ((("commonName", "ads"),),)
+    foreign = sibling.issue("ads")
+    for certificate in (foreign, foreign, own.issue("ads", 100), foreign):
+        with pytest.raises(ssl.SSLCertVerificationError):
+            handshake(tls, certificate)
+    own.file.write_bytes(own.file.read_bytes() + root.file.read_bytes())
+    tls.reload()
+    lines = [each.message for each in caplog.records if each.levelname == "WARNING"]
+    for part, line in zip(("issuer", "expired", "1 earlier", "its parent"), lines, strict=True):
+        assert part in line
