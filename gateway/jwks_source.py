@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import re
 import ssl
 import urllib.request
 from concurrent.futures import Future
 from http import HTTPStatus
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from corfu.addresses import LOOPBACK_HOSTS
@@ -29,8 +31,10 @@ class JwksSource:
         refresh_s: The interval at which it should be read.
     """
 
-    def __init__(self, location: str, ca_file: str | None = None) -> None:
-        """Check a path or a URL, and the file with the CAs for HTTPS. Raises UsageError."""
+    def __init__(
+        self, location: str, ca_file: str | None = None, token_file: str | None = None
+    ) -> None:
+        """Check a path or a URL, and the files with its CAs and bearer token. Raises UsageError."""
         if location.startswith("file:/"):
             location = urllib.request.url2pathname(urlsplit(location).path)
         self.is_url = "://" in location
@@ -38,6 +42,9 @@ class JwksSource:
         self._location, self._ca_file = location, ca_file
         if self.is_url:
             _check_url(location)
+        elif token_file is not None:
+            raise UsageError(f"--oauth-token-file needs a JWKS with a URL, unlike {location}")
+        self._token_file = token_file
         if ca_file is not None:
             try:
                 ssl.create_default_context(cafile=ca_file)
@@ -73,8 +80,12 @@ class JwksSource:
         # The default opener would follow a redirect from HTTPS to HTTP.
         opener = urllib.request.OpenerDirector()
         opener.addheaders = [("User-Agent", "corfu-log")]
+        if self._token_file is not None:
+            # The file is read each time, because Kubernetes renews its tokens.
+            opener.addheaders.append(("Authorization", f"Bearer {_read_token(self._token_file)}"))
         opener.add_handler(urllib.request.HTTPHandler())
         context = ssl.create_default_context(cafile=self._ca_file)
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         opener.add_handler(urllib.request.HTTPSHandler(context=context))
         if urlsplit(self._location).hostname not in LOOPBACK_HOSTS:
             opener.add_handler(urllib.request.ProxyHandler())
@@ -85,6 +96,14 @@ class JwksSource:
                 return bytes(response.read(JWKS_BYTES_MAX + 1))
         except http.client.HTTPException as error:
             raise OSError(f"the HTTP request failed: {error!r:.200}") from error
+
+
+def _read_token(file: str) -> str:
+    token = Path(file).read_bytes().strip()
+    # The HTTP client's own error would quote the token.
+    if not re.fullmatch(rb"[!-~]+", token):
+        raise OSError(f"{file} must hold one bearer token")
+    return token.decode()
 
 
 def _check_url(url: str) -> None:

@@ -45,7 +45,7 @@ class Issuer:
         impostor = Issuer(self.now)
         impostor.key_id = self.key_id
         return {
-            "expired": self.token(name, -1),
+            "expired": self.token(name, -31),
             "must be signed": jwt.encode(self.claims(name), None, "none"),
             "not signed by a key": impostor.token(name),
             "audience is not": self.token(name, aud="another"),

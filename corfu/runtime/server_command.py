@@ -60,10 +60,26 @@ def print_result(text: str) -> None:
         raise CorfuError(f"{error.filename}: {error.strerror}") from error
 
 
+class _StoreOnce(argparse.Action):
+    """Refuses a second value, where argparse would silently keep the last one."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: object,
+        option_string: str | None = None,
+    ) -> None:
+        if getattr(namespace, self.dest) not in (None, values):
+            parser.error(f"{option_string} takes one value: give it only once")
+        setattr(namespace, self.dest, values)
+
+
 def add_key_argument(add_argument: Callable[..., argparse.Action], purpose: str) -> None:
     """Add the `--key` option to a server's command."""
     add_argument(
         "--key",
+        action=_StoreOnce,
         metavar="FILE",
         help=f"cluster.key, made by `corfu key init`: {purpose} (default: the file that CORFU_KEY "
         "names, then systemd's credential corfu.key)",

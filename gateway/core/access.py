@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from corfu.client.log_client import LogClient
 from corfu.client.tenants import KeyLogins
-from corfu.errors import UnavailableError
+from corfu.errors import NotMarkedError, UnavailableError
 from corfu.gateway.core.usage import KeyUsage
 from corfu.keys import KeyName, Role, ScramHash, role_of
 from corfu.rights import Operation, Quotas, ResourceType, RuleSet
@@ -231,6 +231,25 @@ class AccessControl:
                 return found
             # A principal needs all keys of its label.
             return await self._log.tenants.login(found.label, hash_, deadline)
+
+    async def is_gateway_key(self, found: KeyLogins) -> bool:
+        """Return whether a key is this gateway's own, or has the gateway mark.
+
+        Raises:
+            UnavailableError: The leader did not reply in time.
+        """
+        # A request id begins with the id of its sender's key: rule `own-name-only`.
+        own = self._log.endpoint.new_request().client
+        if any(own.startswith(each.name) for each in found.logins):
+            return True
+        deadline = self._now() + _REQUEST_TIMEOUT_S
+        try:
+            async with self._lookups:
+                rights = await self._log.tenants.rights(deadline, found.label)
+        except NotMarkedError:
+            # Only a marked key may read the marks.
+            return False
+        return any(each.is_gateway for each in rights.values())
 
     def admit(self, found: KeyLogins, key: KeyName) -> Principal | None:
         """Return the principal for a client that has proved that it holds `key`.

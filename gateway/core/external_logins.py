@@ -21,6 +21,7 @@ from corfu.messages import REPORT_INTERVAL_S, LoginCounters, ReportLogins
 
 from .access import AccessControl, Principal
 from .identities import (
+    CLOCK_SKEW_S,
     ExpiredLoginError,
     ExternalIdentity,
     LoginError,
@@ -49,13 +50,12 @@ class ExternalLoginSettings(Struct, frozen=True):
 
     Attributes:
         wall_ms: Returns the Unix time in milliseconds.
-        verifier: None if the gateway accepts no OAuth tokens.
+        verifiers: One for each OAuth issuer.
         certificate_field: One of the `CERTIFICATE_FIELDS`.
     """
 
     wall_ms: Callable[[], int]
-    verifier: TokenVerifier | None = None
-    token_rules: tuple[MappingRule, ...] = ()
+    verifiers: tuple[TokenVerifier, ...] = ()
     certificate_field: str = "cn"
     certificate_rules: tuple[MappingRule, ...] = ()
 
@@ -68,6 +68,7 @@ class ExternalLogin(Struct, frozen=True):
     principal: Principal
     key: KeyName
     expires_at: float
+    verifier: TokenVerifier | None
 
 
 class ExternalAuthenticator:
@@ -90,17 +91,16 @@ class ExternalAuthenticator:
     @property
     def accepts_tokens(self) -> bool:
         """Whether the gateway has an OAuth issuer."""
-        return self._settings.verifier is not None
+        return bool(self._settings.verifiers)
 
     async def run(self, gateway: str) -> None:
         """Keep the JWKS current, and report as `gateway` to the leader, until cancelled."""
-        verifier = self._settings.verifier
-        await run_until_first(self._report(gateway), *([verifier.jwks.run()] if verifier else []))
+        loaders = [each.jwks.run() for each in self._settings.verifiers]
+        await run_until_first(self._report(gateway), *loaders)
 
     def counters(self) -> LoginCounters:
         """Return the totals since the start. Reauthentications are not counted."""
-        verifier = self._settings.verifier
-        is_failing = verifier is not None and verifier.jwks.last_error is not None
+        is_failing = any(each.jwks.last_error for each in self._settings.verifiers)
         return LoginCounters(**self._counts, jwks_failing=int(is_failing))
 
     async def log_in_by_token(self, token: str) -> ExternalLogin:
@@ -118,7 +118,9 @@ class ExternalAuthenticator:
 
     async def reauthenticate(self, login: ExternalLogin, token: str) -> ExternalLogin:
         """Extend a login with a token for the same name. This needs no leader."""
-        mapped, expires_at = await self._verify(token)
+        mapped, expires_at, verifier = await self._verify(token)
+        if verifier is not login.verifier:
+            raise LoginError("the new token is from another issuer")
         if mapped.name != login.name:
             raise LoginError(f"the new token is for another name than {login.name[:200]!r}")
         if login.key not in login.principal.keys:
@@ -134,28 +136,40 @@ class ExternalAuthenticator:
                 endpoint.send(cluster.leader, report)
             await endpoint.sleep(REPORT_INTERVAL_S)
 
-    async def _verify(self, token: str) -> tuple[MappedName, float]:
+    async def _verify(self, token: str) -> tuple[MappedName, float, TokenVerifier]:
+        from .tokens import verify_token
+
         settings = self._settings
-        assert settings.verifier is not None
-        identity = await settings.verifier.verify(token, settings.wall_ms() / 1000)
+        verifier, identity = await verify_token(
+            settings.verifiers, token, settings.wall_ms() / 1000
+        )
         expires_at = min(self._expiry("token", identity), self._now() + TOKEN_LOGIN_S_MAX)
-        return map_name(settings.token_rules, identity.names), expires_at
+        return map_name(verifier.rules, identity.names), expires_at, verifier
 
     def _expiry(self, method: LoginMethod, identity: ExternalIdentity) -> float:
         left_s = identity.expires_s - self._settings.wall_ms() / 1000
-        if left_s <= 0:
-            raise ExpiredLoginError(f"the {method} expired {abs(left_s):,.0f} s ago")
-        return self._now() + left_s
+        if left_s > 0:
+            return self._now() + left_s
+        if method == "token" and left_s + CLOCK_SKEW_S > 0:
+            return self._now() + left_s + CLOCK_SKEW_S
+        raise ExpiredLoginError(f"the {method} expired {abs(left_s):,.0f} s ago")
 
     async def _admit(
-        self, method: LoginMethod, mapped: MappedName, expires_at: float
+        self,
+        method: LoginMethod,
+        mapped: MappedName,
+        expires_at: float,
+        verifier: TokenVerifier | None = None,
     ) -> ExternalLogin:
         found = await self._access.find_logins(mapped.label)
         # A label has two keys while the cluster key is being replaced.
         key = min((each.name for each in found.logins), key=role_of, default=None)
         mapping = f"the {method} of {mapped.name[:200]!r} maps to the key {mapped.label}"
-        if key is not None and role_of(key) >= Role.ADMIN and not mapped.allows_admin:
-            raise LoginError(f"{mapping}, but an admin key needs a mapping rule without '*'")
+        if key is not None and not mapped.is_exact:
+            if role_of(key) >= Role.ADMIN:
+                raise LoginError(f"{mapping}, but an admin key needs a mapping rule without '*'")
+            if role_of(key) is Role.WRITER and await self._access.is_gateway_key(found):
+                raise LoginError(f"{mapping}, but a gateway's key needs a mapping rule without '*'")
         if key is None or (principal := self._access.admit(found, key)) is None:
             raise LoginError(f"{mapping}, which is unknown or revoked: see `corfu key ls`")
         if (method, mapped.name) not in self._logged:
@@ -163,7 +177,7 @@ class ExternalAuthenticator:
                 self._logged.clear()
             self._logged.add((method, mapped.name))
             LOG.info("first login: %s", mapping)
-        return ExternalLogin(method, mapped.name, principal, key, expires_at)
+        return ExternalLogin(method, mapped.name, principal, key, expires_at, verifier)
 
     @contextmanager
     def _counted(self, method: LoginMethod) -> Iterator[None]:

@@ -15,6 +15,9 @@ PeerCertificate = Mapping[str, Any]
 CERTIFICATE_FIELDS = ("cn", "dns", "uri", "email")
 """The subject's common name, and the types of subject alternative names."""
 
+CLOCK_SKEW_S = 30
+"""A token is accepted this long before its `nbf` and after its `exp`, since clocks differ."""
+
 
 class LoginError(Exception):
     """A login was refused. The message never quotes a password or a token."""
@@ -67,11 +70,11 @@ class MappingRule(NamedTuple):
 
 
 class MappedName(NamedTuple):
-    """An external name, the label of its key, and whether that may be an admin key."""
+    """An external name, the label of its key, and whether the rule has no wildcard."""
 
     name: str
     label: str
-    allows_admin: bool
+    is_exact: bool
 
 
 def map_name(rules: Sequence[MappingRule], names: Sequence[str]) -> MappedName:
@@ -86,7 +89,7 @@ def map_name(rules: Sequence[MappingRule], names: Sequence[str]) -> MappedName:
                 continue
             if name_problem(label):
                 raise LoginError(f"{label[:200]!r} cannot be a key's name: add a mapping rule")
-            return MappedName(name, label, allows_admin=rule.is_exact)
+            return MappedName(name, label, is_exact=rule.is_exact)
     raise LoginError(f"no mapping rule of the gateway matches {names[0][:200]!r}")
 
 

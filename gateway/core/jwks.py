@@ -82,15 +82,20 @@ class JwksCache:
         last_error: Why the latest load failed or found no key, or None if it succeeded.
     """
 
-    def __init__(self, read: Callable[[], Awaitable[bytes]], refresh_s: float) -> None:
+    def __init__(self, read: Callable[[], Awaitable[bytes]], refresh_s: float, issuer: str) -> None:
         """`read` returns the JWKS or raises OSError. It is called every `refresh_s` seconds."""
         self.keys: list[IssuerKey] = []
         self.last_error: str | None = None
+        self._issuer = issuer
         self._read = read
         self._refresh_s = refresh_s
         self._is_requested = asyncio.Event()
         self._next_load = asyncio.Event()
         """Set at the end of the next load that starts. One in progress may miss a new key."""
+
+    def has_key(self, key_id: object) -> bool:
+        """Return whether a token names one of `keys`."""
+        return key_id is not None and any(each.id == key_id for each in self.keys)
 
     async def run(self) -> None:
         """Load the keys now, periodically and on request, until cancelled."""
@@ -119,15 +124,21 @@ class JwksCache:
         before = [each.id for each in self.keys]
         try:
             async with asyncio.timeout(LOAD_TIMEOUT_S):
-                self.keys = parse_jwks(await self._read())
-            problem = None if self.keys else NO_USABLE_KEY
+                keys = parse_jwks(await self._read())
+            self.keys = keys or self.keys
+            problem = None if keys else NO_USABLE_KEY
         except TimeoutError:
             problem = "the request timed out"
         except (OSError, ValueError) as error:
             problem = str(error)
         ids = [each.id for each in self.keys]
         if problem is None and (self.last_error or ids != before):
-            LOG.info("loaded the JWKS, with the key ids %.500s", ids)
+            LOG.info("loaded the JWKS of %s, with the key ids %.500s", self._issuer, ids)
         elif problem not in (None, self.last_error):
-            LOG.warning("cannot load the JWKS (keys still in use: %d): %s", len(ids), problem)
+            LOG.warning(
+                "cannot load the JWKS of %s (keys still in use: %d): %s",
+                self._issuer,
+                len(ids),
+                problem,
+            )
         self.last_error = problem

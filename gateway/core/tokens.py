@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 
 import jwt
 
-from .identities import ExternalIdentity, LoginError
+from corfu.errors import UnavailableError
+
+from .identities import CLOCK_SKEW_S, ExternalIdentity, LoginError, MappingRule
 from .jwks import ALGORITHMS, JwksCache
 
 TOKEN_CHARACTERS_MAX = 32 << 10
-CLOCK_SKEW_S = 30
-"""A token is accepted this long before its `nbf`, since the issuer's clock may be ahead."""
 
 _NOT_A_JWT = "the token is not a valid JWT"
 _TIME_S_MAX = 1 << 63
@@ -20,11 +20,22 @@ _TIME_S_MAX = 1 << 63
 class TokenVerifier:
     """Checks the tokens of one issuer."""
 
-    def __init__(self, jwks: JwksCache, issuer: str, audiences: Sequence[str], claim: str) -> None:
-        """A token must have one of `audiences`. `claim` holds the name of its holder."""
+    def __init__(
+        self,
+        jwks: JwksCache,
+        issuer: str,
+        audiences: Sequence[str],
+        claim: str,
+        *,
+        audience_claim: str = "aud",
+        rules: Sequence[MappingRule] = (),
+    ) -> None:
+        """A token must have one of `audiences`. `claim` holds the name, which `rules` map."""
         self.jwks = jwks
-        self._issuer = issuer
+        self.issuer = issuer
+        self.rules = rules
         self._audiences = audiences
+        self._audience_claim = audience_claim
         self._claim = claim
 
     async def verify(self, token: str, now_s: float) -> ExternalIdentity:
@@ -36,16 +47,25 @@ class TokenVerifier:
         """
         key_id, algorithm = _read_header(token)
         claims = self._decode(token, key_id, algorithm)
-        if claims is None and (key_id is None or all(e.id != key_id for e in self.jwks.keys)):
+        if claims is None and not self.jwks.has_key(key_id):
             await self.jwks.reload()
             claims = self._decode(token, key_id, algorithm)
         if claims is None:
             raise LoginError("the token is not signed by a key in the issuer's JWKS")
+        self._check_audience(claims)
         if "nbf" in claims and _time(claims, "nbf") > now_s + CLOCK_SKEW_S:
             raise LoginError("the token is not valid yet: check the clocks")
         if not isinstance(name := claims.get(self._claim), str) or not name:
             raise LoginError(f"the token has no name in its claim {self._claim!r}")
         return ExternalIdentity((name,), _time(claims, "exp"))
+
+    def _check_audience(self, claims: Mapping[str, object]) -> None:
+        if not (value := claims.get(self._audience_claim)):
+            raise LoginError(f"the token lacks the claim {self._audience_claim!r}")
+        if not any(
+            each in self._audiences for each in (value if isinstance(value, list) else [value])
+        ):
+            raise LoginError(f"the token's audience is not {' or '.join(self._audiences)}")
 
     def _decode(self, token: str, key_id: object, algorithm: str) -> Mapping[str, object] | None:
         """Return the claims, or None if no known key has signed them."""
@@ -57,23 +77,46 @@ class TokenVerifier:
                     token,
                     key.jwk.key,
                     key.algorithms,
-                    # PyJWT would read the system's clock.
-                    options={"verify_exp": False, "verify_nbf": False, "verify_iat": False},
-                    audience=self._audiences,
-                    issuer=self._issuer,
+                    # PyJWT would read the system's clock, and knows only one audience claim.
+                    options={
+                        "verify_exp": False,
+                        "verify_nbf": False,
+                        "verify_iat": False,
+                        "verify_aud": False,
+                    },
+                    issuer=self.issuer,
                 )
             except jwt.InvalidSignatureError:
                 continue
             except jwt.MissingRequiredClaimError as error:
                 raise LoginError(f"the token lacks the claim {error.claim!r}") from None
             except jwt.InvalidIssuerError:
-                raise LoginError(f"the token's issuer is not {self._issuer}") from None
-            except jwt.InvalidAudienceError:
-                expected = " or ".join(self._audiences)
-                raise LoginError(f"the token's audience is not {expected}") from None
+                raise LoginError(f"the token's issuer is not {self.issuer}") from None
             except (jwt.PyJWTError, RecursionError):
                 raise LoginError(_NOT_A_JWT) from None
         return None
+
+
+async def verify_token(
+    verifiers: Sequence[TokenVerifier], token: str, now_s: float
+) -> tuple[TokenVerifier, ExternalIdentity]:
+    """Return the verifier that accepts a token, and the result of its `verify`."""
+    key_id, _ = _read_header(token)
+    try:
+        issuer = jwt.decode(token, options={"verify_signature": False}).get("iss")
+    except (jwt.PyJWTError, RecursionError):
+        raise LoginError(_NOT_A_JWT) from None
+    # Issuers may share a name, as Kubernetes clusters do by default.
+    named = [each for each in verifiers if each.issuer == issuer]
+    expected = verifiers[0].issuer if len(verifiers) == 1 else "one of the gateway's issuers"
+    failure: Exception = LoginError(f"the token's issuer is not {expected}")
+    for verifier in [each for each in named if each.jwks.has_key(key_id)] or named:
+        try:
+            return verifier, await verifier.verify(token, now_s)
+        except (LoginError, UnavailableError) as error:
+            if not isinstance(failure, UnavailableError):
+                failure = error
+    raise failure
 
 
 def _read_header(token: str) -> tuple[object, str]:

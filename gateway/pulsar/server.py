@@ -93,7 +93,7 @@ def _log_login_methods(options: PulsarOptions) -> None:
         LOG.info("the gateway has no key, so it accepts every client")
     elif options.accepts_passwords:
         LOG.info("clients log in with a token, which is a key's text")
-    if options.external_logins is not None and options.external_logins.verifier is not None:
+    if options.external_logins is not None and options.external_logins.verifiers:
         LOG.info("clients log in with an OAuth token")
     if options.has_certificate_logins:
         LOG.info("clients log in with a certificate")

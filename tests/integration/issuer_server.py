@@ -19,6 +19,9 @@ class _Handler(BaseHTTPRequestHandler):
         issuer = self.server.issuer
         if self.path == "/jwks":
             self._respond(issuer.jwks(), 503 if issuer.is_down else 200)
+        elif self.path == "/protected":
+            is_valid = self.headers["authorization"] == "Bearer valid"
+            self._respond(issuer.jwks(), 200 if is_valid else 401)
         elif self.path == "/moved":
             self._respond(b"", 302, location="/jwks")
         else:

@@ -318,6 +318,33 @@ async def test_jwks_download_verifies_the_server_and_follows_no_redirect(tmp_pat
                 await JwksSource(f"{issuer.url}/{path}", ca).read()
 
 
+async def test_jwks_download_sends_the_current_bearer_token(tmp_path):
+    with issuer_server() as issuer:
+        source = JwksSource(f"{issuer.url}/protected", None, str(file := tmp_path / "token"))
+        for text, reason in (("old", "401"), ("two\nlines", "one bearer token$")):
+            file.write_text(text)
+            with pytest.raises(OSError, match=reason):
+                await source.read()
+        file.write_text("valid\n")
+        assert await source.read() == issuer.jwks()
+
+
+def test_wildcard_does_not_map_to_the_own_key_of_a_gateway_without_the_mark(site, tmp_path):
+    site.create_key("writer", "unmarked")
+    options = "--key", site.key_file("unmarked"), "--oauth-jwks", f"{site.issuer.url}/jwks"
+    with gateway(site, "kafka", *ANY_PORT, *options, *CLAIMS, log=tmp_path / "log") as (
+        process,
+        at,
+    ):
+        settings = kafka_settings(
+            site, "SASL_PLAINTEXT", bootstrap_servers=at, sasl_mechanism="OAUTHBEARER"
+        )
+        token = site.issuer.token("unmarked"), time.time() + 600
+        expect_error(settings | {"oauth_cb": lambda _: token}, "a gateway's key needs")
+        process.terminate()
+        assert process.wait(DEADLINE_S) == 0
+
+
 def test_wrong_login_options_are_refused_in_one_line(site):
     key, ca = ("--key", site.key_file("gateway")), ("--tls-login-ca", site.ca.file)
     oauth = *key, *CLAIMS, "--oauth-jwks", f"{site.issuer.url}/jwks"

@@ -11,7 +11,7 @@ from corfu.errors import UnavailableError
 from corfu.formats.batches import make_batch
 from corfu.gateway.core import external_logins, jwks
 from corfu.gateway.core.external_logins import ExternalLoginSettings
-from corfu.gateway.core.identities import LoginError, MappingRule
+from corfu.gateway.core.identities import CLOCK_SKEW_S, LoginError, MappingRule
 from corfu.gateway.core.tokens import TokenVerifier
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
@@ -35,7 +35,7 @@ from tests.sim.kafka_logins import FAILED, say
 simulated = partial(keyed_test, replicas=1, chains=1, units_per_chain=1, spares=0)
 
 REFRESH_S = 20
-RULES = tuple(map(MappingRule.parse, ("boss=admin", "*=*")))
+RULES = tuple(map(MappingRule.parse, ("boss=admin", "named=shop", "*=*")))
 
 
 def with_certificate(transport, certificate):
@@ -51,10 +51,13 @@ class Site:
 
     def __init__(self, world):
         self.world, self.issuer = world, Issuer(lambda: world.loop.now)
-        cache = jwks.JwksCache(lambda: self.issuer.read(), REFRESH_S)
-        self.verifier = TokenVerifier(cache, ISSUER, [AUDIENCE], "sub")
+        cache = jwks.JwksCache(lambda: self.issuer.read(), REFRESH_S, ISSUER)
+        self.verifier = TokenVerifier(cache, ISSUER, [AUDIENCE], "sub", rules=RULES)
+        self.second = Issuer(self.issuer.now)
+        cache = jwks.JwksCache(self.second.read, REFRESH_S, "second")
+        second = TokenVerifier(cache, "second", [AUDIENCE], "sub", rules=[MappingRule("*", "shop")])
         self.settings = ExternalLoginSettings(
-            lambda: int(world.loop.now * 1000), self.verifier, RULES
+            lambda: int(world.loop.now * 1000), (self.verifier, second)
         )
 
     def certificate(self, name, lifetime_s=600):
@@ -232,7 +235,8 @@ async def test_jwks_follows_rotations_at_a_limited_rate_and_outlasts_an_outage(w
     assert cache.last_error is None
     issuer.published.clear()
     await asyncio.sleep(REFRESH_S)
-    assert (cache.keys, cache.last_error) == ([], jwks.NO_USABLE_KEY)
+    assert cache.last_error == jwks.NO_USABLE_KEY
+    await verify(new)
     task.cancel()
 
 
@@ -300,7 +304,7 @@ async def test_pulsar_refuses_invalid_logins_with_the_reason(world):
 async def test_pulsar_connection_lasts_while_it_gets_new_tokens_and_its_key_is_valid(world):
     site = await PulsarSite(world).start()
     token, expiry = site.issuer.token("shop", 4), int(world.loop.now + 4)
-    fresh, revocation = partial(site.issuer.token, "shop", 4), expiry + 12
+    fresh, revocation = partial(site.issuer.token, "shop", 4), expiry + CLOCK_SKEW_S + 12
     cases = [
         (site.connect(token), fresh, revocation),
         (
@@ -309,7 +313,7 @@ async def test_pulsar_connection_lasts_while_it_gets_new_tokens_and_its_key_is_v
             revocation,
         ),
         (site.connect("", site.certificate("shop")), None, revocation),
-        (site.connect(token), lambda: token, expiry + GRACE_S),
+        (site.connect(token), lambda: token, expiry + CLOCK_SKEW_S + GRACE_S),
         (site.connect(token), lambda: None, expiry + GRACE_S),
         (site.connect(token, refreshes=False), None, expiry),
         (site.connect("", site.certificate("shop", 4)), None, expiry),
@@ -321,3 +325,28 @@ async def test_pulsar_connection_lasts_while_it_gets_new_tokens_and_its_key_is_v
     assert await closed == pytest.approx([at + 0.5 for *_, at in cases], abs=0.6)
     await asyncio.sleep(0.1)
     assert all(client.connection.session.login_expiry.done() for client, *_ in cases)
+
+
+@simulated()
+async def test_each_issuer_has_its_own_rules_and_cannot_extend_anothers_login(world):
+    site = await KafkaSite(world).start()
+    token = site.second.token("boss", iss="second")
+    await bearer(client := site.connect(), token)
+    assert client.connection.session.role is Role.WRITER
+    assert "another issuer" in await refusal_of(await site.log_in("boss"), token)
+
+
+@simulated()
+async def test_token_is_accepted_shortly_after_its_expiry(world):
+    site = await KafkaSite(world).start()
+    response = await bearer(site.connect(), site.issuer.token("shop", -20))
+    assert response.session_lifetime_ms == pytest.approx(10_000, abs=1100)
+
+
+@simulated()
+async def test_only_an_exact_rule_maps_to_a_key_with_the_gateway_mark(world):
+    site = await KafkaSite(world).start()
+    await (await world.log()).tenants.mark_gateway("shop", world.within())
+    assert "gateway's key needs" in await refusal_of(site.connect(), site.issuer.token("shop"))
+    assert not await is_served(site.connect(site.certificate("shop")))
+    assert await is_served(await site.log_in("named"))

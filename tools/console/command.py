@@ -14,6 +14,7 @@ from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import cluster_option, require_role
 from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.single_option import SingleOption
 from corfu.tools.cli.common.tls_options import load_tls, tls_cert_option, tls_key_option
 from corfu.types import Address
 
@@ -56,6 +57,7 @@ name, and --allow-admin works. Without a token, all users of this machine can re
 )
 @click.option(
     "--token",
+    cls=SingleOption,
     envvar="CORFU_CONSOLE_TOKEN",
     show_envvar=True,
     metavar="TOKEN",

@@ -10,17 +10,21 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from corfu.errors import UsageError
 from corfu.gateway.core.identities import LoginError, MappingRule, certificate_identity, map_name
 from corfu.gateway.core.jwks import JwksCache, parse_jwks
-from corfu.gateway.core.tokens import TokenVerifier
+from corfu.gateway.core.tokens import TokenVerifier, verify_token
 from corfu.gateway.jwks_source import JWKS_BYTES_MAX, JwksSource
 from tests.issuer import AUDIENCE, ISSUER, Issuer
 
 NOW = 1000
 
 
-def verify(issuer, token, claim="sub"):
-    cache = JwksCache(issuer.read, 300)
+def verifier_of(issuer, claim="sub", name=ISSUER, **options):
+    cache = JwksCache(issuer.read, 300, name)
     cache.keys = parse_jwks(issuer.jwks())
-    return TokenVerifier(cache, ISSUER, ("other", AUDIENCE), claim).verify(token, NOW)
+    return TokenVerifier(cache, name, ("other", AUDIENCE), claim, **options)
+
+
+async def verify(issuer, token, claim="sub", **options):
+    return (await verify_token([verifier_of(issuer, claim, **options)], token, NOW))[1]
 
 
 @pytest.fixture
@@ -135,3 +139,21 @@ def test_certificate_is_identified_by_one_common_name_or_by_its_alternative_name
     for field, subject in (("email", ()), ("cn", ()), ("cn", certificate["subject"] * 2)):
         with pytest.raises(LoginError):
             certificate_identity(certificate | {"subject": subject}, field)
+
+
+async def test_token_needs_the_name_and_a_key_of_the_same_issuer():
+    issuers, names = [Issuer(lambda: NOW) for _ in range(3)], (ISSUER, ISSUER, "third")
+    verifiers = [verifier_of(each, name=name) for each, name in zip(issuers, names, strict=True)]
+    for issuer, verifier in zip(issuers, verifiers, strict=True):
+        token = issuer.token("shop", iss=verifier.issuer)
+        assert (await verify_token(verifiers, token, NOW))[0] is verifier
+    with pytest.raises(LoginError, match="not signed"):
+        await verify_token(verifiers, issuers[0].token("shop", iss="third"), NOW)
+
+
+async def test_audience_can_be_in_another_claim(issuer):
+    token = issuer.token("shop", aud=None, client_id=AUDIENCE)
+    assert (await verify(issuer, token, audience_claim="client_id")).names == ("shop",)
+    for value in (None, "another"):
+        with pytest.raises(LoginError):
+            await verify(issuer, issuer.token("shop", client_id=value), audience_claim="client_id")

@@ -10,6 +10,7 @@ import click
 from corfu.addresses import is_name, parse_address, parse_addresses
 from corfu.errors import UsageError
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.single_option import SingleOption
 from corfu.types import Address
 
 HANDSHAKE = (
@@ -57,7 +58,10 @@ Exit status: 0 alive, 1 the cluster is degraded, 3 no response.
     help="Connect to these sequencer replicas for --whole.",
 )
 @click.option(
-    "--key", metavar="FILE", help="Use this access key for --whole.  [env var: CORFU_KEY]"
+    "--key",
+    cls=SingleOption,
+    metavar="FILE",
+    help="Use this access key for --whole.  [env var: CORFU_KEY]",
 )
 @click.option(
     "--timeout",

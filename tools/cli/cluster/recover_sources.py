@@ -42,6 +42,7 @@ from corfu.tools.cli.common.arguments import ParsedType
 from corfu.tools.cli.common.common_options import dry_run_option, yes_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import output_option, warn
+from corfu.tools.cli.common.single_option import SingleOption
 from corfu.tools.cli.lifecycle.backup import open_backup
 from corfu.tools.recovery.directory import DirectoryHints
 from corfu.tools.recovery.servers import Progress, Servers
@@ -115,7 +116,12 @@ def online_options(command: _Command) -> _Command:
         metavar="ID",
         help="Go on although this unit is missing; repeatable.",
     )
-    @click.option("--key", metavar="FILE", help="Use this cluster.key.  [env var: CORFU_KEY]")
+    @click.option(
+        "--key",
+        cls=SingleOption,
+        metavar="FILE",
+        help="Use this cluster.key.  [env var: CORFU_KEY]",
+    )
     @click.option(
         "--timeout",
         type=click.IntRange(1, 86_400),

@@ -15,6 +15,7 @@ from corfu.keys import AccessKey, Role
 from corfu.runtime.key_files import KEY_VARIABLE, KeyFile, find_key
 
 from .failure import CommandError, Status
+from .single_option import SingleOption
 
 Command = TypeVar("Command", bound=Callable[..., object])
 
@@ -49,6 +50,7 @@ def key_option(command: Command) -> Command:
 
     return click.option(
         "--key",
+        cls=SingleOption,
         metavar="FILE",
         shell_complete=lambda _context, _parameter, start: [CompletionItem(start, "file")],
         expose_value=False,

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from .failure import CommandError, Status
+from .single_option import SingleOption
 
 if TYPE_CHECKING:
     from corfu.gateway.tls import TlsContext
@@ -15,11 +16,13 @@ PEM_FILE = click.Path(exists=True, dir_okay=False)
 
 tls_cert_option = click.option(
     "--tls-cert",
+    cls=SingleOption,
     type=PEM_FILE,
     help="Enable TLS with this PEM certificate chain, and reload it when it changes.",
 )
 tls_key_option = click.option(
     "--tls-key",
+    cls=SingleOption,
     type=PEM_FILE,
     help="Read the TLS private key from this file.  [default: the --tls-cert file]",
 )

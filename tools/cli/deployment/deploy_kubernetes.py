@@ -251,7 +251,9 @@ def _security_values(plan: ClusterPlan, role: str, name: str) -> dict[str, objec
         options = _TLS_OPTIONS
     elif role == "pulsar" and plan.keys:
         options = ", --plaintext-tokens"
-    if plan.logins.files:
+    if plan.logins.has_secret_files:
+        volumes["logins"] = f"secret: {{secretName: {name}-logins, defaultMode: 0440}}"
+    elif plan.logins.files:
         volumes["logins"] = f"configMap: {{name: {name}-logins}}"
     options += "".join(f", {json.dumps(each)}" for each in plan.login_options(role, "/run/logins"))
     return {

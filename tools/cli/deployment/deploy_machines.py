@@ -91,7 +91,7 @@ class Process(NamedTuple):
 
     def files(self, plan: ClusterPlan) -> list[str]:
         """Return the names of the files for TLS and logins that the operator must provide."""
-        logins = plan.logins.files.values() if self.role in LOGIN_ROLES else ()
+        logins = plan.logins.files if self.role in LOGIN_ROLES else ()
         return [name for name in (self.tls_file(plan), *logins) if name]
 
     def all_options(self, plan: ClusterPlan, folder: str) -> tuple[str, ...]:
@@ -180,7 +180,7 @@ def write_systemd_machine(
         for name in plan.machines[machine.name].mirrors
         if plan.needs_source_key(name)
     ]
-    login_files = " ".join(plan.logins.files.values())
+    login_files = " ".join(plan.logins.files)
     (machine / "install.env").write_text(
         "# Read by install.sh. SERVERS lists NAME:DATA-FOLDER.\n"
         f"SERVERS='{' '.join(lines)}'\n"

@@ -238,7 +238,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def login_options(self, role: str, folder: str) -> list[str]:
         """Return a server's options for [logins], given the folder with the files that it names."""
         found = self.logins.options(folder) if role in LOGIN_ROLES else []
-        if role == "gateway" and self.logins.oauth_jwks and not self.has_gateway_tls:
+        if role == "gateway" and self.logins.has_oauth and not self.has_gateway_tls:
             # Without TLS, a gateway offers OAUTHBEARER only if it is listed.
             scram = ("SCRAM-SHA-256", "SCRAM-SHA-512") if self.logins.passwords else ()
             found += [f"--sasl={each}" for each in (*scram, "OAUTHBEARER")]

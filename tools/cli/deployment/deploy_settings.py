@@ -189,7 +189,7 @@ _MIRROR = {
     "kafka_groups": _BOOLEAN,
 }
 
-_MIRROR_NAME = re.compile(r"[a-z]([a-z0-9-]{0,13}[a-z0-9])?")
+_SECTION_NAME = re.compile(r"[a-z]([a-z0-9-]{0,13}[a-z0-9])?")
 """The name becomes part of a Kubernetes label, after the cluster's name."""
 
 _KUBERNETES = {
@@ -213,12 +213,13 @@ _MAPPING_RULES = _Rule(
     'a list of rules NAME=KEY without spaces or quotes, such as ["*@example.com=*"]',
 )
 
-_LOGINS = {
+_ISSUER = {
     "oauth_jwks": _text(
         rf"{re.escape(JWKS_FILE)}|https://[\w.:\[\]-]+/[\w.,+:/=@?&%~-]*",
         f'an https:// URL without credentials, or "{JWKS_FILE}" for a file that you provide',
     ),
     "oauth_ca": _BOOLEAN,
+    "oauth_token_file": _BOOLEAN,
     "oauth_issuer": _OPTION_VALUE,
     "oauth_audience": _Rule(
         lambda value: all(
@@ -226,8 +227,21 @@ _LOGINS = {
         ),
         f"a name or a list of names of {_OPTION_VALUE.expected}",
     ),
+    "oauth_audience_claim": _OPTION_VALUE,
     "oauth_claim": _OPTION_VALUE,
     "oauth_map": _MAPPING_RULES,
+}
+
+_LOGINS = _ISSUER | {
+    "issuers": _Rule(
+        lambda value: (
+            isinstance(value, dict)
+            and all(
+                _SECTION_NAME.fullmatch(name) and isinstance(value[name], dict) for name in value
+            )
+        ),
+        "sections such as [logins.issuers.east], named with up to 15 of a-z, 0-9 and -",
+    ),
     "tls_login_ca": _BOOLEAN,
     "tls_login_name": _one_of(*CERTIFICATE_FIELDS),
     "tls_login_map": _MAPPING_RULES,
@@ -274,6 +288,8 @@ def check_settings(table: Mapping[str, object]) -> None:
         _check_table(kubernetes, _KUBERNETES, ("kubernetes",))
     if isinstance(logins := table.get("logins"), dict):
         _check_table(logins, _LOGINS, ("logins",))
+        for name, issuer in logins.get("issuers", {}).items():
+            _check_table(issuer, _ISSUER, ("logins", "issuers", name))
     if not isinstance(machines, dict) or not machines:
         raise PlanError(
             f"there are no machines: list them under the line [machines], as in {MACHINE_EXAMPLE}",
@@ -288,7 +304,7 @@ def check_settings(table: Mapping[str, object]) -> None:
 
 def _check_mirror(name: str, mirror: Mapping[str, object]) -> None:
     path = ("mirrors", name)
-    if not _MIRROR_NAME.fullmatch(name):
+    if not _SECTION_NAME.fullmatch(name):
         text = f"a mirror cannot be named {name!r}: use up to 15 of a-z, 0-9 and -, such as east"
         raise PlanError(text, path)
     _check_table(mirror, _MIRROR, path)
@@ -357,7 +373,7 @@ def _unknown(name: str, value: object, rules: Mapping[str, _Rule]) -> str:
 
 def _invalid(name: str, value: object, rule: _Rule) -> str:
     # An invalid URL is not repeated, because it may contain a password.
-    if name in ("machines", "kubernetes", "archive_store", "backup_store", "oauth_jwks"):
+    if name in ("machines", "kubernetes", "archive_store", "backup_store", "oauth_jwks", "issuers"):
         return f"{name} must be {rule.expected}"
     text = f"{name} must be {rule.expected}, not {json.dumps(value, default=str)}"
     if isinstance(value, str) and re.fullmatch("true|false|[1-9][0-9]{0,9}", value):

@@ -221,7 +221,7 @@ def _machine_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Pa
                 f"each {protocol} gateway needs its host's TLS certificate and private key: copy "
                 f"both, as {file}, into its folder, and run {_START[how]} again"
             )
-    if files := ", ".join(plan.logins.files.values()):
+    if files := ", ".join(plan.logins.files):
         lines.append(
             f"each Kafka or Pulsar gateway needs files for its logins: copy {files} into its "
             f"folder, and run {_START[how]} again"
@@ -268,10 +268,11 @@ def _kubernetes_steps(plan: ClusterPlan, placement: Placement, folder: Path) -> 
                 f"the {protocol} gateways wait for a certificate for {domain} and *.{domain}:",
                 f"  {kubectl} create secret tls {name}-{role}-tls --cert=FILE --key=FILE",
             ]
-    if files := " ".join(f"--from-file={each}" for each in plan.logins.files.values()):
+    if files := " ".join(f"--from-file={each}" for each in plan.logins.files):
+        kind = "secret generic" if plan.logins.has_secret_files else "configmap"
         lines += [
             "the Kafka and Pulsar gateways wait for the files of their logins:",
-            f"  {kubectl} create configmap {name}-logins {files}",
+            f"  {kubectl} create {kind} {name}-logins {files}",
         ]
     if plan.keys:
         lines += ["once the secret exists, delete your copy of the cluster key:", f"  rm {key}"]

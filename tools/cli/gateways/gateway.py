@@ -20,6 +20,7 @@ from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
+from corfu.tools.cli.common.single_option import SingleOption
 from corfu.tools.cli.common.tls_options import PEM_FILE, tls_cert_option, tls_key_option
 
 from .gateway_kinesis import kinesis
@@ -40,6 +41,7 @@ from .listener_option import (
     parse_listener,
 )
 from .login_options import LOGINS_HELP, LoginFlags, login_options
+from .oauth_options import OauthCommand
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.server import ListenerOptions
@@ -60,6 +62,7 @@ def gateway() -> None:
 
 
 @gateway.command(
+    cls=OauthCommand,
     epilog=f"""\
 \b
 Examples:
@@ -91,7 +94,7 @@ without a key accepts every client that can reach it.
 
 The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
 or SIGTERM it hands its work over to the other gateways and exits with status 0.
-"""
+""",
 )
 @address_options(
     KAFKA_PORT,
@@ -130,6 +133,7 @@ or SIGTERM it hands its work over to the other gateways and exits with status 0.
 @tls_key_option
 @click.option(
     "--tls-client-ca",
+    cls=SingleOption,
     type=PEM_FILE,
     help="Accept only clients whose certificate is signed by a CA in this file.",
 )
@@ -143,6 +147,7 @@ or SIGTERM it hands its work over to the other gateways and exits with status 0.
 )
 @click.option(
     "--anonymous",
+    cls=SingleOption,
     type=click.Choice(ROLES),
     help="Give this role to clients that do not log in.  [default: none with a key, else admin]",
 )
@@ -241,11 +246,9 @@ def _checked_listeners(
     if len(flags) > LISTENERS_MAX:
         text = f"a gateway has at most {LISTENERS_MAX} listeners, not {len(flags)}"
         raise CommandError(text, Status.USAGE)
-    enabled = (MECHANISMS if logins.passwords else ()) + (
-        (OAUTHBEARER,) if logins.oauth_jwks else ()
-    )
+    enabled = (MECHANISMS if logins.passwords else ()) + ((OAUTHBEARER,) if logins.issuers else ())
     listeners = tuple(_checked_listener(each, enabled) for each in flags)
-    if logins.oauth_jwks and not any(OAUTHBEARER in each.mechanisms for each in listeners):
+    if logins.issuers and not any(OAUTHBEARER in each.mechanisms for each in listeners):
         raise CommandError(
             "no listener offers OAUTHBEARER, which by default needs TLS: add --tls-cert, or "
             "--sasl OAUTHBEARER",

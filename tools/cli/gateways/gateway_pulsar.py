@@ -10,6 +10,7 @@ from corfu.places import OnLost
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
+from corfu.tools.cli.common.single_option import SingleOption
 from corfu.tools.cli.common.tls_options import PEM_FILE, load_tls, tls_key_option
 from corfu.types import Address
 
@@ -21,6 +22,7 @@ from .gateway_options import (
     require_packages,
 )
 from .login_options import LOGINS_HELP, LoginFlags, login_options
+from .oauth_options import OauthCommand
 
 PULSAR_PORT = 6650
 PULSAR_HTTP_PORT = 8080
@@ -35,6 +37,7 @@ def require_pulsar_extra() -> None:
 
 
 @click.command(
+    cls=OauthCommand,
     epilog=f"""\
 \b
 Examples:
@@ -59,7 +62,7 @@ gateway without a key accepts every client that can reach it.
 
 The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
 or SIGTERM it hands its topics over to the other gateways and exits with status 0.
-"""
+""",
 )
 @address_options(
     PULSAR_PORT,
@@ -98,7 +101,10 @@ or SIGTERM it hands its topics over to the other gateways and exits with status 
     help="Advertise this size limit. Clients split or refuse larger messages.",
 )
 @click.option(
-    "--tls-cert", type=PEM_FILE, help="Enable TLS on both ports with this PEM certificate chain."
+    "--tls-cert",
+    cls=SingleOption,
+    type=PEM_FILE,
+    help="Enable TLS on both ports with this PEM certificate chain.",
 )
 @tls_key_option
 @login_options

@@ -19,6 +19,7 @@ from corfu.tools.cli.common.arguments import SIZE, TIME, ParsedType
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import SilentExit, Status, status_of, text_of
 from corfu.tools.cli.common.options import replicas_option
+from corfu.tools.cli.common.single_option import SingleOption
 
 _FILE_BYTES_MIN, _FILE_BYTES_MAX = 4096, 1 << 30
 
@@ -89,6 +90,7 @@ folder or port that cannot be used.
 @replicas_option(required=True)
 @click.option(
     "--key",
+    cls=SingleOption,
     type=click.Path(),
     metavar="FILE",
     help="Use this cluster.key.  [default: CORFU_KEY, then systemd's credential corfu.key]",

@@ -29,6 +29,7 @@ from corfu.tools.cli.common.options import (
 )
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.runner import run
+from corfu.tools.cli.common.single_option import SingleOption
 from corfu.tools.mirror.copier import SOURCE_SETTINGS, Mirror
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.promoted import PromotedGroup
@@ -82,6 +83,7 @@ Examples:
 )
 @click.option(
     "--from-key",
+    cls=SingleOption,
     metavar="FILE",
     help=f"A reader key of the source.  [default: the systemd credential {SOURCE_CREDENTIAL}]",
 )

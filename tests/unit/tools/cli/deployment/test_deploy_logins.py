@@ -21,6 +21,14 @@ oauth_map = ["*@example.com=*", "auth0|1=admin"]
 tls_login_ca = true
 passwords = false
 """
+SECOND = """
+[logins.issuers.east]
+oauth_jwks = "https://k8s.example/jwks"
+oauth_issuer = "k8s"
+oauth_audience = "log"
+oauth_token_file = true
+oauth_map = ["*=k8s-*"]
+"""
 ROLES = "gateway", "pulsar"
 
 
@@ -28,6 +36,8 @@ def options_of(words):
     command = gateway.commands[words[2]]
     options, rest, _ = command.make_parser(command.context_class(command)).parse_args(words[3:])
     assert not rest
+    lists = "oauth_audience", "oauth_map", "sasl"
+    options = {k: v[0] if k not in lists and len(v) == 1 else v for k, v in options.items()}
     return {k: v for k, v in options.items() if not k.endswith(("listen", "advertise", "tls_key"))}
 
 
@@ -104,6 +114,10 @@ def test_kafka_gateway_without_tls_offers_oauthbearer_explicitly(tmp_path):
         ('oauth_jwks = "jwks.json"', "", "oauth_issuer needs oauth_jwks"),
         ("jwks.json", "http://id.example/keys", "an https:// URL"),
         ("jwks.json", "https://me:secret@id.example/keys", "that you provide$"),
+        ("passwords = false", "oauth_token_file = true", "needs a URL"),
+        ("passwords = false", SECOND.replace("oauth_map", "#"), "for every issuer"),
+        ("passwords = false", SECOND.replace("oauth_issuer", "#"), "logins.issuers.east"),
+        ("passwords = false", SECOND.replace(".east", '."a/b"'), "issuers must be"),
         ("=admin", "=*", "a list of rules"),
         ("tls_login_ca = true", 'tls_login_name = "dns"', "needs tls_login_ca"),
     ],
@@ -111,3 +125,19 @@ def test_kafka_gateway_without_tls_offers_oauthbearer_explicitly(tmp_path):
 def test_unusable_logins_are_refused(old, new, message):
     with pytest.raises(PlanError, match=message):
         parse_plan(PLAN.replace(old, new))
+
+
+def test_each_issuer_gets_its_own_options_and_a_bearer_token_is_a_secret(tmp_path):
+    logins = parse_plan(PLAN + SECOND).logins
+    for name in logins.files:
+        (tmp_path / name).touch()
+    context = gateway.commands["kafka"].make_context(
+        "kafka", ["--cluster=127.0.0.1:1", *logins.options(str(tmp_path))]
+    )
+    assert [(e.audience, e.map[0], e.token_file) for e in context.params["issuers"]] == [
+        (("corfu",), "*@example.com=*", None),
+        (("log",), "*=k8s-*", f"{tmp_path}/east-oauth-token"),
+    ]
+    folder, printed = generate(tmp_path, PLAN + SECOND, "kubernetes")
+    assert "secretName: shop-logins" in (folder / "kubernetes.yaml").read_text()
+    assert "create secret generic shop-logins" in printed
