@@ -192,6 +192,8 @@ class DirectoryClient:
         """Whether the cluster may have so many streams that it soon removes deleted ones."""
         self.on_first_stream: list[Callable[[], object]] = []
         """Called once, when the first stream is cached that is not a table."""
+        self.on_cached: Callable[[str], None] = lambda name: None
+        """Called when a plain stream enters `known`, or its name gets another id."""
         self.on_ids_expired: list[Callable[[], None]] = []
         """Called after ids have left `permanent`."""
         self._reshaped = 0
@@ -576,6 +578,8 @@ class DirectoryClient:
                 self.permanent[stream.name] = stream.id
             else:
                 self.names.pop(old, None)
+            if self.known.get(stream.name) != stream.id:
+                self.on_cached(stream.name)
             self.known[stream.name], self.names[stream.id] = stream.id, stream.name
 
     def _forget(self, removed: Iterable[NamedStream]) -> None:

@@ -187,6 +187,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._clear_deadline()
         if self._in_flight and isinstance(self._in_flight[0].request, FetchRequest):
             self._in_flight[0].response.cancel()
+        self.session.is_lost = True
         while self.session.on_closed:
             self.session.on_closed.pop()()
         if self._missing_bytes:

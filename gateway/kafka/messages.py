@@ -60,6 +60,8 @@ class ClientSession(Struct, eq=False, weakref=True):
     """The SASL mechanisms that the listener offers."""
     on_closed: list[Callable[[], None]] = []
     """Callbacks that run when the connection is lost."""
+    is_lost: bool = False
+    """Whether the connection has been lost, so that no response can be sent."""
     host: str = ""
     principal: Principal | None = None
     """The rights and quotas of the key that has logged in. They outlast the key's revocation."""

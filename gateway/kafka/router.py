@@ -16,6 +16,7 @@ from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.broker.usage_report import report_usage
 from corfu.gateway.kafka.handlers.acls import AclHandler
 from corfu.gateway.kafka.handlers.client_quotas import ClientQuotaHandler
+from corfu.gateway.kafka.handlers.commit_expiry import CommitExpiry
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.configs import ConfigHandler
 from corfu.gateway.kafka.handlers.fetch import FetchHandler
@@ -117,6 +118,8 @@ class RequestRouter:
         handler = KafkaGroupHandler(self.broker)
         admin = GroupAdminHandler(self.broker, handler, cache)
         self._background_tasks += [handler.run, admin.run]
+        if retention_s := self.broker.settings.offsets_retention_s:
+            self._background_tasks.append(CommitExpiry(self.broker, handler, retention_s).run)
         self._routes |= {
             m.JoinGroupRequest: (handler.join, Role.READER),
             m.SyncGroupRequest: (handler.sync, Role.READER),

@@ -22,6 +22,7 @@ from corfu.gateway.hosting import (
     wall_ms,
 )
 from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.version_report import report_version
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
@@ -53,6 +54,7 @@ class GatewayOptions(ClusterOptions):
     listeners: tuple[ListenerOptions, ...]
     node: int | None
     defaults: TopicDefaults
+    offsets_retention_s: float = 0.0
     external_logins: ExternalLoginSettings | None = None
 
 
@@ -123,6 +125,7 @@ async def _run(
             rng=random.Random(os.urandom(16)),  # noqa: S311 - for ids, not for secrets
             wall_ms=wall_ms,
             node=options.node,
+            settings=BrokerSettings(offsets_retention_s=options.offsets_retention_s),
             listeners=[each.advertised for each in bound],
         )
         has_key = any(each.mechanisms or each.has_certificate_logins for each in options.listeners)

@@ -33,7 +33,7 @@ from corfu.gateway.kafka.rebalance.consumer import (
 from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo, assignment_of
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.gateway.kafka.state.groups import CONSUMER, KafkaMember, Roster, RosterChange
+from corfu.gateway.kafka.state.groups import CONSUMER, KafkaMember, Roster
 from corfu.steps import finish
 
 from .machine import Envelope, InternalAction, Outcome
@@ -123,9 +123,8 @@ class Coordinator:
         else:
             self.group.protocol._session_deadlines[event.name.split()[-1]] = 0
             self.group.protocol.tick(0)
-        self.noted = RosterChange.between(self.noted, self.group.protocol.roster).apply_to(
-            self.noted
-        )
+        if self.group.has_change:
+            self.noted = self.group.take_change().apply_to(self.noted)
         sends, self.sends = tuple(self.sends), []
         return Outcome(sends)
 

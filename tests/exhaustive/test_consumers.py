@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from corfu.gateway.kafka.rebalance import members
 from corfu.gateway.kafka.rebalance.consumer import ConsumerProtocol
 from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.kafka.state.groups import RosterChange
@@ -21,7 +22,7 @@ TWO, STUCK = "two members hold one partition", "the group never settles"
 BUGS = {
     "a partition is given while it is being revoked": (
         *("failover", TWO),
-        edit(ConsumerProtocol, "_available_partitions", (" | partitions_of(other.revoking)", "")),
+        edit(members, "_held", (" | partitions_of(member.revoking)", "")),
     ),
     "a silent member counts as having let go": (
         *("failover", TWO),

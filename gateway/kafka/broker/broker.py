@@ -56,6 +56,7 @@ from corfu.gateway.kafka.state.commands import (
     AppliedEntry,
     ClaimSlots,
     CommandChunk,
+    CreateReadOnlyTopic,
     GatewayCommand,
     RaiseLevel,
     RegisterListeners,
@@ -77,6 +78,7 @@ from corfu.types import Offset, State
 from .archive_watch import watch_archive
 from .archived_offsets import prefer_archive
 from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
+from .discovery_index import DiscoveryIndex
 from .full_disk import TRIAL_S, FullDiskDetector
 from .loading import LoadingReplayer
 from .partition_quota import publish_deleted_topics
@@ -204,6 +206,8 @@ class Broker:
         self.ready = asyncio.Event()
         self.scheduler = SliceScheduler()
         self.registry = StreamRegistry(log, Interface.KAFKA)
+        self.discovery = DiscoveryIndex(log.directory)
+        self._live_nodes: list[GatewayNode] | None = None
         self.shape_requests = asyncio.Semaphore(_SHAPE_REQUESTS_MAX)
         self.on_slots: list[Callable[[frozenset[int], frozenset[int]], None]] = []
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
@@ -213,7 +217,7 @@ class Broker:
         self.is_loaded, self.on_loaded = self._replayer.is_loaded, self._replayer.on_loaded
         self.on_rollback = self._replayer.on_rollback
         self._replayer.on_applied.append(self._on_applied)
-        self._replayer.on_replaying_changed = self._slots_changed
+        self._replayer.on_replaying_changed = self._replaying_changed
         self._replayer.may_throttle = self._may_throttle
         self._trim_limit = TrimLimitPublisher(self._replayer, self.settings.checkpoint_poll_s)
         self._full_disk = FullDiskDetector()
@@ -276,11 +280,16 @@ class Broker:
         return self._membership.is_withdrawn
 
     @property
+    def live_nodes(self) -> list[GatewayNode]:
+        """The gateways that lead a slot. The list is replaced whenever nodes or leaders change."""
+        if self._live_nodes is None:
+            self._live_nodes = self.state.live_nodes()
+        return self._live_nodes
+
+    @property
     def should_redirect_clients(self) -> bool:
         """Whether this gateway is disconnected and knows others that clients should use."""
-        return self.is_disconnected and any(
-            node.id != self.node for node in self.state.live_nodes()
-        )
+        return self.is_disconnected and any(node.id != self.node for node in self.live_nodes)
 
     def fence(self, slot: int) -> int | None:
         """Return the fencing token of a slot that this gateway leads, or else None."""
@@ -603,10 +612,14 @@ class Broker:
             self._unthrottled_until = self.now() + _NO_THROTTLE_S
         self._applied_us = value.timestamp_us
         if applied.commands and any(
-            isinstance(each, RegisterNode | ClaimSlots | ReleaseSlots | RaiseLevel)
+            isinstance(
+                each, RegisterNode | RegisterListeners | ClaimSlots | ReleaseSlots | RaiseLevel
+            )
             for each in applied.commands
         ):
             self._slots_changed()
+        if applied.commands and CreateReadOnlyTopic in map(type, applied.commands):
+            self.discovery.reset()
         for callback in self.on_applied:
             callback(applied)
 
@@ -741,8 +754,13 @@ class Broker:
             (slots[0], slots[-1] + 1, fence) for fence, slots in ranges if fence is not None
         )
 
+    def _replaying_changed(self) -> None:
+        self.discovery.reset()
+        self._slots_changed()
+
     def _slots_changed(self) -> None:
         """Drop lost slots immediately, and wake `_claim` to handle gained ones."""
+        self._live_nodes = None
         self._set_leading(dict(self._leading.items() & self._claimed().items()))
         self._changed.set()
 

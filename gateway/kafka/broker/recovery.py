@@ -86,6 +86,7 @@ class BrokerSettings:
             at the same interval.
         checkpoint_poll_s: The interval at which the broker checks whether a checkpoint is due,
             or a trim waits for one.
+        offsets_retention_s: A group that is unused for this long is deleted; 0 for never.
         page_extents: The number of extents at which an index page is created; at least 2.
         large_batch_bytes: A larger batch becomes a large append even if it fits in one entry.
         initial_level: The gateway level of the cluster, if this is its first gateway.
@@ -102,6 +103,7 @@ class BrokerSettings:
     checkpoint_work: int = 20_000
     maintenance_s: float = 30.0
     checkpoint_poll_s: float = 1.0
+    offsets_retention_s: float = 0.0
     page_extents: int = 128
     large_batch_bytes: int = LARGE_BYTES_MAX
     initial_level: int = LATEST_LEVEL

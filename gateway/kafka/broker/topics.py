@@ -37,6 +37,7 @@ from corfu.refusals import GuardedStreamError, RetentionSetError
 from corfu.types import StreamId
 
 from .checkpoints import request_deadline
+from .discovery_index import DiscoveryIndex
 from .gateway_mark import require_mark
 from .partition_quota import publish_deleted_topics
 from .scheduler import SliceScheduler, WorkBudget
@@ -67,6 +68,7 @@ class _DirectoryFullError(RefusedError):
 class StateWriter(StreamRemover, Protocol):
     """The parts of the broker that topic operations need."""
 
+    discovery: DiscoveryIndex
     registry: StreamRegistry
     scheduler: SliceScheduler
     shape_requests: asyncio.Semaphore
@@ -91,25 +93,31 @@ async def discover_topics(broker: StateWriter) -> None:
     # created it will write its command. The cached name may be that of a removed stream.
     await broker.load_topics(
         name
-        for name in directory.shapes
-        if directory.known.get(name) not in broker.state.generations
+        for name in broker.discovery.streams_without_topics(broker.state)
+        if name in directory.shapes
     )
     names = (directory.names.get(stream, "") for stream in broker.state.unnamed)
     if shaped := [name for name in names if name in directory.shapes]:
         await directory.refresh_shapes(request_deadline(broker.log), shaped)
-    deleted = await _removable_streams(broker)
-    state = broker.state
-    known = directory.known.items()
+    if _commands_for_new_streams(broker, ()):
+        commands = _commands_for_new_streams(broker, await _removable_streams(broker))
+        await asyncio.gather(*map(broker.write, commands))
+
+
+def _commands_for_new_streams(
+    broker: StateWriter, deleted: Container[StreamId | None]
+) -> list[CreateTopic]:
+    state, directory = broker.state, broker.log.directory
+    known = broker.discovery.streams_without_topics(state).items()
     streams = {name: id_ for name, id_ in known if name not in state.names and id_ not in deleted}
     streams |= {directory.names[id_]: id_ for id_ in state.unnamed if id_ in directory.names}
-    commands = [
+    return [
         CreateTopic(name, stream, NATIVE_PARTITIONS)
         for name, stream in streams.items()
         if stream not in state.generations
         and (name not in directory.shapes or stream in state.unnamed)
         and not (is_internal(name) or name in RESERVED_TOPICS or name in directory.guarded)
     ]
-    await asyncio.gather(*map(broker.write, commands))
 
 
 async def _removable_streams(broker: StateWriter) -> Container[StreamId | None]:
@@ -129,7 +137,7 @@ async def _learn_streams(broker: StateWriter) -> None:
 async def _delete_dropped_tables(broker: StateWriter) -> None:
     """Delete the topics of tables that were dropped, which frees their names."""
     log, guarded = broker.log, broker.log.directory.guarded
-    topics = [each for each in broker.state.topics.values() if each.is_read_only]
+    topics = broker.discovery.read_only_topics(broker.state)
     names = [name for name, each in guarded.items() if is_droppable(each) and ":" not in name]
     names += [each.name for each in topics if each.name not in guarded]
     await log.guarded.refresh(names, request_deadline(log))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from corfu.gateway.core.connections import CONNECTIONS_MAX, RESERVED_BYTES_MAX
@@ -164,7 +165,7 @@ class ConfigHandler:
         own = {
             "auto.create.topics.enable": self._defaults.auto_create,
             "broker.id": self._broker.node,
-            "default.replication.factor": min(REPLICAS_MAX, len(self._broker.state.live_nodes())),
+            "default.replication.factor": min(REPLICAS_MAX, len(self._broker.live_nodes)),
             "delete.topic.enable": True,
             "max.connections": CONNECTIONS_MAX,
             "node.id": self._broker.node,
@@ -172,6 +173,8 @@ class ConfigHandler:
             "queued.max.request.bytes": RESERVED_BYTES_MAX,
             "socket.request.max.bytes": REQUEST_BYTES_MAX,
         }
+        if retention_s := self._broker.settings.offsets_retention_s:
+            own["offsets.retention.minutes"] = math.ceil(retention_s / 60)
         described = []
         for name, value in own.items():
             type_ = ConfigType.BOOLEAN if isinstance(value, bool) else ConfigType.INT
@@ -214,8 +217,15 @@ class ConfigHandler:
         state, described = self._broker.state, ListConfigResourcesResponse.Resource
         found = [
             *(described(topic.name, ConfigResourceType.TOPIC) for topic in state.topics.values()),
-            *(described(str(node.id), ConfigResourceType.BROKER) for node in state.live_nodes()),
-            *(described(group, ConfigResourceType.GROUP) for group in state.groups.configs),
+            *(
+                described(str(node.id), ConfigResourceType.BROKER)
+                for node in self._broker.live_nodes
+            ),
+            *(
+                described(group, ConfigResourceType.GROUP)
+                for group, configs in state.groups.configs.items()
+                if configs.keys() & CONFIGS
+            ),
         ]
         return ListConfigResourcesResponse(
             config_resources=[each for each in found if each.resource_type in kinds]

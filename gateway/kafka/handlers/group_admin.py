@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache
+from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
     ConsumerGroupDescribeRequest,
     ConsumerGroupDescribeResponse,
@@ -27,9 +28,7 @@ from corfu.gateway.kafka.state.groups import (
     CONSUMER,
     CommittedOffset,
     GroupPhase,
-    KafkaGroup,
     KafkaMember,
-    OffsetsDeleted,
     PartitionAssignment,
     Roster,
 )
@@ -38,7 +37,8 @@ from corfu.keys import Role
 from corfu.rights import ResourceType
 from corfu.steps import Steps
 
-from .groups import ITEM_US, ActiveKafkaGroup, KafkaGroupHandler, require_group_id
+from .active_group import ActiveKafkaGroup
+from .groups import ITEM_US, KafkaGroupHandler, require_group_id
 
 SWEEP_INTERVAL_S = 600.0
 """Interval of the sweep for groups that have no members and no usable committed offsets."""
@@ -55,25 +55,20 @@ class GroupAdminHandler:
     def __init__(self, broker: Broker, coordinator: KafkaGroupHandler, cache: ReadCache) -> None:
         self._broker, self._coordinator, self._cache = broker, coordinator, cache
 
-    def _own_groups(self) -> dict[str, KafkaGroup]:
-        broker = self._broker
-        groups = broker.state.groups.named
-        return {
-            name: groups[name] for name in groups if broker.fence(slot_of_name(name)) is not None
-        }
-
     async def run(self) -> None:
         """Delete the groups that two consecutive sweeps find obsolete."""
-        candidates: set[str] = set()
+        candidates, budget = set[str](), WorkBudget(self._broker.scheduler)
         while True:
             await self._broker.log.endpoint.sleep(SWEEP_INTERVAL_S)
             before, candidates = candidates, set()
-            for name in filter(self._is_obsolete, self._own_groups()):
+            async for name in budget.paced(list(self._broker.state.groups.named), _GROUP_US):
+                if self._broker.fence(slot_of_name(name)) is None or not self._is_obsolete(name):
+                    continue
                 candidates.add(name)
                 if name in before:
                     # If another gateway has taken over the group, its sweeps will delete it.
                     with suppress(RefusedError):
-                        async with self._coordinator.use_group(name) as group, group.change():
+                        async with self._coordinator.use_group(name, None) as group, group.change():
                             if group.rebalancer.protocol.is_empty and not group.busy:
                                 group.delete()
 
@@ -126,7 +121,7 @@ class GroupAdminHandler:
         async for name in context.budget.paced(dict.fromkeys(request.groups), _GROUP_US):
             responses.append(response := DescribeGroupsResponse.Group(group_id=name))
             try:
-                roster = await self._roster(response.group_id, "classic")
+                roster = await self._roster(response.group_id, "classic", context)
             except RefusedError as error:
                 missing = error.code is Code.GROUP_ID_NOT_FOUND
                 response.group_state = "Dead" if missing else ""
@@ -153,7 +148,9 @@ class GroupAdminHandler:
         async for name in context.budget.paced(dict.fromkeys(request.group_ids), _GROUP_US):
             responses.append(response := ConsumerGroupDescribeResponse.Group(group_id=name))
             try:
-                roster = await self._roster(require_group_id(response.group_id), "consumer")
+                roster = await self._roster(
+                    require_group_id(response.group_id), "consumer", context
+                )
             except RefusedError as error:
                 response.error_code, response.error_message = error.code, error.text or None
                 continue
@@ -168,12 +165,12 @@ class GroupAdminHandler:
                 response.authorized_operations = _operations(context, name)
         return ConsumerGroupDescribeResponse(groups=responses)
 
-    async def _roster(self, name: str, kind: str) -> Roster:
-        async with self._coordinator.use_group(name) as group:
+    async def _roster(self, name: str, kind: str, context: RequestContext) -> Roster:
+        async with self._coordinator.use_group(name, context.session) as group:
             _check_exists(group)
             if group.roster.kind != kind:
                 raise RefusedError(Code.GROUP_ID_NOT_FOUND, f"Group {name} is not a {kind} group.")
-            return group.roster
+            return group.roster.snapshot(group.roster.members)
 
     def _consumer(self, member: KafkaMember) -> ConsumerGroupDescribeResponse.Member:
         return ConsumerGroupDescribeResponse.Member(
@@ -206,7 +203,10 @@ class GroupAdminHandler:
         async for name in context.budget.paced(dict.fromkeys(request.groups_names), _GROUP_US):
             results.append(result := DeleteGroupsResponse.Result(name))
             try:
-                async with self._coordinator.use_group(name) as group, group.change():
+                async with (
+                    self._coordinator.use_group(name, context.session) as group,
+                    group.change(),
+                ):
                     _check_exists(group)
                     group.delete()
             except RefusedError as error:
@@ -224,7 +224,7 @@ class GroupAdminHandler:
             async for each in budget.paced(requested.partitions, ITEM_US):
                 codes[each.partition_index] = Code.UNKNOWN_TOPIC_OR_PARTITION
         group_id = require_group_id(request.group_id)
-        async with self._coordinator.use_group(group_id) as group, group.change():
+        async with self._coordinator.use_group(group_id, context.session) as group, group.change():
             await self._coordinator.refresh_catalog(group)
             _check_exists(group)
             subscribed, deleted = await budget.run(_subscribed(group)), []
@@ -238,8 +238,7 @@ class GroupAdminHandler:
                 else:
                     codes.update(dict.fromkeys(numbers, Code.NONE))
                     deleted += [(topic.generation, number) for number in numbers]
-            if deleted:
-                group.enqueue(OffsetsDeleted(tuple(deleted)))
+            group.delete_offsets(deleted)
         topics = []
         async for name, codes in budget.paced(wanted.items(), ITEM_US):
             partitions = [

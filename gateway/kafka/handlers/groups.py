@@ -1,22 +1,18 @@
-"""The group coordinator: handles joins, heartbeats and offset commits of Kafka group members.
-
-The coordinator changes a group in memory first, ahead of the gateway state. It then writes the
-changes in order, one command at a time, and delays each response until all earlier changes have
-been applied. If a command fails, the in-memory group is discarded. This is safe, because the state
-contains everything that any client has been told.
-"""
+"""The group coordinator: handles joins, heartbeats and offset commits of Kafka group members."""
 
 from __future__ import annotations
 
 import asyncio
-import math
 import uuid
-from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
+from functools import lru_cache
 
 from corfu.errors import UnavailableError
 from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
+    ClientSession,
     ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse,
     HeartbeatRequest,
@@ -29,163 +25,45 @@ from corfu.gateway.kafka.messages import (
     OffsetCommitResponse,
     OffsetFetchRequest,
     OffsetFetchResponse,
+    PartlyEncoded,
     RequestContext,
     SyncGroupRequest,
     SyncGroupResponse,
 )
 from corfu.gateway.kafka.rebalance.base import JoinAttempt
 from corfu.gateway.kafka.rebalance.consumer import JOIN_EPOCH, ConsumerHeartbeat, check_heartbeat
-from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo
-from corfu.gateway.kafka.state.commands import UpdateGroup
+from corfu.gateway.kafka.state.commands import ConfigureGroup
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import (
     INTERVAL_CONFIG,
     METADATA_MAX,
     SESSION_CONFIG,
+    UNUSED_DIGEST,
+    UNUSED_SINCE,
     CommittedOffset,
-    GroupChange,
-    GroupDeleted,
     GroupPhase,
     KafkaGroup,
     KafkaMember,
-    OffsetsCommitted,
-    Roster,
-    RosterChange,
 )
 from corfu.gateway.kafka.state.model import GatewayState, slot_of_name
 from corfu.gateway.kafka.state.partitions import PartitionKey
+from corfu.gateway.kafka.wire import write_item
 from corfu.steps import Steps
+
+from .active_group import ActiveKafkaGroup
 
 ITEM_US = 3
 """Estimated cost of handling one group, member or partition of a request."""
 
 PROTOCOLS_MAX = 100
-"""Limit on the assignors of one member, since every join compares those of all members."""
+"""Limit on the assignors of one member."""
 
 _TICK_S = 0.25
-_STALLED_S = 1.0
 _INITIAL_REBALANCE_DELAY_S = 0.1
 _BURST_S = 0.1
 _ID_PREFIX_MAX = 255
-
-
-class ActiveKafkaGroup:
-    """The coordinator's in-memory copy of an active group, and its queue of unwritten changes."""
-
-    def __init__(self, broker: Broker, name: str) -> None:
-        self.name, self.slot = name, slot_of_name(name)
-        self.requests = 0
-        self.closed = False
-        self._broker = broker
-        self._queued_roster = broker.state.groups.roster(name)
-        self._queue: list[GroupChange] = []
-        self._enqueued = self._flushed = 0
-        self._write_lock, self._change_lock = asyncio.Lock(), asyncio.Lock()
-        self._writing_since, self._paused_s = math.inf, 0.0
-        self.rebalancer = GroupRebalancer(self._queued_roster, self.now())
-
-    @property
-    def roster(self) -> Roster:
-        """The newest roster, including changes that have not been written yet."""
-        return self.rebalancer.protocol.roster
-
-    @property
-    def busy(self) -> bool:
-        """Whether there are changes that have not been applied to the gateway state yet."""
-        return self._flushed < self._enqueued or self.roster is not self._queued_roster
-
-    @property
-    def exists(self) -> bool:
-        """Whether the group exists from the clients' point of view."""
-        return bool(self.roster.members) or self.name in self._broker.state.groups.named
-
-    @property
-    def is_unused(self) -> bool:
-        """Whether the copy holds nothing that the gateway state lacks, and can be dropped."""
-        return self.rebalancer.protocol.is_empty and not self.requests and not self.busy
-
-    def now(self) -> float:
-        """Return the time on the group's clock, which does not advance while it is stalled."""
-        return self._broker.now() - self._paused_s
-
-    @property
-    def stalled(self) -> bool:
-        """Whether the log is unavailable, so that members cannot be served and must not expire."""
-        return self._broker.is_disconnected or self._broker.now() - self._writing_since > _STALLED_S
-
-    def tick(self) -> bool:
-        """Advance the timers by `_TICK_S`. Return True if that changed the roster."""
-        before = self.roster
-        if self.stalled:
-            self._paused_s += _TICK_S
-        self.expire_members()
-        return self.roster is not before
-
-    def expire_members(self) -> None:
-        """Remove the members whose deadlines have passed, unless a change is in progress."""
-        if not (self.stalled or self._change_lock.locked()):
-            self.rebalancer.protocol.tick(self.now())
-
-    @asynccontextmanager
-    async def change(self) -> AsyncIterator[None]:
-        """Give one request at a time the rebalancer, whose changes may take several turns.
-
-        Raises:
-            RefusedError: The group was closed in the meantime.
-        """
-        has_waited = self._change_lock.locked()
-        async with self._change_lock:
-            if self.closed:
-                raise RefusedError(Code.NOT_COORDINATOR)
-            if has_waited and not self.stalled:
-                self.rebalancer.protocol.tick(self.now())
-            yield
-            if self.closed:
-                raise RefusedError(Code.NOT_COORDINATOR)
-
-    def enqueue(self, *changes: GroupChange) -> None:
-        """Queue changes for the next command, after any pending change of the roster."""
-        if self.roster is not self._queued_roster:
-            changes = (RosterChange.between(self._queued_roster, self.roster), *changes)
-            self._queued_roster = self.roster
-        self._queue += changes
-        self._enqueued += len(changes)
-
-    def delete(self) -> None:
-        """Delete the group. Raise RefusedError if it has members."""
-        if self.roster.members:
-            raise RefusedError(Code.NON_EMPTY_GROUP)
-        self.enqueue(GroupDeleted())
-        self._queued_roster = Roster()
-        self.rebalancer = GroupRebalancer(self._queued_roster, self.now())
-
-    async def flush(self) -> None:
-        """Wait until all changes made so far have been applied, or raise RefusedError."""
-        self.enqueue()
-        wanted = self._enqueued
-        if self._flushed < wanted:
-            async with self._write_lock:
-                if self._flushed < wanted and not self.closed:
-                    await self._write()
-        if self._flushed < wanted:
-            raise RefusedError(Code.NOT_COORDINATOR)
-
-    async def _write(self) -> None:
-        changes, self._queue = tuple(self._queue), []
-        self._writing_since = self._broker.now()
-        try:
-            await self._broker.write(UpdateGroup(self.name, changes), self.slot)
-        except UnavailableError as error:
-            self.close()
-            raise RefusedError(Code.NOT_COORDINATOR, str(error)) from error
-        self._writing_since = math.inf
-        self._flushed += len(changes)
-
-    def close(self) -> None:
-        """Stop writing, and fail all pending requests."""
-        self.closed = True
-        self.rebalancer.close()
+_PARTITIONS_PER_STEP = 128
 
 
 class KafkaGroupHandler:
@@ -193,6 +71,8 @@ class KafkaGroupHandler:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
+        self.on_commit: list[Callable[[str], None]] = []
+        """Callbacks that receive the group's name at each OffsetCommit."""
         self._open: dict[str, ActiveKafkaGroup] = {}
         self._has_groups = asyncio.Event()
         self._topics: Mapping[str, TopicInfo] = {}
@@ -201,29 +81,25 @@ class KafkaGroupHandler:
 
     async def run(self) -> None:
         """Enforce session and rebalance timeouts, until cancelled."""
-        flush_tasks: list[asyncio.Task[None]] = []
-        try:
-            while True:
-                await self._has_groups.wait()
+        budget = WorkBudget(self._broker.scheduler)
+        while True:
+            await self._has_groups.wait()
+            ticked_at = self._broker.now()
+            while self._open:
                 await self._broker.log.endpoint.sleep(_TICK_S)
-                while flush_tasks and flush_tasks[0].done():
-                    flush_tasks.pop(0).result()
-                for name in list(self._open):
-                    group = self._group(name)
-                    if group.tick():
-                        flush_tasks.append(asyncio.create_task(self._flush_in_background(group)))
-                    elif group.is_unused:
-                        del self._open[name]
-                if not self._open:
-                    self._has_groups.clear()
-        finally:
-            for task in flush_tasks:
-                task.cancel()
+                before, ticked_at = ticked_at, self._broker.now()
+                budget.refill()
+                await budget.run(self._tick(ticked_at - before))
+            self._has_groups.clear()
 
-    async def _flush_in_background(self, group: ActiveKafkaGroup) -> None:
-        # If the write fails, the next coordinator expires the same members.
-        with suppress(RefusedError):
-            await group.flush()
+    def _tick(self, elapsed_s: float) -> Steps[None]:
+        for name in list(self._open):
+            yield ITEM_US
+            if name in self._open:
+                group = self._group(name)
+                group.tick(elapsed_s)
+                if group.is_unused:
+                    del self._open[name]
 
     def _slots_changed(self, gained: frozenset[int], lost: frozenset[int]) -> None:
         self._topics_revision = None
@@ -243,7 +119,9 @@ class KafkaGroupHandler:
         return group
 
     @asynccontextmanager
-    async def use_group(self, name: str) -> AsyncIterator[ActiveKafkaGroup]:
+    async def use_group(
+        self, name: str, session: ClientSession | None
+    ) -> AsyncIterator[ActiveKafkaGroup]:
         """Provide a group to a request, and flush its changes before any response or rejection.
 
         Raises:
@@ -258,10 +136,10 @@ class KafkaGroupHandler:
         try:
             yield group
         except RefusedError:
-            await group.flush()
+            await group.flush(session)
             raise
         else:
-            await group.flush()
+            await group.flush(session)
         finally:
             group.requests -= 1
             # One request can name 200,000 groups that do not exist.
@@ -271,7 +149,7 @@ class KafkaGroupHandler:
     async def refresh_catalog(self, group: ActiveKafkaGroup, regex: str = "") -> None:
         """Update a group's topic catalog. The caller must be within `group.change()`."""
         catalog = group.rebalancer.catalog
-        regexes = [regex, *(each.regex for each in group.roster.members.values())]
+        regexes = [regex, *group.roster.members.regexes]
         while catalog.refresh(self._topic_infos(), regexes):  # noqa: ASYNC110
             await asyncio.sleep(0)
         catalog.retain(regexes)
@@ -322,14 +200,14 @@ class KafkaGroupHandler:
         )
         response: asyncio.Queue[JoinGroupResponse] = asyncio.Queue()
         try:
-            async with self.use_group(require_group_id(request.group_id)) as group:
+            async with self.use_group(require_group_id(request.group_id), context.session) as group:
                 async with group.change():
                     if not group.roster.classic:
                         await self.refresh_catalog(group)
                         _restrict(group, member.id, context)
                     steps = group.rebalancer.join(join, response.put_nowait, group.now())
                     await context.budget.run(steps)
-                await group.flush()
+                await group.flush(context.session)
                 return await response.get()
         except RefusedError as error:
             # Echo the member id, because some clients adopt the id even from an error response.
@@ -338,7 +216,7 @@ class KafkaGroupHandler:
     async def sync(self, request: SyncGroupRequest, context: RequestContext) -> SyncGroupResponse:
         """Handle SyncGroup. The response waits until the leader has sent the assignments."""
         response: asyncio.Queue[SyncGroupResponse] = asyncio.Queue()
-        async with self.use_group(require_group_id(request.group_id)) as group:
+        async with self.use_group(require_group_id(request.group_id), context.session) as group:
             async with group.change():
                 group.rebalancer.protocol.sync(request, response.put_nowait, group.now())
             return await response.get()
@@ -347,7 +225,10 @@ class KafkaGroupHandler:
         self, request: HeartbeatRequest, context: RequestContext
     ) -> HeartbeatResponse:
         """Handle Heartbeat."""
-        async with self.use_group(require_group_id(request.group_id)) as group, group.change():
+        async with (
+            self.use_group(require_group_id(request.group_id), context.session) as group,
+            group.change(),
+        ):
             sender = request.member_id, request.group_instance_id, request.generation_id
             return HeartbeatResponse(error_code=group.rebalancer.heartbeat(*sender, group.now()))
 
@@ -359,9 +240,12 @@ class KafkaGroupHandler:
             (LeaveGroupResponse.Member(m.member_id, m.group_instance_id) for m in request.members),
             ITEM_US,
         )
-        async with self.use_group(require_group_id(request.group_id)) as group, group.change():
+        async with (
+            self.use_group(require_group_id(request.group_id), context.session) as group,
+            group.change(),
+        ):
             for member in members:
-                await context.budget.spend(ITEM_US + len(group.roster.members) // 8)
+                await context.budget.spend(ITEM_US)
                 try:
                     group.rebalancer.protocol.leave(
                         member.member_id, member.group_instance_id, group.now()
@@ -377,7 +261,7 @@ class KafkaGroupHandler:
         if context.version == 0 and request.member_epoch == JOIN_EPOCH and not request.member_id:
             request.member_id = self._new_id(context.client_id)
         check_heartbeat(request)
-        async with self.use_group(request.group_id) as group, group.change():
+        async with self.use_group(request.group_id, context.session) as group, group.change():
             await self.refresh_catalog(group, request.subscribed_topic_regex or "")
             _restrict(group, request.member_id, context)
             groups = self._broker.state.groups
@@ -403,7 +287,8 @@ class KafkaGroupHandler:
     async def commit(
         self, request: OffsetCommitRequest, context: RequestContext
     ) -> OffsetCommitResponse:
-        """Handle OffsetCommit."""
+        """Handle OffsetCommit. A request that repeats the stored offsets writes nothing."""
+        name = request.group_id
         commits, response = await context.budget.run(_validate_commits(self._broker.state, request))
         if len(commits) < sum(len(topic.partitions) for topic in request.topics):
             await self.catch_up(context)
@@ -411,15 +296,41 @@ class KafkaGroupHandler:
                 _validate_commits(self._broker.state, request)
             )
         try:
-            async with self.use_group(request.group_id) as group:
+            async with self.use_group(name, context.session) as group:
                 _check_committer(group, request, context.version)
                 if commits:
-                    group.enqueue(OffsetsCommitted(commits))
+                    await self._commit(group, commits, context)
+            await self.clear_unused_time(name)
         except RefusedError as error:
             for topic in response.topics:
                 for partition in topic.partitions:
                     partition.error_code = partition.error_code or error.code
         return response
+
+    async def _commit(
+        self, group: ActiveKafkaGroup, commits: tuple[CommittedOffset, ...], context: RequestContext
+    ) -> None:
+        for callback in self.on_commit:
+            callback(group.name)
+        if group.may_change(commits) or not self._broker.state.groups.has_commits(
+            group.name, commits
+        ):
+            group.commit(commits)
+        else:
+            # Replay may not have reached the commit of a transaction or of a new coordinator.
+            await self.catch_up(context, [group.name])
+            if group.closed or not self._broker.state.groups.has_commits(group.name, commits):
+                # The client retries. Writing now could overwrite a commit that arrived later.
+                raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS)
+
+    async def clear_unused_time(self, name: str) -> None:
+        """Remove the time from which a group's commits expire, or raise RefusedError."""
+        if UNUSED_SINCE in self._broker.state.groups.configs.get(name, ()):
+            command = ConfigureGroup(name, {UNUSED_SINCE: None, UNUSED_DIGEST: None})
+            try:
+                await self._broker.write(command, slot_of_name(name))
+            except UnavailableError as error:
+                raise RefusedError(Code.NOT_COORDINATOR, str(error)) from error
 
     async def fetch_offsets(
         self, request: OffsetFetchRequest, context: RequestContext
@@ -438,7 +349,7 @@ class KafkaGroupHandler:
                     roster.current_member(requested.member_id or "", None, requested.member_epoch)
                 response = await context.budget.run(
                     _committed_offsets(
-                        self._broker, requested, require_stable=request.require_stable
+                        self._broker, requested, context, require_stable=request.require_stable
                     )
                 )
             except RefusedError as error:
@@ -502,32 +413,56 @@ def _check_committer(group: ActiveKafkaGroup, request: OffsetCommitRequest, vers
 
 
 def _committed_offsets(
-    broker: Broker, requested: OffsetFetchRequest.Group, *, require_stable: bool
+    broker: Broker,
+    requested: OffsetFetchRequest.Group,
+    context: RequestContext,
+    *,
+    require_stable: bool,
 ) -> Steps[OffsetFetchResponse.Group]:
     """Describe a group's offsets. Each is read in the same step as whether it is stable."""
     state, group, wanted = broker.state, requested.group_id, requested.topics
     yield ITEM_US
     stored = state.groups.named.get(group, KafkaGroup()).commits
-    unstable: set[PartitionKey] = set()
     if wanted is None:
         wanted = [OffsetFetchRequest.Topic(state.topics[t].name, sorted(stored[t])) for t in stored]
-    topics, read_at = [], -1
+    topics, read_at, unstable = [], -1, set[PartitionKey]()
+    # The check of a tenant's rights needs the partitions as objects.
+    may_encode = context.session.tenant is None
     for each in wanted:
-        responses: list[OffsetFetchResponse.Partition] = []
-        topics.append(OffsetFetchResponse.Topic(each.name, responses))
-        yield ITEM_US
-        for number in each.partition_indexes:
-            yield ITEM_US
-            responses.append(response := OffsetFetchResponse.Partition(number, metadata=""))
-            if (topic := state.topic(each.name)) is None:
-                continue
+        numbers, responses = each.partition_indexes, list[OffsetFetchResponse.Partition]()
+        for start in range(0, len(numbers), _PARTITIONS_PER_STEP):
             if read_at != broker.applied_count:
                 read_at = broker.applied_count
                 stored = state.groups.named.get(group, KafkaGroup()).commits
                 unstable = state.transactions.unstable_offsets(group) if require_stable else set()
-            if (topic.generation, number) in unstable:
-                response.error_code = Code.UNSTABLE_OFFSET_COMMIT
-            elif (commit := stored.get(topic.generation, {}).get(number)) is not None:
-                response.committed_offset, response.metadata = commit.offset, commit.metadata
-                response.committed_leader_epoch = commit.leader_epoch
+            commits = stored.get(generation := state.names.get(each.name, 0), {})
+            if may_encode and not (commits or unstable) and len(numbers) <= _PARTITIONS_PER_STEP:
+                responses = _without_commits(context.version, *numbers)
+                break
+            step = numbers[start : start + _PARTITIONS_PER_STEP]
+            responses += [
+                _describe_commit(n, commits.get(n), is_stable=(generation, n) not in unstable)
+                for n in step
+            ]
+            yield len(step)
+        topics.append(OffsetFetchResponse.Topic(each.name, responses))
+        yield ITEM_US + len(numbers) // 2
     return OffsetFetchResponse.Group(group, topics)
+
+
+def _describe_commit(
+    number: int, commit: CommittedOffset | None, *, is_stable: bool
+) -> OffsetFetchResponse.Partition:
+    if commit is None or not is_stable:
+        code = Code.NONE if is_stable else Code.UNSTABLE_OFFSET_COMMIT
+        return OffsetFetchResponse.Partition(number, metadata="", error_code=code)
+    return OffsetFetchResponse.Partition(
+        number, commit.offset, commit.leader_epoch, commit.metadata
+    )
+
+
+@lru_cache(maxsize=256)
+def _without_commits(version: int, *numbers: int) -> PartlyEncoded[OffsetFetchResponse.Partition]:
+    """Return partitions that have no commits. Lag exporters ask every group for all topics."""
+    described = (_describe_commit(number, None, is_stable=True) for number in numbers)
+    return PartlyEncoded((), [write_item(OffsetFetchRequest, each, version) for each in described])

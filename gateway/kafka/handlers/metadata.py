@@ -52,14 +52,17 @@ from corfu.gateway.kafka.messages import (
     ListPartitionReassignmentsResponse,
     MetadataRequest,
     MetadataResponse,
+    PartlyEncoded,
     RequestContext,
 )
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.model import GatewayNode, slot_of_name
 from corfu.gateway.kafka.state.topics import Topic
+from corfu.gateway.kafka.wire import write_item
 from corfu.keys import Role
 from corfu.messages import KeyHash
-from corfu.rights import Operation, ResourceType
+from corfu.rights import Operation, ResourceType, RuleSet
+from corfu.steps import Steps
 
 from .admin_common import (
     REPLICAS_MAX,
@@ -71,6 +74,7 @@ from .admin_common import (
     require_topic,
 )
 from .config_defs import TopicDefaults, describe_topic_configs, new_topic_configs
+from .topic_metadata import TopicMetadataCache
 
 NEW_PARTITIONS_MAX = 10_000
 """Limit on the partitions created by one request, as in Kafka."""
@@ -105,6 +109,8 @@ class MetadataHandler:
         self._broker = broker
         self._defaults = defaults
         self._topic_changes = asyncio.Semaphore(_CHANGES_MAX)
+        self._caches: dict[tuple[int, ...], TopicMetadataCache] = {}
+        self._cached_nodes: list[GatewayNode] = []
 
     async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse:
         """Handle Metadata: describe brokers and topics, and auto-create missing topics."""
@@ -113,45 +119,35 @@ class MetadataHandler:
             # While the log is unavailable, stale metadata is more useful to clients than an error.
             with contextlib.suppress(UnavailableError):
                 await discover_topics(self._broker)
-            topics = [
-                await self._describe(topic, context)
-                async for topic in context.budget.paced(list(self._broker.state.topics.values()), 1)
-                if _may_describe(tenant, topic.name)
-            ]
+            steps = self._describe_all(request, context)
         else:
             writes = tenant is not None or (context.session.role or Role.READER) >= Role.WRITER
             auto_create = (
                 writes and request.allow_auto_topic_creation and self._defaults.auto_create
             )
-            topics = await self._describe_requested(
-                request.topics, context, auto_create=auto_create
-            )
-        allowed = _authorized_operations(
-            _TOPIC_OPERATIONS, context, request.include_topic_authorized_operations
-        )
-        for topic in topics:
-            topic.topic_authorized_operations = allowed
-        if tenant is not None and request.include_topic_authorized_operations:
-            async for topic in context.budget.paced(topics, _PARTITION_US):
-                topic.topic_authorized_operations = _tenant_operations(tenant, topic.name)
-        nodes = self._brokers(context)
+            errors = await self._resolve_requested(request.topics, context, auto_create=auto_create)
+            steps = self._describe_requested(errors, request, context)
+        # The first step runs in this turn, so the topics' leaders are among these brokers.
+        nodes, controller = self._brokers(context), self._controller(context)
+        topics = await context.budget.run(steps)
         return MetadataResponse(
             brokers=[MetadataResponse.Broker(node.id, node.host, node.port) for node in nodes],
             cluster_id=self._cluster_id(),
-            controller_id=self._controller(context),
+            controller_id=controller,
             topics=topics,
             cluster_authorized_operations=_authorized_operations(
                 _CLUSTER_OPERATIONS, context, request.include_cluster_authorized_operations
             ),
         )
 
-    async def _describe_requested(
+    async def _resolve_requested(
         self,
         requested: Sequence[MetadataRequest.Topic],
         context: RequestContext,
         *,
         auto_create: bool,
-    ) -> list[MetadataResponse.Topic]:
+    ) -> dict[str | bytes, Code | None]:
+        """Discover or create missing topics. Return each distinct name or id, with any error."""
         budget, tenant = context.budget, context.session.tenant
         keys = await budget.count(map(_name_or_id, requested))
         missing = [
@@ -168,15 +164,50 @@ class MetadataHandler:
             else:
                 if auto_create:
                     errors = await self._auto_create_all(missing, context)
-        return [
-            await self._describe_key(key, errors.get(key), context)
-            async for key in budget.paced(keys, _TOPIC_US)
-        ]
+        return {key: errors.get(key) async for key in budget.paced(keys, 1)}
 
-    async def _describe_key(
+    def _describe_all(
+        self, request: MetadataRequest, context: RequestContext
+    ) -> Steps[PartlyEncoded[MetadataResponse.Topic]]:
+        tenant, is_wanted = context.session.tenant, request.include_topic_authorized_operations
+        rules = None if tenant is None else tenant.rules
+        of_role = _authorized_operations(_TOPIC_OPERATIONS, context, is_wanted)
+
+        def operations(name: str) -> int | None:
+            if rules is None:
+                return of_role
+            if not rules.allows(Operation.DESCRIBE, ResourceType.TOPIC, name):
+                return None
+            return _tenant_operations(rules, name) if is_wanted else OPERATIONS_OMITTED
+
+        rights = rules, of_role, is_wanted
+        return self._cache(context).list_all(self._broker.state, rights, operations)
+
+    def _describe_requested(
+        self,
+        errors: dict[str | bytes, Code | None],
+        request: MetadataRequest,
+        context: RequestContext,
+    ) -> Steps[PartlyEncoded[MetadataResponse.Topic]]:
+        tenant, is_wanted = context.session.tenant, request.include_topic_authorized_operations
+        allowed = _authorized_operations(_TOPIC_OPERATIONS, context, is_wanted)
+        cache, encoded = self._cache(context), []
+        for key, error in errors.items():
+            found = self._describe_key(key, error, context)
+            if tenant is not None and is_wanted:
+                allowed = _tenant_operations(tenant.rules, found.name)
+            if isinstance(found, Topic):
+                encoded.append((yield from cache.encode(self._broker.state, found, allowed)))
+            else:
+                found.topic_authorized_operations = allowed
+                encoded.append(write_item(MetadataRequest, found, context.version))
+                yield _TOPIC_US
+        return PartlyEncoded((), encoded)
+
+    def _describe_key(
         self, key: str | bytes, error: Code | None, context: RequestContext
-    ) -> MetadataResponse.Topic:
-        """Describe the topic with a name or an id. A denied id does not reveal the name."""
+    ) -> Topic | MetadataResponse.Topic:
+        """Return the topic with a name or an id, or an error. A denied id reveals no name."""
         topic, tenant = self._find(key), context.session.tenant
         name_of_id = None if topic is None else topic.name
         name = key if isinstance(key, str) else name_of_id
@@ -187,7 +218,7 @@ class MetadataHandler:
         ):
             denied = partial(MetadataResponse.Topic, Code.TOPIC_AUTHORIZATION_FAILED)
             return denied(name=key) if isinstance(key, str) else denied(topic_id=key)
-        return _missing(key, error) if topic is None else await self._describe(topic, context)
+        return _missing(key, error) if topic is None else topic
 
     async def _auto_create_all(
         self, keys: Sequence[str | bytes], context: RequestContext
@@ -240,28 +271,19 @@ class MetadataHandler:
         state = self._broker.state
         return state.topic(key) if isinstance(key, str) else state.topic_by_id(key)
 
-    async def _describe(self, topic: Topic, context: RequestContext) -> MetadataResponse.Topic:
-        await context.budget.spend(_TOPIC_US + _PARTITION_US * len(topic.partitions))
-        state = self._broker.state
+    def _cache(self, context: RequestContext) -> TopicMetadataCache:
+        broker = self._broker
+        if self._cached_nodes is not broker.live_nodes:
+            self._caches, self._cached_nodes = {}, broker.live_nodes
         ids = [node.id for node in self._brokers(context)]
-        partitions = []
-        for index in range(len(topic.partitions)):
-            reply = MetadataResponse.Partition(partition_index=index)
-            if (leader := state.leader(topic.slot(index))) is None or leader.id not in ids:
-                reply.error_code = Code.LEADER_NOT_AVAILABLE
-            else:
-                # The real replicas are on the storage units. List the gateways that could take
-                # over.
-                first = ids.index(leader.id)
-                reply.leader_id = leader.id
-                reply.replica_nodes = reply.isr_nodes = (ids[first:] + ids[:first])[:REPLICAS_MAX]
-            partitions.append(reply)
-        return MetadataResponse.Topic(name=topic.name, topic_id=topic.id, partitions=partitions)
+        if (key := (context.version, *ids)) not in self._caches:
+            self._caches[key] = TopicMetadataCache(context.version, ids, broker.state.leaders)
+        return self._caches[key]
 
     def _brokers(self, context: RequestContext) -> list[GatewayNode]:
         """Return the gateways on the client's listener. Clients stop using one that is omitted."""
         broker, listener = self._broker, context.session.listener
-        nodes = [node for each in broker.state.live_nodes() if (node := each.on_listener(listener))]
+        nodes = [node for each in broker.live_nodes if (node := each.on_listener(listener))]
         return (
             [node for node in nodes if node.id != broker.node]
             if broker.should_redirect_clients
@@ -372,7 +394,7 @@ class MetadataHandler:
                     topic = await self._create(requested.name, partitions, configs, hash_)
                     reply.topic_id = topic.id
                 reply.num_partitions = partitions
-                reply.replication_factor = min(REPLICAS_MAX, len(self._broker.state.live_nodes()))
+                reply.replication_factor = min(REPLICAS_MAX, len(self._broker.live_nodes))
                 reply.configs = [
                     CreateTopicsResponse.Config(c.name, c.value, c.read_only, c.config_source)
                     for c in describe_topic_configs(configs, hash_, retention)
@@ -533,10 +555,14 @@ def _may_describe(tenant: Principal | None, name: str) -> bool:
     return tenant is None or tenant.allows(Operation.DESCRIBE, ResourceType.TOPIC, name)
 
 
-def _tenant_operations(tenant: Principal, name: str | None) -> int:
-    if tenant.rules is None or name is None or not _may_describe(tenant, name):
+def _tenant_operations(rules: RuleSet | None, name: str | None) -> int:
+    if (
+        rules is None
+        or name is None
+        or not rules.allows(Operation.DESCRIBE, ResourceType.TOPIC, name)
+    ):
         return OPERATIONS_OMITTED
-    return tenant.rules.operation_bits(ResourceType.TOPIC, name) & sum(_TOPIC_OPERATIONS.values())
+    return rules.operation_bits(ResourceType.TOPIC, name) & sum(_TOPIC_OPERATIONS.values())
 
 
 def _authorize_deletion(

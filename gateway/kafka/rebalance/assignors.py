@@ -2,11 +2,12 @@
 
 Assignors are idempotent: given their own result as the members' targets, they return it again. A
 coordinator can therefore run one at any time, and start a rebalance only if the result differs.
-They run in steps, because their cost grows with the partitions times the members.
+They run in steps, because their cost grows with the partitions and the members.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from operator import itemgetter
@@ -22,8 +23,11 @@ _Subscribers = tuple[int, ...]
 _Targets = list[list[TopicPartition]]
 """The target partitions of each member."""
 
+_Heap = list[tuple[int, int]]
+"""A heap of members: the load, which is negated for donors, and the index."""
+
 _MEMBERS_PER_US = 16
-"""Estimated speed of comparing the loads of members. Any other item costs about 1 us."""
+"""Estimated speed of copying or hashing subscribers. Any other item costs about 1 us."""
 
 
 def assign(
@@ -86,26 +90,31 @@ def _uniform(
         pools.setdefault(subscribers, []).extend((topic.id, n) for n in range(topic.partitions))
     assigned: list[dict[int, list[TopicPartition]]] = []
     loads = [0] * len(members)
-    free = []
+    free: list[list[TopicPartition]] = []
     for subscribers in sorted(pools, key=len):
         pool: dict[int, list[TopicPartition]] = {subscriber: [] for subscriber in subscribers}
         assigned.append(pool)
+        free.append([])
         for partition in pools[subscribers]:
             yield 1
             if before.get(partition) in pool:
                 pool[before[partition]].append(partition)
                 loads[before[partition]] += 1
             else:
-                free.append((pool, partition))
+                free[-1].append(partition)
         # Partitions are given away from the end, so take some of each topic, not a whole topic.
         for owned in pool.values():
             yield 1 + len(owned)
             owned.sort(key=itemgetter(1))
-    for pool, partition in free:
-        yield 1 + len(pool) // _MEMBERS_PER_US
-        receiver = min(pool, key=loads.__getitem__)
-        pool[receiver].append(partition)
-        loads[receiver] += 1
+    for pool, partitions in zip(assigned, free, strict=True):
+        yield len(pool)
+        receivers = sorted((loads[index], index) for index in pool)
+        for partition in partitions:
+            yield 1
+            receiver = receivers[0][1]
+            pool[receiver].append(partition)
+            loads[receiver] += 1
+            heapq.heapreplace(receivers, (loads[receiver], receiver))
     yield from _balance(assigned, loads)
     targets: _Targets = [[] for _ in members]
     for pool in assigned:
@@ -121,19 +130,30 @@ def _balance(assigned: list[dict[int, list[TopicPartition]]], loads: list[int]) 
     while has_moved:
         has_moved = False
         for pool in assigned:
-            yield 2 + 2 * len(pool) // _MEMBERS_PER_US
-            has_moved |= _move_one(pool, loads)
+            yield len(pool) // 2
+            donors = sorted([(-loads[index], index) for index, owned in pool.items() if owned])
+            receivers = sorted([(loads[index], index) for index in pool])
+            # Pools take turns, because they share members. A turn is long enough to repay sorting.
+            for _ in range(1 + len(pool) // 4):
+                yield 2
+                if not _move_one(pool, loads, donors, receivers):
+                    break
+                has_moved = True
 
 
-def _move_one(pool: dict[int, list[TopicPartition]], loads: list[int]) -> bool:
+def _move_one(
+    pool: dict[int, list[TopicPartition]], loads: list[int], donors: _Heap, receivers: _Heap
+) -> bool:
     """Move one partition from a pool's most loaded to its least loaded member, if that helps."""
-    donor = max(filter(pool.__getitem__, pool), key=loads.__getitem__)
-    receiver = min(pool, key=loads.__getitem__)
-    if loads[donor] - loads[receiver] < 2:
+    if not donors or loads[donor := donors[0][1]] - loads[receiver := receivers[0][1]] < 2:
         return False
     pool[receiver].append(pool[donor].pop())
     loads[donor] -= 1
     loads[receiver] += 1
+    heapq.heapreplace(receivers, (loads[receiver], receiver))
+    heapq.heappop(donors)
+    if pool[donor]:
+        heapq.heappush(donors, (-loads[donor], donor))
     return True
 
 

@@ -15,6 +15,9 @@ from corfu.gateway.kafka.messages import JoinGroupResponse, SyncGroupRequest, Sy
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import KafkaMember, Roster
 
+from .deadlines import Deadlines
+from .members import IndexedRoster
+
 MEMBERS_MAX = 10_000
 
 JoinCallback = Callable[[JoinGroupResponse], None]
@@ -46,10 +49,12 @@ class GroupProtocol(abc.ABC):
     """
 
     def __init__(self, roster: Roster, now: float) -> None:
-        self.roster = roster
-        self._session_deadlines: dict[str, float] = {}
+        self.roster = IndexedRoster.copy_of(roster)
+        self._pending_members: set[str] = set()
+        """Members that were given an id, and have yet to rejoin with it."""
+        self._session_deadlines = Deadlines()
         """The time at which each member's session expires."""
-        self._rebalance_deadlines: dict[str, float] = {}
+        self._rebalance_deadlines = Deadlines()
         """The time by which a member must complete its step of a rebalance."""
         for member in roster.members.values():
             self.renew_session(member, now)
@@ -61,12 +66,13 @@ class GroupProtocol(abc.ABC):
     @property
     def is_empty(self) -> bool:
         """Whether the group has no members and expects none."""
-        return not self.roster.members and not self._session_deadlines
+        return not self.roster.members and not self._pending_members
 
     def tick(self, now: float) -> None:
         """Remove the members whose deadlines have passed."""
-        times = (*self._session_deadlines.items(), *self._rebalance_deadlines.items())
-        if expired := [member_id for member_id, until in times if until <= now]:
+        expired = self._session_deadlines.pop_expired(now)
+        expired += self._rebalance_deadlines.pop_expired(now)
+        if expired:
             self._remove_members(expired, now)
 
     def leave(self, member_id: str, instance: str | None, now: float) -> None:
@@ -80,25 +86,23 @@ class GroupProtocol(abc.ABC):
         """Remove members, and start the rebalance that reassigns their partitions."""
 
     def _put_members(self, *members: KafkaMember) -> None:
-        known = self.roster.members
-        if changed := {each.id: each for each in members if known.get(each.id) != each}:
-            self.roster = replace(self.roster, members=known | changed)
+        for member in members:
+            if self.roster.members.get(member.id) != member:
+                self.roster.members.put(member)
+                self.roster = replace(self.roster)
 
     def _drop(self, member_id: str) -> None:
-        self._session_deadlines.pop(member_id, None)
-        self._rebalance_deadlines.pop(member_id, None)
+        self._pending_members.discard(member_id)
+        self._session_deadlines.discard(member_id)
+        self._rebalance_deadlines.discard(member_id)
         if member_id in self.roster.members:
-            members = dict(self.roster.members)
-            del members[member_id]
-            self.roster = replace(self.roster, members=members)
+            self.roster.members.remove(member_id)
+            self.roster = replace(self.roster)
 
     def _common_protocols(self, member: KafkaMember) -> list[str]:
         """Return those of a member's protocols that all classic members support."""
-        names = [name for name, _ in member.protocols]
-        for other in self.roster.members.values():
-            if supported := dict(other.protocols):
-                names = [name for name in names if name in supported]
-        return names
+        supporters, count = self.roster.members.protocols, self.roster.members.classic_count
+        return [name for name, _ in member.protocols if supporters[name] == count]
 
     def _check_protocols(self, join: JoinAttempt) -> None:
         fits = not self.roster.members or join.protocol_type == self.roster.protocol_type
@@ -106,7 +110,7 @@ class GroupProtocol(abc.ABC):
             raise RefusedError(Code.INCONSISTENT_GROUP_PROTOCOL)
 
     def _check_size(self) -> None:
-        if len(self.roster.members.keys() | self._session_deadlines.keys()) >= MEMBERS_MAX:
+        if len(self.roster.members) + len(self._pending_members) >= MEMBERS_MAX:
             raise RefusedError(
                 Code.GROUP_MAX_SIZE_REACHED, f"a group can have at most {MEMBERS_MAX} members"
             )

@@ -23,6 +23,7 @@ from .base import (
     check_sync,
     sync_response,
 )
+from .deadlines import Deadlines
 
 
 class ClassicProtocol(GroupProtocol):
@@ -31,15 +32,13 @@ class ClassicProtocol(GroupProtocol):
     def __init__(self, roster: Roster, now: float) -> None:
         self._joining: dict[str, JoinCallback] = {}
         self._syncing: dict[str, SyncCallback] = {}
-        self._pending_members: set[str] = set()
-        """Members that were given an id, and have yet to rejoin with it."""
         self._join_deadline = math.inf
         self._initial_delay_until = -math.inf
         super().__init__(roster, now)
         if roster.phase is GroupPhase.JOINING:
             self._join_deadline = now + self._rebalance_s()
         elif roster.phase is GroupPhase.SYNCING:
-            self._rebalance_deadlines = dict.fromkeys(roster.members, now + self._rebalance_s())
+            self._rebalance_deadlines = Deadlines(roster.members, now + self._rebalance_s())
 
     def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> None:
         """Handle JoinGroup. `respond` is called once, possibly much later."""
@@ -81,22 +80,20 @@ class ClassicProtocol(GroupProtocol):
         if roster.phase is GroupPhase.JOINING:
             raise RefusedError(Code.REBALANCE_IN_PROGRESS)
         self._fail_pending(member.id, Code.REBALANCE_IN_PROGRESS)
-        self._rebalance_deadlines.pop(member.id, None)
-        self._session_deadlines.pop(member.id, None)
+        self._rebalance_deadlines.discard(member.id)
+        self._session_deadlines.discard(member.id)
         self._syncing[member.id] = respond
         if roster.phase is GroupPhase.SYNCING:
             if member.id != roster.leader:
                 return
             parts = {each.member_id: each.assignment for each in request.assignments}
-            members = {
-                key: replace(each, assignment=parts.get(key, b""))
-                for key, each in roster.members.items()
-            }
-            roster = self.roster = replace(roster, phase=GroupPhase.STABLE, members=members)
-        for waiting in [roster.members[key] for key in self._syncing]:
-            self._syncing.pop(waiting.id)(
-                sync_response(roster.protocol_type, roster.protocol, waiting)
-            )
+            for each in list(roster.members.values()):
+                self._put_members(replace(each, assignment=parts.get(each.id, b"")))
+            self.roster = replace(roster, phase=GroupPhase.STABLE)
+        syncing, self._syncing = self._syncing, {}
+        for member_id, callback in syncing.items():
+            waiting = roster.members[member_id]
+            callback(sync_response(roster.protocol_type, roster.protocol, waiting))
             self.renew_session(waiting, now)
 
     def heartbeat(self, member: KafkaMember, now: float) -> Code:
@@ -123,7 +120,7 @@ class ClassicProtocol(GroupProtocol):
             self._rebalance(now)
         if self._join_deadline <= now:
             # A static member stays in the group until its session expires.
-            for member in self.roster.members.values():
+            for member in list(self.roster.members.values()):
                 if member.id not in self._joining and member.instance is None:
                     self._drop(member.id)
             if self.roster.members and not self._joining:
@@ -162,7 +159,7 @@ class ClassicProtocol(GroupProtocol):
     def _await_join(self, member: KafkaMember, respond: JoinCallback, now: float) -> None:
         self._fail_pending(member.id, Code.REBALANCE_IN_PROGRESS)
         self._put_members(member)
-        self._session_deadlines.pop(member.id, None)
+        self._session_deadlines.discard(member.id)
         self._joining[member.id] = respond
         self._rebalance(now)
 
@@ -173,10 +170,6 @@ class ClassicProtocol(GroupProtocol):
             self._drop(member_id)
         if self.roster is not before or before.phase is GroupPhase.JOINING:
             self._rebalance(now)
-
-    def _drop(self, member_id: str) -> None:
-        self._pending_members.discard(member_id)
-        super()._drop(member_id)
 
     def _fail_pending(self, member_id: str, code: Code) -> None:
         if member_id in self._joining:
@@ -189,7 +182,7 @@ class ClassicProtocol(GroupProtocol):
         if self.roster.phase is not GroupPhase.JOINING:
             self.roster = replace(self.roster, phase=GroupPhase.JOINING)
             self._join_deadline = now + self._rebalance_s()
-            self._rebalance_deadlines.clear()
+            self._rebalance_deadlines = Deadlines()
             for member_id in list(self._syncing):
                 self._fail_pending(member_id, Code.REBALANCE_IN_PROGRESS)
                 self.renew_session(self.roster.members[member_id], now)
@@ -208,18 +201,17 @@ class ClassicProtocol(GroupProtocol):
         self.roster = replace(
             roster, phase=GroupPhase.SYNCING, protocol=self._select_protocol(), leader=leader
         )
-        self._rebalance_deadlines = dict.fromkeys(roster.members, now + self._rebalance_s())
+        self._rebalance_deadlines = Deadlines(roster.members, now + self._rebalance_s())
         for member_id, respond in joined.items():
             self.renew_session(roster.members[member_id], now)
             respond(self._join_response(member_id))
 
     def _select_protocol(self) -> str:
         """Return the protocol that most members prefer, among those that all support."""
-        members = self.roster.members.values()
-        shared = set(self._common_protocols(next(iter(members))))
-        votes = Counter(
-            next((name for name, _ in each.protocols if name in shared), "") for each in members
-        )
+        members, votes = self.roster.members, Counter[str]()
+        for names, count in members.preferences.items():
+            shared = (name for name in names if members.protocols[name] == members.classic_count)
+            votes[next(shared, "")] += count
         return max(sorted(votes), key=votes.__getitem__)
 
     def _rebalance_s(self) -> float:

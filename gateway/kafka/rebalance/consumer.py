@@ -8,6 +8,7 @@ raising RefusedError. Until a method that runs in steps has finished, no other m
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from msgspec import Struct
@@ -40,6 +41,12 @@ JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH = 0, -1, -2
 WAITING_HEARTBEAT_MS = 500
 """The heartbeat interval while another member still holds a partition of the member's target."""
 
+_LARGE_GROUP_MEMBERS = 100
+"""From this size on, changes share a run of the assignor, which visits all members."""
+
+_ASSIGNMENT_INTERVAL_S_PER_MEMBER = 0.0005
+"""The shortest time between two runs of the assignor in such a group: 5 s for 10,000 members."""
+
 
 class ConsumerHeartbeat(Struct, frozen=True):
     """A ConsumerGroupHeartbeat request, with its sender and the group's timeouts."""
@@ -59,6 +66,7 @@ class ConsumerProtocol(GroupProtocol):
         self._catalog = catalog
         self._assigned_from: Mapping[str, TopicInfo] | None = None
         self._rights_revision = 0
+        self._next_assignment_at = -math.inf
         for member in roster.members.values():
             if member.revoking:
                 self._start_rebalance_timer(member, now)
@@ -80,7 +88,7 @@ class ConsumerProtocol(GroupProtocol):
                         revoking={},
                     )
                 )
-                self._rebalance_deadlines.pop(member.id, None)
+                self._rebalance_deadlines.discard(member.id)
             else:
                 self._remove_members([member.id], now)
             return ConsumerGroupHeartbeatResponse(member_id=member.id, member_epoch=epoch)
@@ -97,10 +105,9 @@ class ConsumerProtocol(GroupProtocol):
             member_epoch=member.epoch,
             heartbeat_interval_ms=consumer_heartbeat.interval_ms,
         )
-        if member.given != member.target:
-            response.heartbeat_interval_ms = min(
-                consumer_heartbeat.interval_ms, WAITING_HEARTBEAT_MS
-            )
+        if member.given != member.target or self.roster.phase is GroupPhase.ASSIGNING:
+            waiting_ms = max(WAITING_HEARTBEAT_MS, int(self._assignment_interval_s() * 1000))
+            response.heartbeat_interval_ms = min(consumer_heartbeat.interval_ms, waiting_ms)
         # A client that missed a response resends all fields, including its rebalance timeout.
         if request.rebalance_timeout_ms >= 0 or member.given != before.given:
             response.assignment = response.Assignment(
@@ -157,7 +164,7 @@ class ConsumerProtocol(GroupProtocol):
         if _assignment_inputs(member) != _assignment_inputs(self.roster.members[member.id]):
             self._invalidate_assignment()
         self._put_members(member)
-        yield from self._assign()
+        yield from self._assign(member, now)
         member = yield from self._reconciled(self.roster.members[member.id], epoch, owned, now)
         self._put_members(member)
         self.renew_session(member, now)
@@ -168,7 +175,7 @@ class ConsumerProtocol(GroupProtocol):
     ) -> Steps[KafkaMember]:
         if _may_own(owned, partitions_of(member.revoking)):
             return member
-        self._rebalance_deadlines.pop(member.id, None)
+        self._rebalance_deadlines.discard(member.id)
         if member.given != member.target:
             given = partitions_of(member.given)
             yield len(given)
@@ -183,7 +190,7 @@ class ConsumerProtocol(GroupProtocol):
                 yield cost_us
                 return replace(member, given=assignment_of(given), revoking=revoking)
             free = self._available_partitions(member)
-            yield cost_us + len(self.roster.members)
+            yield cost_us
             if epoch == JOIN_EPOCH and member.topics and member.regex:
                 # As in Kafka, named topics are assigned first, and regex matches a heartbeat later.
                 topics = self._catalog.topics
@@ -193,8 +200,8 @@ class ConsumerProtocol(GroupProtocol):
             yield cost_us
             member = replace(member, given=assignment_of(free))
             yield cost_us
-        if member.epoch != self.roster.epoch:
-            member = replace(member, epoch=self.roster.epoch, previous_epoch=epoch)
+        if member.epoch != (target_epoch := self._target_epoch(now)):
+            member = replace(member, epoch=target_epoch, previous_epoch=epoch)
         return replace(member, revoking={})
 
     def _available_partitions(self, member: KafkaMember) -> set[TopicPartition]:
@@ -202,12 +209,19 @@ class ConsumerProtocol(GroupProtocol):
         if member.given == member.target:
             return set()
         missing = partitions_of(member.target) - partitions_of(member.given)
-        for other in self.roster.members.values():
-            if missing and other.id != member.id:
-                missing -= partitions_of(other.given) | partitions_of(other.revoking)
-        return missing
+        holders, own = self.roster.members.holders, partitions_of(member.revoking)
+        return {each for each in missing if holders.get(each, 0) == (each in own)}
 
-    def _assign(self) -> Steps[None]:
+    def _target_epoch(self, now: float) -> int:
+        """Return the epoch that members should have: the previous one until the assignor is due."""
+        is_delayed = self.roster.phase is GroupPhase.ASSIGNING and now < self._next_assignment_at
+        return self.roster.epoch - is_delayed
+
+    def _assignment_interval_s(self) -> float:
+        count = len(self.roster.members)
+        return count * _ASSIGNMENT_INTERVAL_S_PER_MEMBER if count >= _LARGE_GROUP_MEMBERS else 0.0
+
+    def _assign(self, sender: KafkaMember, now: float) -> Steps[None]:
         """Recompute the target assignments if the members, rights or topics have changed."""
         catalog = self._catalog
         if (
@@ -216,14 +230,28 @@ class ConsumerProtocol(GroupProtocol):
             and self._rights_revision == catalog.rights_revision
         ):
             return
+        if now < self._next_assignment_at:
+            yield from self._restrict_target(sender)
+            return
+        if interval_s := self._assignment_interval_s():
+            self._next_assignment_at = now + interval_s
         self._assigned_from, self._rights_revision = catalog.topics, catalog.rights_revision
         members = self.roster.members.values()
         targets = yield from assign(members, self._catalog)
-        if any(each.target != targets[each.id] for each in members):
+        if changed := [each for each in members if each.target != targets[each.id]]:
             self._invalidate_assignment()
-            self._put_members(*(replace(each, target=targets[each.id]) for each in members))
+            self._put_members(*(replace(each, target=targets[each.id]) for each in changed))
         if self.roster.phase is GroupPhase.ASSIGNING:
             self.roster = replace(self.roster, phase=GroupPhase.ASSIGNED)
+
+    def _restrict_target(self, member: KafkaMember) -> Steps[None]:
+        """Remove the topics that a member may no longer get, without waiting for the assignor."""
+        allowed = {self._catalog.topics[name].id for name in self._catalog.names(member)}
+        yield len(allowed)
+        if not allowed.issuperset(member.target):
+            self._invalidate_assignment()
+            target = {id_: numbers for id_, numbers in member.target.items() if id_ in allowed}
+            self._put_members(replace(member, target=target))
 
     def _invalidate_assignment(self) -> None:
         if self.roster.phase is GroupPhase.ASSIGNED:
@@ -232,7 +260,8 @@ class ConsumerProtocol(GroupProtocol):
             )
 
     def _start_rebalance_timer(self, member: KafkaMember, now: float) -> None:
-        self._rebalance_deadlines.setdefault(member.id, now + member.rebalance_ms / 1000)
+        if member.id not in self._rebalance_deadlines:
+            self._rebalance_deadlines[member.id] = now + member.rebalance_ms / 1000
 
     def _remove_members(self, member_ids: list[str], now: float) -> None:
         for member_id in member_ids:
@@ -287,19 +316,21 @@ class ConsumerProtocol(GroupProtocol):
         )
         if not member.protocols:
             raise RefusedError(Code.UNKNOWN_MEMBER_ID)
-        if not member.assignment or (member.epoch != self.roster.epoch and not member.revoking):
+        if not member.assignment or (
+            member.epoch != self._target_epoch(now) and not member.revoking
+        ):
             raise RefusedError(Code.REBALANCE_IN_PROGRESS)
         protocol, _ = member.protocols[0]
         check_sync(request, CONSUMER, protocol)
         if not member.revoking:
-            self._rebalance_deadlines.pop(member.id, None)
+            self._rebalance_deadlines.discard(member.id)
         self.renew_session(member, now)
         respond(sync_response(CONSUMER, protocol, member))
 
     def heartbeat(self, member: KafkaMember, now: float) -> Code:
         """Handle Heartbeat. Ask the member to rejoin if its assignment can make progress."""
         self.renew_session(member, now)
-        if member.epoch == self.roster.epoch and not self._available_partitions(member):
+        if member.epoch == self._target_epoch(now) and not self._available_partitions(member):
             return Code.NONE
         self._start_rebalance_timer(member, now)
         return Code.REBALANCE_IN_PROGRESS

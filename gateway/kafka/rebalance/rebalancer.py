@@ -8,7 +8,13 @@ from corfu.gateway.kafka.messages import (
     ConsumerGroupHeartbeatResponse,
 )
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.gateway.kafka.state.groups import CONSUMER, SESSION_TIMEOUT_RANGE_MS, GroupPhase, Roster
+from corfu.gateway.kafka.state.groups import (
+    CONSUMER,
+    SESSION_TIMEOUT_RANGE_MS,
+    GroupPhase,
+    Roster,
+    RosterChange,
+)
 from corfu.steps import Steps
 
 from .base import JoinAttempt, JoinCallback
@@ -33,6 +39,26 @@ class GroupRebalancer:
             if roster.classic
             else ConsumerProtocol(roster, self.catalog, now)
         )
+        self._recorded, self._recorded_ids = self.protocol.roster, set(roster.members)
+        self._recorded.members.changed.clear()
+
+    @property
+    def has_change(self) -> bool:
+        """Whether the roster has changed since the last `take_change`."""
+        return self.protocol.roster is not self._recorded
+
+    def take_change(self) -> RosterChange:
+        """Return the change of the roster since the last call."""
+        roster, recorded = self.protocol.roster, self._recorded_ids
+        changed, roster.members.changed = roster.members.changed, {}
+        # A switch of protocols copies the members, which marks all that remain as changed.
+        candidates = changed if roster.members is self._recorded.members else sorted(recorded)
+        left = tuple(id_ for id_ in candidates if id_ in recorded and id_ not in roster.members)
+        change = RosterChange(roster.snapshot(changed), left)
+        recorded.difference_update(left)
+        recorded.update(change.roster.members)
+        self._recorded = roster
+        return change
 
     def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> Steps[None]:
         """Handle JoinGroup. `respond` is called once, possibly much later."""
@@ -53,7 +79,7 @@ class GroupRebalancer:
             raise RefusedError(Code.UNKNOWN_MEMBER_ID)
         member = roster.current_member(member_id, instance, epoch)
         # Wait until all have the same epoch, so that none loses its partitions or a commit.
-        if roster.is_stable and all(each.protocols for each in roster.members.values()):
+        if roster.is_stable and roster.members.classic_count == len(roster.members):
             self.protocol = ClassicProtocol(replace(roster, phase=GroupPhase.JOINING), now)
         return self.protocol.heartbeat(member, now)
 

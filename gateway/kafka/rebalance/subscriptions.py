@@ -88,6 +88,7 @@ class TopicCatalog:
         """Topics by name. The mapping is replaced, not mutated, when topics change."""
         self.rights_revision = 0
         """Incremented when the topics that a member may describe have changed."""
+        self._names_by_id: dict[bytes, str] = {}
         self._regexes: dict[str, _RegexMatcher] = {}
         self._rules: dict[str, RuleSet | None] = {}
         """The rules of each member at its last request. Empty until a tenant has sent one."""
@@ -100,7 +101,8 @@ class TopicCatalog:
         if rules is None and not self._rules:
             return
         if member_id not in self._rules or self._rules[member_id] is not rules:
-            self._rules = {id_: each for id_, each in self._rules.items() if id_ in members}
+            if len(self._rules) > 2 * len(members):
+                self._rules = {id_: each for id_, each in self._rules.items() if id_ in members}
             self._rules[member_id] = rules
             self.rights_revision += 1
 
@@ -110,7 +112,8 @@ class TopicCatalog:
         Raises:
             RefusedError: A regex is malformed or too large.
         """
-        self.topics = topics
+        if topics is not self.topics:
+            self.topics, self._names_by_id = topics, {}
         for text in filter(None, regexes):
             if text not in self._regexes:
                 self._regexes[text] = _RegexMatcher(text)
@@ -146,6 +149,7 @@ class TopicCatalog:
 
     def by_name(self, assignment: PartitionAssignment) -> dict[str, tuple[int, ...]]:
         """Convert an assignment from topic ids to names, for a classic member."""
-        return {
-            name: assignment[each.id] for name, each in self.topics.items() if each.id in assignment
-        }
+        if not self._names_by_id:
+            self._names_by_id = {each.id: name for name, each in self.topics.items()}
+        names = self._names_by_id
+        return {names[id_]: numbers for id_, numbers in assignment.items() if id_ in names}

@@ -32,6 +32,9 @@ CONFIGS = {
 }
 """The configs of a group that uses the consumer protocol: default value and allowed range."""
 
+UNUSED_SINCE, UNUSED_DIGEST = "corfu.unused.since.ms", "corfu.unused.digest"
+"""Internal configs of a group, which clients cannot see or set; see `handlers/commit_expiry.py`."""
+
 _Int32 = Annotated[int, Meta(ge=-(2**31), lt=2**31)]
 """A command with a larger value is malformed, because it could not be sent to a client."""
 
@@ -213,6 +216,11 @@ class KafkaGroups(Struct, dict=True):
                 offsets.update({commit.partition: commit for commit in of_topic})
                 self._by_topic.setdefault(topic, set()).add(group)
 
+    def has_commits(self, group: str, commits: Iterable[CommittedOffset]) -> bool:
+        """Return True if storing these commits would change nothing."""
+        stored = self.named[group].commits if group in self.named else {}
+        return all(stored.get(each.topic, {}).get(each.partition) == each for each in commits)
+
     def delete_offsets(self, group: str, partitions: Iterable[tuple[int, int]]) -> None:
         """Drop a group's committed offsets, by topic generation and partition number."""
         commits = self.named.get(group, KafkaGroup()).commits
@@ -261,13 +269,6 @@ class RosterChange(Struct, frozen=True, array_like=True, tag=1):
 
     roster: Roster
     left: tuple[str, ...]
-
-    @classmethod
-    def between(cls, old: Roster, new: Roster) -> RosterChange:
-        """Return the change that turns `old` into `new`."""
-        changed = {key: each for key, each in new.members.items() if old.members.get(key) != each}
-        left = tuple(key for key in old.members if key not in new.members)
-        return cls(replace(new, members=changed), left)
 
     def apply_to(self, old: Roster) -> Roster:
         """Return the roster that results from applying this change to `old`."""
