@@ -36,6 +36,8 @@ BUFFER_BYTES_MAX = 128 << 20
 
 _ANYONE = KinesisCaller()
 _FAILURE_LOG_S = 1.0
+_BYTES_PER_US = 100
+"""Estimated speed of decoding and handling a request's body."""
 _ERROR_TYPES = {
     HTTPStatus.REQUEST_ENTITY_TOO_LARGE: ErrorType.VALIDATION,
     HTTPStatus.REQUEST_TIMEOUT: ErrorType.REQUEST_TIMEOUT,
@@ -118,6 +120,8 @@ class KinesisApp:
             await authenticator.check_label(signature)
             body = await exchange.read_body(route.body_bytes_max)
             caller = await authenticator.verify(signature, body)
+        await service.turns.wait(route.request)
+        service.turns.spent_us += len(body) // _BYTES_PER_US
         request = encoding.decode(body, route.request)
         del body
         call = KinesisCall(

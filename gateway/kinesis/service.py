@@ -13,6 +13,7 @@ from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.kinesis_rows import RETENTION_HOURS_MIN, TABLE, StreamRow
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import run_periodically, run_until_first
+from corfu.gateway.core.turn_budget import TurnBudget
 from corfu.guarded import open_guarded
 from corfu.messages import GuardedKind, NamedStream, StreamPolicy, name_problem
 from corfu.places import OnLost
@@ -62,6 +63,7 @@ class KinesisService:
         self.cache = ChunkCache(log, catalog)
         self.followers = StreamFollowers(log, catalog, self.cache)
         self.read_semaphore = asyncio.Semaphore(_READS_MAX)
+        self.turns = TurnBudget()
         self.counts: Counter[str] = Counter()
         self._shard_maps: dict[str, tuple[StreamRow, ShardMap]] = {}
 

@@ -13,7 +13,6 @@ from typing import cast
 from corfu.gateway.core.connections import CONNECTIONS_MAX, SMALL_BYTES_MAX, ConnectionSet
 from corfu.gateway.core.quotas import EXPANSION_MAX, TokenBucket
 from corfu.gateway.core.reports import key_counters
-from corfu.gateway.core.turn_budget import TurnBudget
 from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import PulsarGatewayStatus
 
@@ -53,7 +52,7 @@ class PulsarConnections(ConnectionSet["PulsarConnection"]):
     def __init__(self, dispatcher: CommandDispatcher) -> None:
         super().__init__(ProtocolError)
         self.dispatcher = dispatcher
-        self.turns = TurnBudget()
+        self.turns = dispatcher.service.turns
         self.held_bytes = 0
         self.is_congested = False
         self.awaiting_held: dict[PulsarConnection, None] = {}

@@ -18,6 +18,7 @@ from corfu.errors import LogStateError, MissedTombstoneError
 from corfu.gateway.core.pulsar_rows import TopicRow, state_table
 from corfu.gateway.core.reachability import ReachabilityMonitor
 from corfu.gateway.core.tasks import run_periodically, run_until_first
+from corfu.gateway.core.turn_budget import TurnBudget
 from corfu.guarded import open_guarded
 from corfu.messages import PULSAR_CATALOG, GuardedKind, PulsarCounters
 from corfu.places import OnLost
@@ -89,6 +90,7 @@ class PulsarService:
         self.schemas = SchemaRegistry(log, wall_ms, catalog.source.on_lost, catalog.schema_strategy)
         self.ownership = TopicOwnership(log, member, urls, self._release)
         self.batches = BatchCache(log)
+        self.turns = TurnBudget()
         self.counts: Counter[str] = Counter()
         self._producer_numbers = count()
         self._topics: dict[str, LoadedTopic] = {}

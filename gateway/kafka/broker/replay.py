@@ -126,7 +126,7 @@ class StateReplayer:
         Raises:
             UnavailableError: The wait timed out.
         """
-        tail = await self.log.tail(timeout=REQUEST_TIMEOUT_S)
+        tail = await self._confirmed_tail()
         if self.is_replaying and self.deferred.applied_until >= tail:
             return
         self.request_replay(tail)
@@ -144,6 +144,12 @@ class StateReplayer:
             raise UnavailableError(
                 f"the log ends at {tail}, and could be read only up to {reached}"
             ) from None
+
+    async def _confirmed_tail(self) -> Offset:
+        log = self.log
+        deadline = log.endpoint.now() + REQUEST_TIMEOUT_S
+        backend = log.internals.backend
+        return (await backend.cluster.try_confirmed_tail() or await backend.edges(deadline)).tail
 
     def request_replay(self, tail: Offset) -> None:
         """Have replay reach `tail`, even if the last entries below it belong to no stream."""

@@ -57,28 +57,27 @@ class OffsetHandler:
     ) -> ListOffsetsResponse:
         """Handle ListOffsets: find the start, the end, a timestamp, or the maximum timestamp."""
         await self._catch_up(each.name for each in request.topics)
-        named = await context.budget.count(
-            (t.name, p.partition_index) for t in request.topics for p in t.partitions
-        )
-
-        async def one(name: str, number: int, time_ms: int) -> ListOffsetsResponse.Partition:
-            await context.budget.spend(_PARTITION_US)
-            if named[name, number] > 1:
-                return ListOffsetsResponse.Partition(number, Code.INVALID_REQUEST)
-            if time_ms < 0 and context.version < _SINCE_VERSION.get(time_ms, math.inf):
-                return ListOffsetsResponse.Partition(number, Code.UNSUPPORTED_VERSION)
-            try:
-                led = self._require_led(name, number)
-                found = await self._look_up(led, time_ms, request, context.budget)
-            except RefusedError as error:
-                return ListOffsetsResponse.Partition(number, error.code)
-            return ListOffsetsResponse.Partition(number, Code.NONE, *found)
-
-        topics = []
-        async for topic in context.budget.paced(request.topics, _PARTITION_US):
-            parts = [
-                await one(topic.name, p.partition_index, p.timestamp) for p in topic.partitions
-            ]
+        budget, topics = context.budget, []
+        answered: dict[tuple[str, int], ListOffsetsResponse.Partition] = {}
+        for topic in request.topics:
+            await budget.spend(_PARTITION_US)
+            parts = []
+            for each in topic.partitions:
+                await budget.spend(_PARTITION_US)
+                number, time_ms = each.partition_index, each.timestamp
+                if (part := answered.get((topic.name, number))) is not None:
+                    # This also changes the partition's first answer, which is the same object.
+                    part.error_code, part.timestamp, part.offset = Code.INVALID_REQUEST, *_NOT_FOUND
+                elif time_ms < 0 and context.version < _SINCE_VERSION.get(time_ms, math.inf):
+                    part = ListOffsetsResponse.Partition(number, Code.UNSUPPORTED_VERSION)
+                else:
+                    try:
+                        led = self._require_led(topic.name, number)
+                        found = await self._look_up(led, time_ms, request, budget)
+                        part = ListOffsetsResponse.Partition(number, Code.NONE, *found)
+                    except RefusedError as error:
+                        part = ListOffsetsResponse.Partition(number, error.code)
+                parts.append(answered.setdefault((topic.name, number), part))
             topics.append(ListOffsetsResponse.Topic(topic.name, parts))
         return ListOffsetsResponse(topics)
 

@@ -98,6 +98,7 @@ async def _events(
                 await follower.wait_beyond(tail, wait_s + 0.002)
                 if follower.end <= tail:
                     iterator, tail = await _skip_idle(service, follower, iterator, tail)
+            await service.turns.wait("event")
 
 
 async def _skip_idle(

@@ -339,10 +339,10 @@ class PulsarSubscription:
     # Reading and delivering
 
     def wake(self) -> None:
-        """Deliver and store what has become possible, in the next turn of the event loop."""
+        """Deliver and store what has become possible, when a turn of the event loop has room."""
         if not self._is_awake:
             self._is_awake = True
-            self._loop.call_soon(self._on_wake)
+            self._topic.turns.defer("delivery", self._on_wake)
 
     def _on_wake(self) -> None:
         self._is_awake = False
@@ -444,6 +444,7 @@ class PulsarSubscription:
         except Exception:
             self._topic.close("internal error")
             raise
+        await self._topic.turns.wait("delivery")
         self._has_read_failed = chunk is None
         del self._loads[is_new]
         self._run(chunk)

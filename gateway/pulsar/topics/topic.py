@@ -20,6 +20,7 @@ from corfu.errors import ChangedError, CorfuError, NotAppendedError
 from corfu.formats.conditions import Condition
 from corfu.gateway.core.pulsar_rows import StateRange, TopicRow, fence_key, state_key
 from corfu.gateway.core.tasks import LOG
+from corfu.gateway.core.turn_budget import TurnBudget
 from corfu.gateway.pulsar.protocol.errors import PulsarError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.names import TopicName
 from corfu.messages import GuardedInfo, NamedStream
@@ -75,6 +76,7 @@ class TopicContext(Protocol):
     batches: BatchCache
     wall_ms: Callable[[], int]
     counts: Counter[str]
+    turns: TurnBudget
 
 
 class Fence(NamedTuple):
@@ -105,6 +107,7 @@ class LoadedTopic:
         wall_ms: Returns the Unix time in milliseconds.
         counts: The gateway's totals.
         batches: The gateway's cache, through which subscriptions read.
+        turns: The gateway's budget for the work in one turn of the event loop.
         name: The topic's name, without a partition.
         stream: Its stream.
         row: Its row in the catalog. Changing its start closes the topic.
@@ -126,7 +129,7 @@ class LoadedTopic:
     ) -> None:
         """`streams` are the topic's stream and the table of its state rows."""
         self.log, self.wall_ms, self.counts = context.log, context.wall_ms, context.counts
-        self.batches = context.batches
+        self.batches, self.turns = context.batches, context.turns
         self.name, self.row, self.fence = name, row, fence
         self.stream, self._table = streams
         self.deduplicates = self.is_unloading = False

@@ -16,6 +16,7 @@ from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.listeners import LISTENERS_MAX, default_listener_name
 from corfu.keys import Role
 from corfu.messages import KeyHash
+from corfu.tools.cli.common.arguments import TIME
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -129,6 +130,14 @@ or SIGTERM it hands its work over to the other gateways and exits with status 0.
     show_default=True,
     help="Create a topic when it is first used.",
 )
+@click.option(
+    "--offsets-retention",
+    "offsets_retention_s",
+    type=TIME,
+    metavar="TIME",
+    help="Delete a group and its committed offsets once it has had no members and no commits for "
+    "this long, such as 7d. Give all gateways the same time.  [default: never]",
+)
 @tls_cert_option
 @tls_key_option
 @click.option(
@@ -165,6 +174,7 @@ def kafka(
     partitions: int,
     key_hash: str,
     auto_create: bool,
+    offsets_retention_s: int | None,
     more_listeners: tuple[str, ...],
     dictionaries: tuple[bytes, ...],
     cluster: str,
@@ -196,6 +206,7 @@ def kafka(
         timeout_s=TIMEOUT_S,
         listeners=listeners,
         node=node,
+        offsets_retention_s=offsets_retention_s or 0,
         defaults=TopicDefaults(partitions, KeyHash[key_hash.upper()], auto_create),
         dictionaries=dictionaries,
         external_logins=external_logins,
