@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextvars import Context, copy_context
 from datetime import datetime
 from functools import partial
 from types import TracebackType
@@ -27,6 +28,7 @@ from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.heartbeat import ThreadSafeEvent
+from corfu.handler_calls import await_in_context, check_handler
 from corfu.log_internals import JoinedMember, LogInternals
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
@@ -222,7 +224,8 @@ class Member:
         """Call `handle` for each record until `stop`. A record is done when the call returns.
 
         Cancelling `run` cancels the handlers, and their records are delivered again. A handler is
-        also cancelled when `corfu group skip` skips its record.
+        also cancelled when `corfu group skip` skips its record. Each call gets its own copy of the
+        context variables.
 
         Args:
             handle: An `async` function, or an ordinary one, which blocks the event loop.
@@ -401,8 +404,7 @@ class Member:
         new_worker: Callable[[], Worker],
     ) -> HandlerJob:
         parallel, tries = checked_integer(parallel, "parallel"), checked_integer(tries, "tries")
-        if not callable(handle):
-            raise UsageError(f"run() takes a function, not {type(handle).__name__}")
+        check_handler(handle)
         if not 1 <= parallel <= GROUP_SLOTS:
             raise UsageError(
                 f"parallel must be an integer from 1 to {GROUP_SLOTS}, not {parallel!r}"
@@ -659,7 +661,7 @@ class Worker:
         on_slots = self._member._options.on_slots
         assert on_slots is not None
         try:
-            await self._await_result(on_slots(frozenset(change.gained), change.lost))
+            await self._call(on_slots, frozenset(change.gained), change.lost)
             self._assignment.release(self.hand)
         finally:
             self._assignment.give_back(self.hand)
@@ -760,7 +762,7 @@ class Worker:
         """Call the handler once. Return True if the batch is done."""
         count, first = len(batch), batch[0].position
         try:
-            was_cancelled = await self._await_result(job.handle(batch))
+            was_cancelled = await self._call(job.handle, batch)
         except NotAwaitedError:
             raise
         except Exception as error:
@@ -784,9 +786,10 @@ class Worker:
             return True
         while True:
             try:
-                result = job.handle(record)
+                context = copy_context()
+                result = context.run(job.handle, record)
                 if result is not None:
-                    await self._await_result(result)
+                    await self._await_result(result, context)
             except Exception as error:
                 tried += 1
                 what = f"record {record.position} of {record.stream}, try {tried} of {job.tries}"
@@ -810,6 +813,11 @@ class Worker:
                     return False
             pause_s = min(2 * pause_s, RETRY_S_MAX)
 
+    async def _call(self, function: Callable[..., object], *args: object) -> bool:
+        """Call a function in its own context. Return True if a skip cancelled it."""
+        context = copy_context()
+        return await self._await_result(context.run(function, *args), context)
+
     async def _dead_letter(self, record: StreamRecord, error: Exception, dead: str) -> None:
         log, group = self._member._log, self._member._options.group
 
@@ -832,14 +840,14 @@ class Worker:
 
     # Waiting primitives, which the blocking subclass overrides.
 
-    async def _await_result(self, result: object) -> bool:
+    async def _await_result(self, result: object, context: Context) -> bool:
         """Await a callback's result if it is awaitable. Return True if a skip cancelled it."""
         if not inspect.isawaitable(result):
             return False
         task = self._handling = asyncio.current_task()
         assert task is not None
         try:
-            await result
+            await await_in_context(context, result)
         except asyncio.CancelledError:
             if not self._interrupted or task.cancelling() > 1:
                 raise

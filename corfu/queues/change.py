@@ -46,7 +46,9 @@ class QueueChange:
         dropped: The number of jobs that it finishes because their records were deleted.
     """
 
-    def __init__(self, view: QueueView) -> None:
+    def __init__(self, view: QueueView, wall_time: float = 0.0) -> None:
+        """`wall_time` becomes the `Claim.since` of the jobs that workers get."""
+        self._wall_time = wall_time
         self.view = view
         self.rows: dict[bytes, bytes | None] = {}
         self.spans = list(view.spans)
@@ -78,6 +80,8 @@ class QueueChange:
 
     def set_claim(self, position: Position, claim: Claim) -> None:
         """Change only the claim of a job."""
+        if claim.worker not in (NO_WORKER, FINISHED) and not claim.since:
+            claim = Claim(claim.worker, claim.crashes, self._wall_time)
         self.jobs.add(position)
         self._reads += job_key(PARKED_PREFIX, position), job_key(CLAIM_PREFIX, position)
         self._set(CLAIM_PREFIX, position, encode_claim(self.view.fence, claim))

@@ -21,16 +21,22 @@ FINISHED = 2**64 - 1
 
 _POSITION = struct.Struct(">QI")
 _CLAIM = struct.Struct(">QQI")
+_SINCE = struct.Struct(">d")
 _SPAN = struct.Struct(">QIQIQ?")
 _WORKER = struct.Struct(">Q?")
 _FENCE_BYTES = 8
 
 
 class Claim(NamedTuple):
-    """The worker that holds a parked job, and how many workers have crashed while they held it."""
+    """The worker that holds a parked job, and how many workers have crashed while they held it.
+
+    Attributes:
+        since: When the worker got this row, in Unix seconds, or 0 if unknown. It is only displayed.
+    """
 
     worker: int = NO_WORKER
     crashes: int = 0
+    since: float = 0.0
 
 
 NO_CLAIM = Claim()
@@ -89,13 +95,16 @@ def fence_of(value: bytes) -> int:
 
 def encode_claim(fence: int, claim: Claim) -> bytes | None:
     """Return the value of a claim's row, or None if it needs no row."""
-    return None if claim == NO_CLAIM else _CLAIM.pack(fence, *claim)
+    since = _SINCE.pack(claim.since) if claim.since else b""
+    return None if claim == NO_CLAIM else _CLAIM.pack(fence, claim.worker, claim.crashes) + since
 
 
 def decode_claim(key: bytes, value: bytes) -> Claim:
     """Return the claim in a row. Raises WireError."""
     _require(len(value) >= _CLAIM.size, key)
-    return Claim(*_CLAIM.unpack_from(value)[1:])
+    _, worker, crashes = _CLAIM.unpack_from(value)
+    has_since = len(value) >= _CLAIM.size + _SINCE.size
+    return Claim(worker, crashes, _SINCE.unpack_from(value, _CLAIM.size)[0] if has_since else 0.0)
 
 
 def encode_spans(fence: int, spans: Iterable[Span]) -> bytes:

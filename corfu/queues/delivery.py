@@ -43,7 +43,8 @@ class JobDelivery:
     def plan(self, view: QueueView) -> WorkerWrite:
         """Return a write of the outcomes that were collected."""
         undelivered = len(self.pending.batch if self.pending else self._buffer.batch)
-        write = self.held.plan(view, rejected := self.letters.next_batch(), undelivered)
+        rejected = self.letters.next_batch()
+        write = self.held.plan(view, rejected, undelivered, self._context.outcomes.wall_time())
         write.is_complete &= len(rejected) == len(self.letters.positions)
         return write
 

@@ -56,8 +56,8 @@ class WorkerWrite:
         loses_outcomes: Whether it discards the outcome of a job that remains unfinished.
     """
 
-    def __init__(self, view: QueueView) -> None:
-        self.change = QueueChange(view)
+    def __init__(self, view: QueueView, wall_time: float) -> None:
+        self.change = QueueChange(view, wall_time)
         self.fence = view.fence
         self.passed: list[Position] = []
         self.running: list[Position] = []
@@ -124,9 +124,15 @@ class HeldJobs:
         for each in (self.singles, self.batch, self.acks, self.drops, self.releases, self.in_doubt):
             each.clear()
 
-    def plan(self, view: QueueView, rejected: Sequence[Position], undelivered: int) -> WorkerWrite:
+    def plan(
+        self,
+        view: QueueView,
+        rejected: Sequence[Position],
+        undelivered: int,
+        wall_time: float = 0.0,
+    ) -> WorkerWrite:
         """Return a write of the outcomes. The span's last `undelivered` jobs stay in it."""
-        write, letters = WorkerWrite(view), dict.fromkeys(rejected)
+        write, letters = WorkerWrite(view, wall_time), dict.fromkeys(rejected)
         if (span := view.span_of(self.worker)) is not None:
             self._shorten_span(write, span, letters, len(self.batch) - undelivered)
         acks = sorted(self.singles.keys() & self.acks)

@@ -27,6 +27,9 @@ class Outcomes:
         retries: Jobs, each with its due time and the error of this try, which may be empty.
         rejections: Jobs, each with the reason.
         releases: Jobs to deliver again without using up a try, each with its due time.
+        in_call: The jobs for which `run` is calling its handler.
+        deferred_retries: The due time and error of those that have called `retry`. Their next try
+            must not start before the call has ended.
     """
 
     def __init__(self, wall_time: Callable[[], float]) -> None:
@@ -34,9 +37,26 @@ class Outcomes:
         self.retries: deque[tuple[Job, float, str]] = deque()
         self.rejections: deque[tuple[Job, str]] = deque()
         self.releases: deque[tuple[Job, float]] = deque()
+        self.in_call: set[Job] = set()
+        self.deferred_retries: dict[Job, tuple[float, str]] = {}
         self.wall_time = wall_time
         self.wake: Callable[[], None] = no_op
         self.is_open = True
+
+    def submit_retry(self, job: Job, *, counts: bool = True) -> None:
+        """Pass on a job's deferred retry, if it has one. `counts` is whether it uses up a try."""
+        if (retry := self.deferred_retries.pop(job, None)) is None:
+            return
+        if counts:
+            self.retries.append((job, *retry))
+        else:
+            self.releases.append((job, retry[0]))
+        self.wake()
+
+    def submit_all_retries(self) -> None:
+        """Pass on all deferred retries, before a flush or the worker's end."""
+        for job in self.deferred_retries.copy():
+            self.submit_retry(job)
 
 
 class Job(Struct, gc=False, eq=False):
@@ -95,7 +115,8 @@ class Job(Struct, gc=False, eq=False):
     def retry(self, *, after: Duration = 0) -> None:
         """Have the job delivered again after a delay, in seconds or as a timedelta.
 
-        If this was its last try, it becomes a dead letter instead.
+        If this was its last try, it becomes a dead letter instead. In a handler of `run`, this
+        takes effect when the call ends, or at a `flush`.
         """
         self._retry(checked_delay(after, "after"), "")
 
@@ -109,7 +130,13 @@ class Job(Struct, gc=False, eq=False):
 
     def _retry(self, delay_s: float, reason: str) -> None:
         outcomes = self._finish()
-        outcomes.retries.append((self, outcomes.wall_time() + delay_s, reason))
+        outcomes.deferred_retries[self] = outcomes.wall_time() + delay_s, reason
+        if self not in outcomes.in_call:
+            outcomes.submit_retry(self)
+
+    def _release(self) -> None:
+        outcomes = self._finish()
+        outcomes.releases.append((self, 0.0))
         outcomes.wake()
 
     def _finish(self) -> Outcomes:
@@ -124,10 +151,20 @@ class Job(Struct, gc=False, eq=False):
         return outcomes
 
 
+class RemoteHandlerError(Exception):
+    """The error of a handler in another process: its `error_text`, with its traceback as a note."""
+
+    def __init__(self, text: str, traceback: str) -> None:
+        super().__init__(text)
+        self.add_note(traceback)
+
+
 def error_text(error: BaseException) -> str:
     """Return an error as the reason in a dead letter. A group stands for its members."""
     if isinstance(error, BaseExceptionGroup):
         return "; ".join(map(error_text, error.exceptions))
+    if isinstance(error, RemoteHandlerError):
+        return str(error)
     return f"{type(error).__name__}: {error}"
 
 

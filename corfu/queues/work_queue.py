@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import math
 from collections.abc import Callable, Coroutine
 from types import TracebackType
@@ -17,17 +16,15 @@ from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.log_internals import JoinedWorker, LogInternals
 from corfu.member import Waker, start_position, wait_for_admission
 from corfu.policy_arguments import Duration
+from corfu.queues.async_run import YIELD_INTERVAL_S, AsyncRun
 from corfu.queues.context import QueueOptions, WorkerContext, queue_group
 from corfu.queues.jobs import Job
-from corfu.queues.runner import Backoff, JobHandler, JobRunner
+from corfu.queues.runner import Backoff, JobHandler, JobRunner, JobSource, RunOptions
 from corfu.queues.session import QueueSession
 from corfu.queues.table import QueueTable
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
 from corfu.streams import Stream
-
-_YIELD_INTERVAL_S = 0.002
-"""The longest time that a loop which never awaits can keep the worker's tasks from running."""
 
 _CLAIM_WAIT_S = 1.0
 """How long an idle timeout is extended while jobs are being claimed."""
@@ -82,7 +79,7 @@ class WorkQueue:
         if (now := self._now()) > self._yield_at:
             await asyncio.sleep(0)
             now = self._now()
-            self._yield_at = now + _YIELD_INTERVAL_S
+            self._yield_at = now + YIELD_INTERVAL_S
         if not self._is_stopped and (job := self._buffer.poll(now)) is not None:
             return job
         if (job := await self._wait_for_job(ThreadSafeEvent())) is None:
@@ -105,34 +102,35 @@ class WorkQueue:
         parallel: int = 1,
         backoff: Backoff = 1.0,
         timeout: Duration | None = None,
+        processes: bool = False,
     ) -> None:
         """Call `handle` for each job until `stop`, and then wait for the calls in progress.
 
         A job is acknowledged when its call returns, and retried when it raises, unless the handler
         has called `ack`, `retry` or `reject`. After its last try, it becomes a dead letter with the
-        error. Cancelling `run` cancels the handlers and stops the worker, and uses up no tries.
+        error. Each call gets its own copy of the context variables. It counts towards `parallel`,
+        and keeps its job, until it has ended.
+
+        Cancelling `run`, as Ctrl-C does, stops the worker and uses up no tries. It cancels `async`
+        calls, interrupts processes, and waits for all calls. A second cancellation also interrupts
+        threads, and kills processes.
 
         Args:
-            handle: An `async` function, or an ordinary one, which blocks the event loop.
-            parallel: The maximum number of jobs in progress.
+            handle: An `async` function, or an ordinary one. That runs in threads if `parallel` or
+                `timeout` is set, and otherwise blocks the event loop.
+            parallel: The maximum number of calls in progress.
             backoff: The delay after a job's first failure. It doubles with each further one, up to
                 ten minutes. A function instead gets `job.deliveries`, and returns the delay.
-            timeout: Cancel a call after this time, and count it as a failure. Only a call that
-                awaits can be cancelled.
+            timeout: Interrupt a call after this time, and count it as a failure. An `async` call
+                is cancelled when it awaits. A thread gets an exception when it runs Python code,
+                but not during a system call.
+            processes: Make the calls in `parallel` child processes, so that `timeout` can stop any
+                handler, and a crash fails only its own job. `handle` must be picklable, and the
+                program must start under `if __name__ == "__main__":`.
         """
         self._log.enter()
-        runner = self._new_runner(handle, parallel, backoff, timeout)
-        tasks = [asyncio.create_task(self._work(runner)) for _ in range(runner.parallel)]
-        try:
-            await asyncio.wait(tasks)
-        except asyncio.CancelledError:
-            self.stop()
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
-            raise
-        if runner.failures:
-            raise runner.failures[0]
+        options = RunOptions(handle, parallel, backoff, timeout, processes)
+        await AsyncRun(self._new_runner(options)).run()
 
     async def flush(self, *, timeout: float | None = None) -> None:
         """Wait until the outcomes so far are durable, including their dead letters.
@@ -149,6 +147,7 @@ class WorkQueue:
         _, session = self._check_entered()
         event = ThreadSafeEvent()
         stored = asyncio.create_task(event.wait())
+        context.outcomes.submit_all_retries()
         context.flushes.append(event.notify)
         self._buffer.wake()
         try:
@@ -220,11 +219,10 @@ class WorkQueue:
             raise UsageError("the worker is not in its queue: use it inside its `with` block")
         return self._tasks
 
-    def _new_runner(
-        self, handle: JobHandler, parallel: int, backoff: Backoff, timeout: Duration | None
-    ) -> JobRunner:
+    def _new_runner(self, options: RunOptions) -> JobRunner:
         self._check_entered()
-        return JobRunner(self._options.name, handle, parallel, backoff, timeout)
+        source = JobSource(self._context, self._wait_for_job, self.stop, lambda: self._is_stopped)
+        return JobRunner(source, options)
 
     async def _wait_for_job(self, event: Waker, runner: JobRunner | None = None) -> Job | None:
         """Return the next job, or None at the end. The loops of a runner are idle only together."""
@@ -253,20 +251,6 @@ class WorkQueue:
                 buffer.waiters.pop(notify, None)
         return None
 
-    async def _work(self, runner: JobRunner) -> None:
-        """One of the loops of `run`."""
-        event = ThreadSafeEvent()
-        try:
-            while (job := await self._wait_for_job(event, runner)) is not None:
-                runner.running.add(job)
-                runner.finish(job, await _call_handler(runner, job), now := self._now())
-                if now > self._yield_at:
-                    await asyncio.sleep(0)
-                    self._yield_at = self._now() + _YIELD_INTERVAL_S / runner.parallel
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - `run` raises it
-            runner.failures.append(error)
-            self.stop()
-
     async def _serve(self) -> None:
         async def serve(log: LogInternals, connection: GroupConnection) -> None:
             await QueueSession(self._context, log, connection).run()
@@ -287,6 +271,7 @@ class WorkQueue:
             return None
         context, (heartbeats, session) = self._context, self._tasks
         context.outcomes.is_open = False
+        context.outcomes.submit_all_retries()
         self._is_stopped = context.is_closing = True
         self._buffer.wake()
         self._buffer.notify()
@@ -304,24 +289,3 @@ class WorkQueue:
             LOG.warning("%s; those jobs may be delivered again", text)
             return UnavailableError(f"{text}; those jobs may be delivered again", "unknown")
         return error if isinstance(error := session.exception(), Exception) else None
-
-
-async def _call_handler(runner: JobRunner, job: Job) -> BaseException | None:
-    """Call the handler of `run`, and return the error with which the job has failed, if any."""
-    limit = None if runner.timeout_s is None else asyncio.timeout(runner.timeout_s)
-    try:
-        result = runner.handle(job)
-        if result is not None and inspect.isawaitable(result):
-            if limit is None:
-                await result
-            else:
-                async with limit:
-                    await result
-    except asyncio.CancelledError as error:
-        # The handler may have awaited something that was cancelled.
-        if (task := asyncio.current_task()) is not None and task.cancelling():
-            raise
-        return error
-    except Exception as error:  # noqa: BLE001 - the job is retried
-        return runner.timeout_error() if limit is not None and limit.expired() else error
-    return None

@@ -37,6 +37,20 @@ def can_switch() -> bool:
     return not _is_background() and gevent.hub._get_hub() not in (None, gevent.getcurrent())
 
 
+def current() -> object:
+    """Return the calling greenlet."""
+    return gevent.getcurrent()
+
+
+def throw_now(greenlet: Any, error: BaseException) -> None:
+    """Raise an error in a waiting greenlet of this thread, before any other greenlet runs."""
+    resume = gevent.get_hub().loop.run_callback(gevent.getcurrent().switch)
+    try:
+        greenlet.throw(error)
+    finally:
+        resume.stop()
+
+
 class _HubCalls:
     """Runs calls from any thread in the hub of the thread that created it, in order."""
 

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import queue
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
+from contextvars import Context, copy_context
 from types import TracebackType
 from typing import Self
 
-from corfu.errors import NotAwaitedError
 from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions
+from corfu.handler_calls import refuse_coroutine
 from corfu.member import BatchHandler, Member, RecordHandler, Worker
 from corfu.runtime.threads import Mailbox, new_mailbox
 from corfu.streams import StreamRecord
@@ -120,7 +120,9 @@ class SyncMember:
             if dead is not None:
                 self._thread.call(self._member._create_stream(dead))
             for worker in job.workers[1:]:
-                thread = threading.Thread(target=work, args=(worker,), daemon=True)
+                thread = threading.Thread(
+                    target=copy_context().run, args=(work, worker), daemon=True
+                )
                 thread.start()
                 threads.append(thread)
             run_blocking(job.workers[0].work(job))
@@ -206,10 +208,8 @@ class _BlockingWorker(Worker):
     def wait_for_batch(self) -> Sequence[StreamRecord] | None:
         return self._thread.run_here(self.next_batch())
 
-    async def _await_result(self, result: object) -> bool:
-        if inspect.iscoroutine(result):
-            result.close()
-            raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
+    async def _await_result(self, result: object, context: Context) -> bool:
+        refuse_coroutine(result)
         return False
 
     async def _sleep(self, seconds: float) -> None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Coroutine, Generator
 from datetime import datetime
 from typing import Any, Protocol, TypeVar, overload
 
-from corfu.errors import NotAwaitedError, UsageError
+from corfu.errors import UsageError
+from corfu.handler_calls import refuse_coroutine
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream
 from corfu.sync.iterators import blocking
@@ -167,9 +167,7 @@ class BlockingCaller(Caller):
     async def call(self, function: Callable[..., object], tx: Transaction, *args: object) -> Any:
         """See `Caller`."""
         result = function(SyncTransaction(self._thread, tx), *args)
-        if inspect.iscoroutine(result):
-            result.close()
-            raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
+        refuse_coroutine(result)
         return result
 
     async def in_loop(self, work: Coroutine[object, object, T]) -> T:

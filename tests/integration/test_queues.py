@@ -116,6 +116,11 @@ async def test_commands_and_the_console_show_reset_and_remove_a_queue(tmp_path):
             assert "stop all workers first" in await refusal("queue rm mailer")
             assert "did you mean 'mailer'" in await refusal("queue show mail")
             assert "corfu queue reset" in await refusal("group reset mailer.queue --to end")
+            running = await log.stream("jobs").append(b"running")
+            await anext(queue)
+            assert f"{running} running for " in await text("queue show mailer")
+            jobs = json.loads(await text("queue show mailer -o json"))["jobs"]
+            assert [each["running_s"] is None for each in jobs] == [False, True, True]
             async with console(cluster.cluster) as url:
                 assert b'corfu_queue_delayed_jobs{queue="mailer"} 2' in await get(f"{url}/metrics")
                 if CHROMIUM is not None:
@@ -124,7 +129,9 @@ async def test_commands_and_the_console_show_reset_and_remove_a_queue(tmp_path):
                         await shows(
                             page, "#queues td:is(:first-child, :nth-child(6))", ["mailer", "2"]
                         )
-            assert "reset queue mailer, with 2" in await text("queue reset mailer --to beginning")
+                        cells = "#running td:nth-child(-n + 3)"
+                        await shows(page, cells, ["mailer", str(running), "box-1"])
+            assert "reset queue mailer, with 3" in await text("queue reset mailer --to beginning")
             job = await anext(queue)
             assert (job.data, job.deliveries) == (b"retried", 1)
         assert "removed queue mailer" in await text("queue rm mailer")

@@ -132,6 +132,22 @@ def queue_handlers_run_in_parallel(log, stream):
     assert sorted(seen) == positions
 
 
+def queue_timeout_interrupts_a_greenlet(log, stream):
+    ended = []
+
+    def handle(job):
+        try:
+            time.sleep(1000) if job.deliveries == 1 else queue.stop()
+        finally:
+            ended.append(job.deliveries)
+
+    stream.append("x")
+    for parallel in (1, 2):
+        with log.queue(f"{stream.name}{parallel}", streams=[stream.name]) as queue:
+            queue.run(handle, parallel=parallel, timeout=0.1, backoff=0)
+    assert ended == [1, 2, 1, 2]
+
+
 def transactions_and_processing_reach_a_watcher(log, stream):
     table = log.table("counts")
     table.create()
@@ -193,6 +209,7 @@ for check in (
     signal_handler_calls_the_log_and_stops_a_member,
     greenlets_share_a_queue,
     queue_handlers_run_in_parallel,
+    queue_timeout_interrupts_a_greenlet,
     transactions_and_processing_reach_a_watcher,
     real_threads_call_the_log,
     close_ends_waits_and_resolves_futures,

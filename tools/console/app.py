@@ -200,7 +200,7 @@ def _queue_route(monitor: ClusterMonitor) -> Route:
         ]
         if await monitor.listing() is None:
             problems = ["no leader responds"]
-        return _JsonResponse({"queues": [q.as_json() for q in counts.queues], "problems": problems})
+        return _JsonResponse({"queues": counts.queues_as_json(), "problems": problems})
 
     return Route("/queues", _with_json_errors(listed))
 

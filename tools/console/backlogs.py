@@ -13,8 +13,15 @@ from corfu.backlog.statistics import RecordLag
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.messages import GroupSummary
+from corfu.queues.table import QueueTable
 from corfu.runtime.event_loop import background_task, wait_until_done
-from corfu.tools.cli.clients.queue_client import QueueStatus, queue_of_group, queue_status
+from corfu.tools.cli.clients.group_client import GroupClient
+from corfu.tools.cli.clients.queue_client import (
+    QueueStatus,
+    queue_of_group,
+    queue_status,
+    running_jobs,
+)
 from corfu.tools.cli.clients.record_lag import NOT_COUNTED, record_lag
 from corfu.tools.cli.common.failure import CommandError
 
@@ -32,6 +39,9 @@ _PAUSE_PER_CPU_S = 3.0
 
 _UNATTENDED_S = 120.0
 """An unfinished count continues for this long after the last request."""
+
+_RUNNING_JOBS_MAX = 100
+"""The number of running jobs that are listed for each queue."""
 
 
 class BacklogMonitor:
@@ -51,6 +61,7 @@ class BacklogMonitor:
         self._cpu_time = cpu_time
         self._groups: Sequence[GroupSummary] = ()
         self._queues: dict[str, QueueStatus] = {}
+        self._running: dict[str, list[dict[str, object]]] = {}
         self._round: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._fresh_until = self._requested_at = -math.inf
@@ -59,6 +70,13 @@ class BacklogMonitor:
     def queues(self) -> list[QueueStatus]:
         """The latest status of each queue, sorted by name."""
         return sorted(self._queues.values(), key=attrgetter("name"))
+
+    def queues_as_json(self) -> list[dict[str, object]]:
+        """Return the summary of each queue, with the jobs that have run longest."""
+        return [
+            each.as_json() | {"running_jobs": self._running.get(each.group.name, [])}
+            for each in self.queues
+        ]
 
     async def poll(self, groups: Sequence[GroupSummary] | None) -> None:
         """Bring the counts up to date. `groups` is None if no leader has listed them."""
@@ -70,6 +88,7 @@ class BacklogMonitor:
         has_new = any(each.name not in self.lags for each in groups)
         self.lags = {each.name: self.lags.get(each.name, NOT_COUNTED) for each in groups}
         self._queues = {name: each for name, each in self._queues.items() if name in self.lags}
+        self._running = {name: each for name, each in self._running.items() if name in self.lags}
         if has_new or self._requested_at >= self._fresh_until:
             await wait_until_done(self._start_round(), _WAIT_S)
 
@@ -103,6 +122,7 @@ class BacklogMonitor:
     async def _count(self, log: LogClient, group: GroupSummary) -> None:
         if await queue_of_group(log, group.name):
             status = self._queues[group.name] = await queue_status(log, group, seconds=_COUNT_S)
+            self._running[group.name] = await _running_jobs_as_json(log, status)
             lag = RecordLag(status.stats.waiting + status.stats.running, status.problem)
         else:
             lag = await record_lag(log, group, _COUNT_S)
@@ -112,6 +132,15 @@ class BacklogMonitor:
         self.lags[group] = self.lags.get(group, NOT_COUNTED)._replace(problem=problem)
         if group in self._queues:
             self._queues[group] = self._queues[group]._replace(problem=problem)
+
+
+async def _running_jobs_as_json(log: LogClient, queue: QueueStatus) -> list[dict[str, object]]:
+    if not queue.stats.running or (group := await GroupClient(log).find(queue.group.name)) is None:
+        return []
+    names: dict[int, str] = {each.member: each.label for each in group.members}
+    view = await QueueTable(log.internals, queue.name, "skip").view()
+    jobs = running_jobs(view, names, _RUNNING_JOBS_MAX, log.internals.wall_time())
+    return [each.as_json(names) for each in jobs]
 
 
 _QUEUE_GAUGES = {

@@ -104,6 +104,9 @@ def test_invalid_delay_is_refused_and_leaves_the_job_unfinished(log):
         ({"parallel": 0}, "parallel must be an integer from 1"),
         ({"backoff": -1}, "backoff must be a number of seconds"),
         ({"timeout": 0}, "timeout must be above 0"),
+        ({"handle": lambda _: (yield)}, "is a generator"),
+        ({"processes": 4}, "processes must be True or False"),
+        ({"handle": lambda _: None, "processes": True}, "a handler that can be pickled"),
         ({"handle": asyncio.sleep}, "cannot call an `async` function"),
     ],
 )
@@ -112,23 +115,6 @@ def test_invalid_argument_of_run_is_refused_and_uses_no_try(log, options, text):
         queue.run(**{"handle": print} | options)
     with log.queue("q", streams=["jobs"]) as queue:
         assert ((job := next(queue)).data, job.deliveries) == (b"0", 1)
-
-
-@pytest.mark.more
-def test_blocking_run_retries_errors_and_replaces_a_thread_that_hangs(log):
-    ended, done = threading.Event(), []
-
-    def handle(job):
-        if job.data == b"1":
-            ended.wait()
-        done.append(12 // int(job.data))
-
-    with log.queue("q", streams=["jobs"], tries=2, dead="dead", idle_timeout=1) as queue:
-        queue.run(handle, parallel=2, backoff=lambda _: 0, timeout=0.5)
-    assert sorted(done) == [2, 3, 4, 6]
-    ended.set()
-    errors = {e.data: dict(e.headers)["corfu.error"][:12] for e in log.stream("dead").scan()}
-    assert errors == {b"0": b"ZeroDivision", b"1": b"TimeoutError"}
 
 
 def test_handler_that_exits_ends_run_and_becomes_a_dead_letter(log):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from corfu.backlog.queue_lookup import queue_info
@@ -36,12 +36,27 @@ Progress = Callable[[int, int], None]
 
 
 class ParkedJob(NamedTuple):
-    """A job with a row, and the live worker that is running it, if any."""
+    """A job with a row, and the live worker that is running it, if any.
+
+    Attributes:
+        running_s: For how long it has run. None if it is not running, or its worker stores no time.
+    """
 
     position: Position
     due: float
     deliveries: int
     worker: int | None
+    running_s: float | None
+
+    def as_json(self, worker_names: Mapping[int, str]) -> dict[str, object]:
+        """Return an item of the `jobs` of `corfu queue show -o json`."""
+        return {
+            **position_fields(self.position),
+            "due": self.due or None,
+            "deliveries": self.deliveries,
+            "worker": None if self.worker is None else worker_names.get(self.worker),
+            "running_s": self.running_s,
+        }
 
 
 class QueueStatus(NamedTuple):
@@ -53,7 +68,7 @@ class QueueStatus(NamedTuple):
         parked: The number of unfinished jobs that have rows.
         retried: How many of those have had a delivery that counts as a try.
         dropped: The number of jobs whose records were deleted while they were parked.
-        first_due: Some parked jobs: the running ones, and then those that are due first.
+        first_due: Some parked jobs: those that have run longest, and then those due first.
     """
 
     name: str
@@ -120,17 +135,32 @@ async def queue_status(
         len(view.parked),
         sum(each.deliveries > 0 for each in view.parked.values()),
         sum(each.dropped for each in view.ranges),
-        _first_jobs(view, queue.group.members, jobs_max),
+        _first_jobs(view, queue.group.members, jobs_max, log.internals.wall_time()),
     )
     stats, problem = await queue_stats(log.internals, queue, log.internals.now() + seconds)
     return QueueStatus(queue.name, group, stats, problem, *from_rows)
 
 
-def _first_jobs(view: QueueView, workers: Collection[int], count: int) -> list[ParkedJob]:
-    running = {position: each for each in workers for position in view.held.get(each, ())}
-    jobs = view.parked
-    first = heapq.nsmallest(count, jobs, key=lambda at: (at not in running, jobs[at].due, at))
-    return [ParkedJob(at, jobs[at].due, jobs[at].deliveries, running.get(at)) for at in first]
+def running_jobs(
+    view: QueueView, workers: Collection[int], count: int, now: float
+) -> list[ParkedJob]:
+    """Return the `count` jobs that have run longest in some workers. `now` is a Unix time."""
+    held = ((view.claim(at).since, at, each) for each in workers for at in view.held.get(each, ()))
+    found = []
+    for since, at, worker in heapq.nsmallest(count, held):
+        job, running_s = view.parked[at], round(max(0.0, now - since), 3) if since else None
+        found.append(ParkedJob(at, job.due, job.deliveries, worker, running_s))
+    return found
+
+
+def _first_jobs(
+    view: QueueView, workers: Collection[int], count: int, now: float
+) -> list[ParkedJob]:
+    running, jobs = running_jobs(view, workers, count, now), view.parked
+    listed = {each.position for each in running}
+    others = ((job.due, at) for at, job in jobs.items() if at not in listed)
+    first = heapq.nsmallest(count - len(running), others)
+    return running + [ParkedJob(at, due, jobs[at].deliveries, None, None) for due, at in first]
 
 
 async def list_queues(

@@ -129,11 +129,14 @@ def ls(count_s: int, opts: CommonOptions) -> None:
 @dictionary_option
 @common_options
 def show(name: str, jobs: int, count_s: int, opts: CommonOptions) -> None:
-    """Show a queue's counts, its workers, and its running, delayed and retried jobs."""
+    """Show a queue's counts, its workers, and its running, delayed and retried jobs.
+
+    The jobs that have run longest come first, each with its duration.
+    """
     with spinner("counting jobs"):
         info, status = run_with_groups(opts, lambda groups: _find(groups, name, jobs, count_s))
     warn_if_incomplete(f"queue {name}", status.problem)
-    names: dict[int | None, str] = {each.member: each.label for each in info.members}
+    names: dict[int, str] = {each.member: each.label for each in info.members}
     if not opts.as_json:
         _print_queue(info, status, names)
         return
@@ -141,15 +144,7 @@ def show(name: str, jobs: int, count_s: int, opts: CommonOptions) -> None:
         {"name": each.label, "slots": each.target._asdict(), "silent_s": each.silent_ms / 1000}
         for each in info.members
     ]
-    parked = [
-        {
-            **position_fields(position),
-            "due": due or None,
-            "deliveries": deliveries,
-            "worker": names.get(worker),
-        }
-        for position, due, deliveries, worker in status.first_due
-    ]
+    parked = [each.as_json(names) for each in status.first_due]
     click.echo(json.dumps({**status.as_json(), "workers": workers, "jobs": parked}))
 
 
@@ -160,7 +155,7 @@ async def _find(
     return info, await queue_status(groups.log, info.summary, jobs, count_s)
 
 
-def _print_queue(info: GroupIs, status: QueueStatus, names: dict[int | None, str]) -> None:
+def _print_queue(info: GroupIs, status: QueueStatus, names: dict[int, str]) -> None:
     group, stats, now = info.summary, status.stats, time.time()
     counts = (f"{count_text(getattr(stats, state), status.problem)} {state}" for state in _STATES)
     dead = f"; dead letters in {', '.join(status.dead_streams)}" if status.dead_streams else ""
@@ -175,10 +170,12 @@ def _print_queue(info: GroupIs, status: QueueStatus, names: dict[int | None, str
     for each in info.members:
         workers.add_row(name_cell(each.label), f"{each.silent_ms / 1000:.1f} s ago")
     jobs = plain_table("job", "state", "tries used", "worker")
-    for position, due, deliveries, worker in status.first_due:
+    for position, due, deliveries, worker, running_s in status.first_due:
         state = f"due in {duration_text(due - now)}" if due > now else "waiting"
         state = state if worker is None else "running"
-        jobs.add_row(str(position), state, f"{deliveries:,}", name_cell(names.get(worker, "")))
+        state += "" if running_s is None else f" for {duration_text(running_s)}"
+        name = "" if worker is None else names.get(worker, "")
+        jobs.add_row(str(position), state, f"{deliveries:,}", name_cell(name))
     print_sections(workers, jobs)
     if jobs.rows and (more := status.parked - len(status.first_due)):
         click.echo(f"and {more:,} more: raise --jobs to list them")

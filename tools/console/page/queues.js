@@ -1,4 +1,4 @@
-// The list of work queues. Each links to the consumer group of its workers.
+// The lists of work queues and of their running jobs. A queue links to the consumer group of its workers.
 
 import { getJson, href, poll } from "./api.js";
 import { $, duration, link, lowerBound, messages, number } from "./dom.js";
@@ -30,10 +30,21 @@ const showList = sortableTable("queues", [
   streamsColumn("dead letters", "dead_streams"),
 ]);
 
+const showRunning = sortableTable("running", [
+  { title: "queue", sortKey: (job) => job.name, cell: (job) => [job.name] },
+  { title: "job", sortKey: (job) => job.offset, cell: (job) => [job.position] },
+  { title: "worker", sortKey: (job) => job.worker, cell: (job) => [job.worker] },
+  countColumn("tries used", "deliveries"),
+  { ...countColumn("running for", "running_s"), cell: (job) => [job.running_s === null ? "unknown" : duration(job.running_s)] },
+]);
+
 poll(({ view }) => view === "queues", async () => {
   const { queues, error, problems } = await getJson("queues");
   if (queues) {
     showList(queues);
+    const jobs = queues.flatMap(({ name, running_jobs }) => running_jobs.map((job) => ({ name, ...job })));
+    showRunning(jobs);
+    $("running-section").hidden = !jobs.length;
   }
   messages($("queues-messages"), (error ? [error] : problems).map((text) => `Not up to date: ${text}`),
     queues?.length === 0 && !problems.length ? ["There is no queue yet. `log.queue(NAME, streams=[...])` creates one."] : []);

@@ -199,6 +199,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         trace: Hook for a human-readable trace, or None.
     """
 
+    is_simulated = True
+    """Makes `WorkQueue.run` use neither threads nor signals."""
+
     def __init__(self, *, events_max: int | None = None) -> None:
         super().__init__()
         self.events = 0

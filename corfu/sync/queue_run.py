@@ -1,0 +1,139 @@
+"""`BlockingRun`: one call of `SyncWorkQueue.run`, with a thread for each slot."""
+
+from __future__ import annotations
+
+import math
+import queue
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+
+from corfu.handler_calls import refuse_coroutine
+from corfu.queues.call_slots import ABORT_WAIT_S, CallSlot, new_slots
+from corfu.queues.jobs import Job
+from corfu.queues.runner import JobRunner
+from corfu.runtime.threads import Mailbox, new_mailbox
+from corfu.sync.member import BlockingEvent
+from corfu.sync.thread import LogThread
+
+_WAIT_S_MAX = 1.0
+"""The limit of each wait between the threads, since Ctrl-C can make one miss a message."""
+
+
+class BlockingRun:
+    """Calls a handler in the calling thread, or in other threads that it supervises."""
+
+    def __init__(self, thread: LogThread, runner: JobRunner) -> None:
+        self._thread = thread
+        self._runner = runner
+        self._slots = new_slots(runner)
+        self._is_inline = runner.parallel == 1 and not runner.uses_processes
+        self._active: set[CallSlot] = set()
+        """The slots whose loops have not ended. `Thread.join` is unreliable after Ctrl-C."""
+        self._requests: Mailbox[Mailbox[None] | None] = new_mailbox()
+        """Wakes the supervisor, which replies to each mailbox."""
+
+    def run(self) -> None:
+        """See `SyncWorkQueue.run`."""
+        with self._runner.observing_signals():
+            if self._is_inline:
+                self._active.add(self._slots[0])
+                if self._runner.timeout_s < math.inf:
+                    _start_thread(self._supervise)
+                self._work(self._slots[0])
+            else:
+                self._run_threads()
+        self._runner.raise_failure()
+
+    def _run_threads(self) -> None:
+        try:
+            for slot in self._slots:
+                self._start(slot)
+            self._supervise()
+        except BaseException:
+            self._interrupt()
+            raise
+
+    def _start(self, slot: CallSlot) -> None:
+        # The thread adds its own slot, so that nothing waits for one that Ctrl-C has prevented.
+        started: Mailbox[None] = new_mailbox()
+
+        def work() -> None:
+            self._active.add(slot)
+            started.put(None)
+            self._work(slot)
+
+        _start_thread(work)
+        started.get()
+
+    def _interrupt(self) -> None:
+        try:
+            self._runner.cancel()
+            for slot in self._slots:
+                slot.interrupt()
+            self._supervise(1)
+            self._runner.report_waiting()
+            self._supervise()
+        except BaseException:
+            for slot in self._slots:
+                slot.abort()
+            self._supervise(ABORT_WAIT_S)
+            raise
+
+    def _supervise(self, seconds: float = math.inf) -> None:
+        """Enforce the timeouts until all loops have ended, for at most `seconds`."""
+        check_at = self._runner.now()
+        until = check_at + seconds
+        while self._active and (now := self._runner.now()) < until:
+            if now >= check_at:
+                check_at = now + min(slot.enforce_timeout() for slot in self._slots)
+            with suppress(queue.Empty):
+                wait_s = max(0, min(check_at - now, until - now, _WAIT_S_MAX))
+                if (reply := self._requests.get(timeout=wait_s)) is not None:
+                    reply.put(None)
+
+    def _work(self, slot: CallSlot) -> None:
+        runner = self._runner
+        wait = partial(runner.wait_for_job, BlockingEvent())
+        try:
+            while not runner.is_stopped():
+                if runner.uses_processes and not slot.is_ready:
+                    slot.prepare()
+                if (job := runner.poll() or self._thread.run_here(wait())) is None:
+                    break
+                self._call(slot, job)
+        except BaseException as error:  # noqa: BLE001 - such as SystemExit; `run` raises it
+            runner.fail(error)
+        finally:
+            try:
+                slot.close()
+            finally:
+                self._active.discard(slot)
+                self._requests.put(None)
+
+    def _call(self, slot: CallSlot, job: Job) -> None:
+        runner, failure = self._runner, None
+        try:
+            if (result := slot.call(job, copy_context(), runner.begin(job))) is not None:
+                refuse_coroutine(result)
+        except BaseException as error:  # noqa: BLE001 - the job is retried, or `finish` raises it
+            failure = error
+        if not self._is_inline and (failure is not None or runner.is_retried(job)):
+            self._wait_for_signal_handlers()
+        runner.finish(job, failure)
+
+    def _wait_for_signal_handlers(self) -> None:
+        """Let the supervisor run, which Python does only after the handlers of pending signals.
+
+        A terminal sends Ctrl-C to subprocesses too, so a call can fail before those have run.
+        """
+        reply: Mailbox[None] = new_mailbox()
+        self._requests.put(reply)
+        with suppress(queue.Empty):
+            reply.get(timeout=_WAIT_S_MAX)
+
+
+def _start_thread(work: Callable[[], None]) -> None:
+    threading.Thread(target=copy_context().run, args=(work,), name="corfu-job", daemon=True).start()
