@@ -37,21 +37,30 @@ def refuse_coroutine(result: object) -> None:
         raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
 
 
-@types.coroutine
-def await_in_context(context: Context, work: Awaitable[object]) -> Generator[Any, None, None]:
-    """Await `work` in the present task, but with the context variables of `context`.
+def start_in_context(context: Context, work: Awaitable[object]) -> Awaitable[None] | None:
+    """Run `work` in the present task, but with the context variables of `context`.
 
     A task for each call would have the same effect, but costs several times as much as a short job.
+
+    Returns:
+        None if it has ended without waiting, and otherwise its rest, to be awaited at once.
     """
     steps = work if isinstance(work, types.GeneratorType) else work.__await__()
     awaited = context.run(next, steps, _RETURNED)
-    while awaited is not _RETURNED:
+    return None if awaited is _RETURNED else _resume(context, steps, awaited)
+
+
+@types.coroutine
+def _resume(
+    context: Context, steps: Generator[Any, Any, object], awaited: object
+) -> Generator[Any, None, None]:
+    while True:
         thrown = None
         try:
             yield awaited
-        except BaseException as error:  # noqa: BLE001 - it is raised in `work`
+        except BaseException as error:  # noqa: BLE001 - it is raised in the handler
             thrown = error
-        # Outside the `except` block, so that later errors of `work` are not chained to this one.
+        # Outside the `except` block, so that its later errors are not chained to this one.
         try:
             awaited = (
                 context.run(next, steps) if thrown is None else context.run(steps.throw, thrown)

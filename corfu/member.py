@@ -28,7 +28,7 @@ from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.heartbeat import ThreadSafeEvent
-from corfu.handler_calls import await_in_context, check_handler
+from corfu.handler_calls import check_handler, start_in_context
 from corfu.log_internals import JoinedMember, LogInternals
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
@@ -847,7 +847,8 @@ class Worker:
         task = self._handling = asyncio.current_task()
         assert task is not None
         try:
-            await await_in_context(context, result)
+            if (rest := start_in_context(context, result)) is not None:
+                await rest
         except asyncio.CancelledError:
             if not self._interrupted or task.cancelling() > 1:
                 raise

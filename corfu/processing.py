@@ -17,7 +17,7 @@ from corfu.contention import TransactionLock
 from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
 from corfu.formats.labels import NewRecord
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
-from corfu.handler_calls import await_in_context
+from corfu.handler_calls import start_in_context
 from corfu.log_internals import LogInternals
 from corfu.manual_transaction import ManualTransaction
 from corfu.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
@@ -236,7 +236,9 @@ class Processor:
             if record.position not in processed:
                 savepoint = tx._savepoint()
                 try:
-                    await await_in_context(copy_context(), call(options.handle, tx, record))
+                    work = call(options.handle, tx, record)
+                    if (rest := start_in_context(copy_context(), work)) is not None:
+                        await rest
                 except NotAwaitedError:
                     raise
                 except Exception as error:  # noqa: BLE001 - it is retried, raised or a dead letter

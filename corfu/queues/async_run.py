@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 
 from corfu.errors import UsageError
 from corfu.groups.heartbeat import ThreadSafeEvent
-from corfu.handler_calls import await_in_context, is_async_function
+from corfu.handler_calls import is_async_function, start_in_context
 from corfu.log_context import OTHER_LOOP
 from corfu.queues.call_slots import ABORT_WAIT_S, CallSlot, new_slots
 from corfu.queues.jobs import Job
@@ -127,10 +127,8 @@ class AsyncRun:
                 result = context.run(runner.handle, job)
             if result is None or not inspect.isawaitable(result):
                 self._on_blocking_call()
-            elif deadline == math.inf:
-                await await_in_context(context, result)
-            else:
-                await self._await_until(deadline, await_in_context(context, result))
+            elif (rest := start_in_context(context, result)) is not None:
+                await (rest if deadline == math.inf else self._await_until(deadline, rest))
         except GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 - the job is retried, or this raises it

@@ -7,6 +7,7 @@ import itertools
 import math
 from collections import Counter
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -38,6 +39,7 @@ RULES = {
     "job-moved": "no job is delivered while a worker with an unbroken lease is running it",
     "job-waits": "the other workers finish a backlog while one is blocked by a job",
     "job-blamed": "while only jobs end workers, no other job uses up a try",
+    "job-context": "no call of `run` sees the context variables of another",
     "late-ack": "an acknowledgement after the worker's timeout finishes its job",
     "queue-checkpoint": "a load from a checkpoint has the same rows as a read of all records",
 }
@@ -52,6 +54,8 @@ RAISE, BLOCK = b"raise", b"block"
 
 _KINDS = (ACK, ACK, ACK, ACK, SLOW, SLOW, RETRY, FAIL, REJECT)
 _POLL_S = 0.2
+_CLEANUP_S = 0.15
+_JOB: ContextVar[Job | None] = ContextVar("job", default=None)
 
 
 class JobError(Exception):
@@ -73,6 +77,7 @@ class _Worker:
 
     Attributes:
         running: The jobs in progress, each with the number of the lease at its delivery.
+        cleaning: The same for calls of `run` that continue after an outcome which is not flushed.
         outcomes: The outcomes that are not known to be stored.
         has_ended_itself: Whether it has left, or a job has killed it, during its first lease.
     """
@@ -80,6 +85,7 @@ class _Worker:
     log: LogClient
     queue: WorkQueue
     running: dict[Job, int] = field(default_factory=dict)
+    cleaning: dict[Job, int] = field(default_factory=dict)
     outcomes: list[_Outcome] = field(default_factory=list)
     has_ended_itself: bool = False
 
@@ -220,6 +226,8 @@ class QueueWorkload:
         self._world.count("queue resets")
 
     async def _work(self) -> None:
+        # A job may have restarted this process.
+        _JOB.set(None)
         log = await connect(self._world)
         while True:
             queue = log.queue(QUEUE, streams=[JOBS], tries=TRIES, dead=DEAD, on_lost="skip")
@@ -249,13 +257,27 @@ class QueueWorkload:
                 task.cancel()
 
     async def _run(self, worker: _Worker, job: Job) -> None:
+        if (earlier := _JOB.get()) is not None:
+            self._world.fail(RuleBroken(f"job-context: {job} has the context of {earlier}"))
+        _JOB.set(job)
         try:
             kind = self._begin(worker, job)
         except RuleBroken as error:
             self._world.fail(error)
             return
         # `run` would catch the error of a `RAISE` job, and print it.
+        lease = worker.running[job]
         await self._handle(worker, job, FAIL if kind == RAISE else kind)
+        if kind == RETRY:
+            await self._clean_up(worker, job, lease)
+
+    async def _clean_up(self, worker: _Worker, job: Job, lease: int) -> None:
+        """Continue a call after its outcome. It keeps its job, unless a flush comes first."""
+        worker.cleaning[job] = lease
+        try:
+            await asyncio.sleep(_CLEANUP_S)
+        finally:
+            worker.cleaning.pop(job, None)
 
     def _begin(self, worker: _Worker, job: Job) -> bytes:
         """Check and record a delivery. Return the job's kind."""
@@ -299,6 +321,7 @@ class QueueWorkload:
         while True:
             await asyncio.sleep(self._rng.expovariate(8))
             outcomes, worker.outcomes = worker.outcomes, []
+            worker.cleaning.clear()
             try:
                 await worker.queue.flush(timeout=10_000)
             except UnavailableError:
@@ -330,7 +353,7 @@ class QueueWorkload:
 
     def _check_others(self, job: Job) -> None:
         for worker in self._joined:
-            for other, lease in worker.running.items():
+            for other, lease in (worker.running | worker.cleaning).items():
                 is_same = other.position == job.position
                 is_current = min(other._fence, job._fence) >= self._reset_fence
                 if is_same and is_current and self._has_lease(worker, lease):
