@@ -739,6 +739,16 @@ class TokenRequester:
     def take_latencies_ns(self) -> list[int]: ...
 
 @final
+class FetchCodec(Generic[_Header, _Request]):
+    def __new__(
+        cls, header: type[_Header], request: type[_Request]
+    ) -> FetchCodec[_Header, _Request]: ...
+    def read_request(self, frame: memoryview) -> tuple[_Header, _Request, int] | None: ...
+    def write_response(
+        self, version: int, correlation_id: int, response: object
+    ) -> list[bytes | bytearray | memoryview] | None: ...
+
+@final
 class ProduceCodec(Generic[_Header, _Request]):
     def __new__(
         cls, header: type[_Header], request: type[_Request]

@@ -108,6 +108,7 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
         self.offered = {kind.api_key: kind for kind in offered}
         self.handle = handle
         self.accepted = 0
+        self.fetch_codec = wire.fetch_codec() if FetchRequest in self.offered.values() else None
         self.produce_codec = (
             wire.produce_codec() if ProduceRequest in self.offered.values() else None
         )
@@ -395,13 +396,14 @@ class ClientConnection(asyncio.BufferedProtocol):
         if not self._in_flight:
             self._budget.refill()
         try:
-            codec = None if self.session.sends_bare_sasl else self._manager.produce_codec
-            if codec is not None and (decoded := codec.read_request(frame)) is not None:
-                header, produce, items = decoded
+            manager, is_bare = self._manager, self.session.sends_bare_sasl
+            codec = manager.fetch_codec if frame[:2] == _FETCH_KEY else manager.produce_codec
+            if codec is not None and not is_bare and (decoded := codec.read_request(frame)):
+                header, decoded_request, items = decoded
                 if self._budget.try_spend(_REQUEST_US + items):
-                    self._handle(header, produce, reserved)
+                    self._handle(header, decoded_request, reserved)
                     return
-            header = _BARE_SASL if self.session.sends_bare_sasl else wire.read_header(frame)
+            header = _BARE_SASL if is_bare else wire.read_header(frame)
             request = self._budget.start(self._read(header, frame))
             if isinstance(request, asyncio.Task):
                 self._decoding = _DecodingRequest(header, request, reserved)
@@ -495,8 +497,8 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _encoded(self, in_flight: _InFlightRequest) -> list[Buffer] | None:
         """Return a completed request's encoded response, or None while it is being encoded."""
         if in_flight.encoding is None:
-            if (frame := self._encode_on_fast_path(in_flight)) is not None:
-                return [frame]
+            if (buffers := self._encode_on_fast_path(in_flight)) is not None:
+                return buffers
             written = self._budget.start(self._encode_response(in_flight))
             if not isinstance(written, asyncio.Task):
                 return written
@@ -504,17 +506,18 @@ class ClientConnection(asyncio.BufferedProtocol):
             written.add_done_callback(self.advance)
         return in_flight.encoding.result() if in_flight.encoding.done() else None
 
-    def _encode_on_fast_path(self, in_flight: _InFlightRequest) -> bytes | None:
-        """Return the encoded response to a successful Produce that no quota applies to, or None."""
-        request, header, codec = in_flight.request, in_flight.header, self._manager.produce_codec
-        if codec is None or type(request) is not ProduceRequest or not request.acks:
-            return None
+    def _encode_on_fast_path(self, in_flight: _InFlightRequest) -> list[Buffer] | None:
+        """Return the encoded response to a Fetch or Produce that no quota applies to, or None."""
         principal = self.session.principal
         if in_flight.response.exception() or (principal is not None and principal.is_metered):
             return None
-        return codec.write_response(
-            header.version, header.correlation_id, in_flight.response.result()
-        )
+        request, header, manager = in_flight.request, in_flight.header, self._manager
+        fields = header.version, header.correlation_id, in_flight.response.result()
+        if type(request) is FetchRequest and manager.fetch_codec is not None:
+            return manager.fetch_codec.write_response(*fields)
+        if type(request) is ProduceRequest and request.acks and manager.produce_codec is not None:
+            return [frame] if (frame := manager.produce_codec.write_response(*fields)) else None
+        return None
 
     def _encode_response(self, in_flight: _InFlightRequest) -> Steps[list[Buffer]]:
         request = in_flight.request

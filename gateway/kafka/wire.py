@@ -52,7 +52,7 @@ from .messages import (
 )
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import ProduceCodec
+    from corfu.fastpath._native import FetchCodec, ProduceCodec
 
 ITEMS_MAX = 200_000
 """Limit on all list items in one message. One byte on the wire can become a 100-byte object."""
@@ -108,6 +108,12 @@ def produce_codec() -> ProduceCodec[RequestHeader, ProduceRequest] | None:
     """
     module = native()
     return None if module is None else module.ProduceCodec(RequestHeader, ProduceRequest)
+
+
+def fetch_codec() -> FetchCodec[RequestHeader, FetchRequest] | None:
+    """Return the fast path for Fetch from version 11 on, like `produce_codec`."""
+    module = native()
+    return None if module is None else module.FetchCodec(RequestHeader, FetchRequest)
 
 
 def read_header(frame: memoryview) -> RequestHeader:

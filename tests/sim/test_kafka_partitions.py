@@ -235,7 +235,8 @@ async def test_fetch_waits_for_enough_bytes_or_its_time(scenario):
         assert offsets_in(await waiting[n]) == list(range(n + 1))
         assert scenario.loop.now - began == pytest.approx(n + 1, abs=0.1)
     assert offsets_in(await waiting[2]) == [0, 1]
-    assert scenario.loop.now - began == pytest.approx(3, abs=0.01)
+    # A long wait ends at the previous tick of 25 ms.
+    assert 2.975 <= scenario.loop.now - began <= 3.01
 
 
 @pytest.mark.parametrize("stops", [False, True])

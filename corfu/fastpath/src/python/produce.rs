@@ -5,12 +5,12 @@
 
 use std::ops::RangeInclusive;
 
-use pyo3::buffer::PyBuffer;
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyList, PyMemoryView, PySlice, PyString};
+use pyo3::types::{PyBytes, PyList, PyMemoryView, PySlice};
 
 use super::batches::survey_records;
+use super::kafka_wire::{Header, ITEMS_MAX, Object, Reader, STRING_BYTES_MAX, Writer};
 use crate::link::frame::Fields;
 
 const VERSIONS: RangeInclusive<i16> = 3..=12;
@@ -18,25 +18,17 @@ const START_OFFSET_SINCE: i16 = 5;
 const RECORD_ERRORS_SINCE: i16 = 8;
 const FLEXIBLE_SINCE: i16 = 9;
 
-/// A message with more topics and partitions is left to Python, which works in steps.
-const ITEMS_MAX: usize = 128;
-/// Longer strings are left to Python too. A topic name has at most 249 characters.
-const STRING_BYTES_MAX: usize = 1024;
-
 const BATCH_HEAD_BYTES: usize = 61;
 /// The size of a batch's offset and length, which the length does not include.
 const UNCOUNTED_BYTES: usize = 12;
 const CHECKSUMMED_FROM: isize = 21;
 const TRANSACTIONAL: u16 = 16;
 
-type Object<'py> = Bound<'py, PyAny>;
-
 /// A partition's index, and the start and end of its records in the frame.
 type Partition = (i32, usize, usize);
 
 struct Request {
-    /// The fields of `RequestHeader`.
-    header: (i16, i16, i32, String, usize),
+    header: Header,
     transactional_id: Option<String>,
     acks: i16,
     timeout_ms: i32,
@@ -45,142 +37,37 @@ struct Request {
     items: usize,
 }
 
-struct Reader<'a> {
-    frame: &'a [u8],
-    at: usize,
-    is_flexible: bool,
-    items: usize,
+fn read_partition(it: &mut Reader<'_>) -> Option<Partition> {
+    let (index, size) = (it.number(4)?, usize::try_from(it.length(4)?).ok()?);
+    it.take(size)?;
+    Some((index, it.at - size, it.at))
 }
 
-impl Reader<'_> {
-    fn take(&mut self, size: usize) -> Option<&[u8]> {
-        let taken = self.frame[self.at..].get(..size)?;
-        self.at += size;
-        Some(taken)
-    }
-
-    /// Reads a signed big-endian number of 1 to 4 bytes.
-    fn number(&mut self, size: usize) -> Option<i32> {
-        let (first, rest) = self.take(size)?.split_first()?;
-        let first = i32::from(*first as i8);
-        Some(rest.iter().fold(first, |value, byte| value << 8 | i32::from(*byte)))
-    }
-
-    /// Reads a length, which is negative for null. It has `size` bytes unless it is a varint.
-    fn length(&mut self, size: usize) -> Option<i32> {
-        if !self.is_flexible {
-            return self.number(size);
-        }
-        let mut value = 0;
-        for shift in [0, 7, 14, 21] {
-            let byte = self.number(1)?;
-            value |= (byte & 127) << shift;
-            if byte >= 0 {
-                return Some(value - 1);
-            }
-        }
-        None
-    }
-
-    fn nullable_string(&mut self) -> Option<Option<String>> {
-        match usize::try_from(self.length(2)?) {
-            Ok(size @ ..=STRING_BYTES_MAX) => {
-                String::from_utf8(self.take(size)?.to_vec()).ok().map(Some)
-            }
-            Ok(_) => None,
-            Err(_) => Some(None),
-        }
-    }
-
-    fn no_tags(&mut self) -> Option<()> {
-        (!self.is_flexible || self.number(1)? == 0).then_some(())
-    }
-
-    /// Reads a list of structs.
-    fn list<T>(&mut self, read: fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
-        let count = usize::try_from(self.length(4)?).ok()?;
-        self.items += count;
-        if self.items > ITEMS_MAX {
-            return None;
-        }
-        (0..count).map(|_| read(self).filter(|_| self.no_tags().is_some())).collect()
-    }
-
-    fn partition(&mut self) -> Option<Partition> {
-        let (index, size) = (self.number(4)?, usize::try_from(self.length(4)?).ok()?);
-        self.take(size)?;
-        Some((index, self.at - size, self.at))
-    }
-
-    fn request(mut self) -> Option<Request> {
-        let (api_key, version) = (self.number(2)? as i16, self.number(2)? as i16);
-        if api_key != 0 || !VERSIONS.contains(&version) {
-            return None;
-        }
-        let (correlation_id, client_id) = (self.number(4)?, self.nullable_string()?);
-        let header = (api_key, version, correlation_id, client_id.unwrap_or_default(), self.at);
-        self.is_flexible = version >= FLEXIBLE_SINCE;
-        self.no_tags()?;
-        let transactional_id = self.nullable_string()?;
-        let (acks, timeout_ms) = (self.number(2)? as i16, self.number(4)?);
-        let topics = self.list(|it| Some((it.nullable_string()??, it.list(Self::partition)?)))?;
-        self.no_tags()?;
-        Some(Request { header, transactional_id, acks, timeout_ms, topics, items: self.items })
-    }
+fn read_request(frame: &[u8]) -> Option<Request> {
+    let (header, mut it) = Reader::open(frame, 0, &VERSIONS, FLEXIBLE_SINCE)?;
+    let transactional_id = it.nullable_string()?;
+    let (acks, timeout_ms) = (it.number(2)? as i16, it.number(4)?);
+    let topics = it.list(|it| Some((it.nullable_string()??, it.list(read_partition)?)))?;
+    it.no_tags()?;
+    Some(Request { header, transactional_id, acks, timeout_ms, topics, items: it.items })
 }
 
-struct Writer {
-    out: Vec<u8>,
-    version: i16,
-}
-
-impl Writer {
-    /// Writes a big-endian number of `size` bytes.
-    fn number(&mut self, size: usize, value: i64) {
-        self.out.extend_from_slice(&value.to_be_bytes()[8 - size..]);
+/// Writes the result of a partition that has no error.
+fn write_partition(writer: &mut Writer, partition: &Object<'_>) -> PyResult<()> {
+    let py = partition.py();
+    writer.field(4, partition, intern!(py, "index"))?;
+    writer.number(2, 0);
+    writer.field(8, partition, intern!(py, "base_offset"))?;
+    writer.field(8, partition, intern!(py, "log_append_time_ms"))?;
+    if writer.version >= START_OFFSET_SINCE {
+        writer.field(8, partition, intern!(py, "log_start_offset"))?;
     }
-
-    fn field(&mut self, size: usize, of: &Object<'_>, name: &Bound<'_, PyString>) -> PyResult<()> {
-        self.number(size, of.getattr(name)?.extract()?);
-        Ok(())
+    if writer.version >= RECORD_ERRORS_SINCE {
+        writer.length(4, 0);
+        writer.length(2, -1);
     }
-
-    /// The counterpart of `Reader::length`.
-    fn length(&mut self, size: usize, length: i64) {
-        if self.version < FLEXIBLE_SINCE {
-            return self.number(size, length);
-        }
-        let mut left = length + 1;
-        while left > 127 {
-            self.out.push(left as u8 | 128);
-            left >>= 7;
-        }
-        self.out.push(left as u8);
-    }
-
-    fn no_tags(&mut self) {
-        if self.version >= FLEXIBLE_SINCE {
-            self.out.push(0);
-        }
-    }
-
-    /// Writes the result of a partition that has no error.
-    fn partition(&mut self, partition: &Object<'_>) -> PyResult<()> {
-        let py = partition.py();
-        self.field(4, partition, intern!(py, "index"))?;
-        self.number(2, 0);
-        self.field(8, partition, intern!(py, "base_offset"))?;
-        self.field(8, partition, intern!(py, "log_append_time_ms"))?;
-        if self.version >= START_OFFSET_SINCE {
-            self.field(8, partition, intern!(py, "log_start_offset"))?;
-        }
-        if self.version >= RECORD_ERRORS_SINCE {
-            self.length(4, 0);
-            self.length(2, -1);
-        }
-        self.no_tags();
-        Ok(())
-    }
+    writer.no_tags();
+    Ok(())
 }
 
 /// Converts between bytes and the gateway's classes, which this package cannot import.
@@ -216,13 +103,8 @@ impl ProduceCodec {
         &self,
         frame: &Object<'py>,
     ) -> PyResult<Option<(Object<'py>, Object<'py>, usize)>> {
-        let (py, buffer) = (frame.py(), PyBuffer::<u8>::get(frame)?);
-        let Some(bytes) = buffer.as_slice_ptr() else { return Ok(None) };
-        // SAFETY: `buffer` keeps the memory alive. Only this thread writes to a connection's
-        // buffers, and it runs no Python code until the reader has been consumed.
-        let bytes = unsafe { bytes.as_ref() };
-        let reader = Reader { frame: bytes, at: 0, is_flexible: false, items: 0 };
-        let Some(request) = reader.request() else { return Ok(None) };
+        let py = frame.py();
+        let Some(request) = Reader::parse(frame, read_request)? else { return Ok(None) };
         let topics = PyList::empty(py);
         for (name, listed) in request.topics {
             let partitions = PyList::empty(py);
@@ -290,10 +172,8 @@ impl ProduceCodec {
         if !VERSIONS.contains(&version) {
             return Ok(None);
         }
-        let (py, mut writer) = (response.py(), Writer { out: Vec::with_capacity(128), version });
-        writer.number(4, 0);
-        writer.number(4, correlation_id);
-        writer.no_tags();
+        let (py, mut writer) =
+            (response.py(), Writer::new(version, FLEXIBLE_SINCE, correlation_id));
         let topics = response.getattr(intern!(py, "responses"))?;
         let mut items = topics.len()?;
         writer.length(4, items as i64);
@@ -305,22 +185,18 @@ impl ProduceCodec {
             if items > ITEMS_MAX || name.len() > STRING_BYTES_MAX {
                 return Ok(None);
             }
-            writer.length(2, name.len() as i64);
-            writer.out.extend_from_slice(name.as_bytes());
+            writer.string(&name);
             writer.length(4, partitions.len()? as i64);
             for partition in partitions.try_iter()? {
                 let partition = partition?;
                 if partition.getattr(intern!(py, "error_code"))?.is_truthy()? {
                     return Ok(None);
                 }
-                writer.partition(&partition)?;
+                write_partition(&mut writer, &partition)?;
             }
             writer.no_tags();
         }
         writer.field(4, response, intern!(py, "throttle_time_ms"))?;
-        writer.no_tags();
-        let size = writer.out.len() as u32 - 4;
-        writer.out[..4].copy_from_slice(&size.to_be_bytes());
-        Ok(Some(writer.out))
+        Ok(Some(writer.finish(0)))
     }
 }

@@ -11,19 +11,12 @@ from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.messages import ProduceRequest, ProduceResponse
 from corfu.gateway.kafka.state.errors import Code
 from corfu.steps import finish
+from tests.unit.gateway.kafka.damaged_frames import damaged
 
 pytestmark = pytest.mark.skipif(native() is None, reason="needs the fast path")
 
 VERSIONS = range(ProduceRequest.versions[0], ProduceRequest.versions[1] + 1)
 NAMES = "", "t", "é" * 100
-
-
-def damaged(data):
-    """Yield every prefix of some bytes, and each variant with one bit flipped."""
-    for at in range(len(data)):
-        yield data[:at]
-        for bit in range(8):
-            yield data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :]
 
 
 def frame_of(version, sizes, name="t", transactional_id=None):
