@@ -57,6 +57,7 @@ from .publisher import OutdatedError, Publisher
 from .purge import confirm_deleted
 from .reads import read, seek
 from .rebuild_handler import ManifestRebuildHandler
+from .row_reducer import RowReducer
 from .scheduler import TaskScheduler
 from .settings import ArchiverSettings
 from .store import BadFileError, FileError, StoreError
@@ -89,6 +90,7 @@ class Archive:
     ) -> None:
         self._log = log
         self._codec = codec
+        self._reducer = RowReducer(codec)
         self._follower = follower
         self.copies = copies
         self._problems = problems
@@ -187,7 +189,7 @@ class Archive:
         match query:
             case ReadArchive():
                 bytes_max = max(1, min(query.bytes_max, page_bytes))
-                return await read(catalog, self._key_indexes, codec, view, query, bytes_max)
+                return await read(catalog, self._key_indexes, self._reducer, view, query, bytes_max)
             case SeekArchive():
                 return await seek(catalog, view, query)
             case ReadPartition() if query.generation == ALL_TOPICS:

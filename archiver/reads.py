@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import aclosing
 from functools import cache, partial
 
 from msgspec.structs import replace
 
 from corfu.formats import sparse
-from corfu.formats.archive_filter import KEY_HASH_MASK, ArchiveFilter
+from corfu.formats.archive_filter import ArchiveFilter
 from corfu.formats.archive_results import EntryPage, FoundOffset, StartPassed
 from corfu.formats.archived_entry import NO_DETAILS, Row
-from corfu.formats.compression import EntryCodec
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, ReadArchive, SeekArchive
 from corfu.types import Offset, StreamId
@@ -26,8 +25,12 @@ from .indexed_reads import IndexedRead, PagePlan
 from .key_indexes import KeyIndexReader
 from .manifest import DataFile
 from .outline import Outline
+from .row_reducer import RowReducer
 from .store import StoreError
 from .view import ArchiveView
+
+_PARTIAL_ROW_BYTES = 512
+"""What a row counts towards its page's size for the work of building a partial entry."""
 
 _OPENED_ROW_BYTES = 8192
 """What a row that is checked for deleted records counts towards a page. It bounds the work."""
@@ -53,7 +56,7 @@ def page_timer() -> Callable[[], bool]:
 async def read(
     catalog: Catalog,
     indexes: KeyIndexReader,
-    codec: EntryCodec,
+    reducer: RowReducer,
     view: ArchiveView,
     query: ReadArchive,
     bytes_max: int,
@@ -70,7 +73,7 @@ async def read(
     if query.start >= end:
         raise StoreError(f"offset {query.start} is not archived")
     plan = await lookups.plan_page(_files_for(catalog, view, query))
-    return await read_page(catalog, codec, view, query, plan, bytes_max, only.keys)
+    return await read_page(catalog, reducer, view, query, plan, bytes_max, only)
 
 
 def _files_for(catalog: Catalog, view: ArchiveView, query: ReadArchive) -> FileTree:
@@ -79,14 +82,14 @@ def _files_for(catalog: Catalog, view: ArchiveView, query: ReadArchive) -> FileT
 
 async def read_page(
     catalog: Catalog,
-    codec: EntryCodec,
+    reducer: RowReducer,
     view: ArchiveView,
     query: ReadArchive,
     plan: PagePlan,
     bytes_max: int,
-    keys: Collection[int],
+    only: ArchiveFilter,
 ) -> EntryPage:
-    """Return the next page of a scan. With key hashes, large entries lack the other keys."""
+    """Return the next page of a scan. Entries may lack the records that are not wanted."""
     streams = None if query.streams is None else {*query.streams, UNKNOWN_STREAM}
     files, selections, end = plan
 
@@ -121,20 +124,18 @@ async def read_page(
                 last, size = run.block.offsets[run.end - 1], size + len(data := run.data)
                 contents = run.block.contents
                 is_for_all = contents.lost_streams in ((), (UNKNOWN_STREAM,))
-                is_reduced = bool(keys) and len(data) > sparse.WHOLE_BYTES_MAX * (
-                    run.end - run.first
-                )
+                is_large = len(data) > sparse.WHOLE_BYTES_MAX * (run.end - run.first)
+                is_reduced = only.choice or (only.keys and is_large)
                 if is_for_all and not (is_reduced or view.has_deleted(contents)):
                     parts.append(data)
                     continue
                 rows = (row for row in run.rows() if _concerns(view, query, row))
-                kept = (view.without_deleted(row, codec) for row in rows)
-                parts += [
-                    sparse.with_only_keys(row, keys, codec, KEY_HASH_MASK).encode()
-                    for row in kept
-                    if row is not None
-                ]
-                size += _OPENED_ROW_BYTES * (run.end - run.first)
+                kept = (view.without_deleted(row, reducer.codec) for row in rows)
+                parts += await reducer.encode_all(filter(None, kept), only)
+                is_cheap = only.choice and not view.has_deleted(contents)
+                size += (_PARTIAL_ROW_BYTES if is_cheap else _OPENED_ROW_BYTES) * (
+                    run.end - run.first
+                )
         except StoreError:
             if last < 0:
                 raise

@@ -15,6 +15,7 @@ from corfu.errors import UnwrittenError, UsageError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition
 from corfu.formats.filters import Filter
+from corfu.formats.partial import IndexRange
 from corfu.formats.value import Value
 from corfu.lock_queue import RowHashes
 from corfu.messages import (
@@ -387,6 +388,15 @@ class Backend(abc.ABC):
     ) -> Suffix | None:
         """Search granted offsets above `archived_until` backwards; None if that needs a scan."""
         return None
+
+    async def read_ranges(
+        self, ranges: Sequence[IndexRange], flags: int, deadline: float
+    ) -> dict[Offset, Value]:
+        """Return DATA values with at least these records of streams; see `RecordChoice`.
+
+        Any offset may be omitted, and the caller must then read it in another way.
+        """
+        return {}
 
     async def find_last(
         self, only: Filter, start: Offset, end: Offset, deadline: float

@@ -69,6 +69,7 @@ from corfu.messages import (
     ReadFiltered,
     ReadKeyed,
     ReadLast,
+    ReadPartial,
     Sealed,
 )
 from corfu.messages.kinds import EXTENDED_KINDS
@@ -469,6 +470,7 @@ _CHECKS: dict[type[Message], Check] = {
     Copy: _check_copy,
     ReadFiltered: _check_filter,
     ReadKeyed: _check_keyed,
+    ReadPartial: _check_filter,
     ReadLast: _check_keyed,
     Entries: _check_entries,
     Durable: _check_durable,

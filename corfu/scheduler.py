@@ -37,6 +37,7 @@ from corfu.messages import (
     ReadDelayed,
     ReadFiltered,
     ReadKeyed,
+    ReadPartial,
 )
 from corfu.types import Address, Incarnation, RequestId
 
@@ -387,6 +388,8 @@ def _is_same_range(old: Message, new: Read) -> bool:
     if type(old) is not type(new):
         return False
     if isinstance(old, ReadKeyed) and isinstance(new, ReadKeyed) and old.keys != new.keys:
+        return False
+    if isinstance(old, ReadPartial) and isinstance(new, ReadPartial) and old.choice != new.choice:
         return False
     if isinstance(old, ReadFiltered) and isinstance(new, ReadFiltered):
         return (old.streams, old.slots) == (new.streams, new.slots)

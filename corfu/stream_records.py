@@ -8,7 +8,6 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from corfu.errors import ConflictError, MissingCodecError, WireError
 from corfu.formats.batches import ExpandedBatch, Fields, expand_batch, fields_of
@@ -252,10 +251,6 @@ class RecordSelector:
         offset = value.offset
         if self._keys is not None:
             found = [each for each in found if each.key in self._keys]
-        if (indexes := value.indexes) is not None:
-            found = [
-                replace(r, position=Position(offset, indexes[r.position.index])) for r in found
-            ]
         if offset in (self._start.offset, self._end.offset):
             found = [each for each in found if self._start <= each.position < self._end]
         self._records += len(found)
@@ -330,14 +325,18 @@ def stream_records(
         start, end = end, end + count
         if stream in names:
             # These calls run no Python code per record.
-            positions = _positions(value.offset, range(start, end))
+            positions = _positions(value, range(start, end))
             own = [field[start:end] for field in fields]
             found += map(StreamRecord, repeat(names[stream]), positions, *own)
     return found if slots == _ALL_SLOTS else [each for each in found if slots[each.slot]]
 
 
-def _positions(offset: Offset, indexes: range) -> Iterator[Position]:
-    return map(tuple.__new__, repeat(Position), zip(repeat(offset), indexes, strict=False))
+def _positions(value: Value, own: range) -> Iterator[Position]:
+    """Return the positions of some of a value's records, which have their original indexes."""
+    indexes = own if value.indexes is None else value.indexes[own.start : own.stop]
+    if len(indexes) < len(own):
+        raise WireError("a sparse entry with more records than indexes")
+    return map(tuple.__new__, repeat(Position), zip(repeat(value.offset), indexes, strict=False))
 
 
 # Records inside the Kafka record batches that a gateway has appended.
@@ -412,5 +411,5 @@ def _batch_records(
     appended, end_ms = value.timestamp_us / 1e6, TIME_RANGE_US.stop // 1000
     times = [ms / 1e3 if 0 <= ms < end_ms else appended for ms in times_ms]
     slots = key_slots(keys, repeat(keyless_slot(label))) if by_key else repeat(label.slot)
-    fields = (_positions(value.offset, indexes), data, keys, headers, times, slots)
+    fields = (_positions(value, indexes), data, keys, headers, times, slots)
     return list(map(StreamRecord, repeat(stream), *fields))

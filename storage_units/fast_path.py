@@ -48,6 +48,7 @@ class UnitFastPath:
             store.memory,
             store.tentative,
             store.streams,
+            context.reducer,
             notices.confirmations,
             notices.early_notices,
             reads.parked,

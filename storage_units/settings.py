@@ -26,7 +26,10 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Empty journal files kept ready. One is the reserve, so writes need at least 2."""
 
     cache_bytes_max: int = 64 << 20
-    """Size of the cache of the newest entries, which serves tailing readers."""
+    """Size of the cache of the newest entries, which serves tailing readers.
+
+    Up to half as much again holds the decoded entries from which partial entries are built.
+    """
 
     upstream_cache_bytes_max: int = 1 << 20
     """Limit on that cache in a unit that has a successor, and so serves no readers.

@@ -26,6 +26,7 @@ from corfu.messages import (
     FEATURE_INSPECT_HEADERS,
     FEATURE_KEYS,
     FEATURE_OPEN,
+    FEATURE_PARTIAL,
     FEATURE_PUSH,
     FEATURE_SLOTS,
     FEATURE_SPARSE,
@@ -50,6 +51,7 @@ from corfu.messages import (
     Inspect,
     InspectHeaders,
     Install,
+    LoadDictionary,
     Measure,
     Measured,
     MeasureLinks,
@@ -63,6 +65,7 @@ from corfu.messages import (
     ReadFiltered,
     ReadKeyed,
     ReadLast,
+    ReadPartial,
     ReadRun,
     Rebuild,
     RecoverUnit,
@@ -160,7 +163,11 @@ class StorageUnit:
         loads = RecordLoader(store, scheduler)
         scheduler.run_job = loads.with_index
         index = self.stream_index = PostingIndex(store, settings, log, native)
-        context = UnitContext(store.unit_state, store, index, scheduler, loads, settings, log)
+        parts = native or memory
+        reducer = parts.EntryReducer(settings.cache_bytes_max // 2)
+        context = UnitContext(
+            store.unit_state, store, index, scheduler, loads, settings, log, reducer
+        )
         self._context = context
         self._store = store
         self._loads = loads
@@ -171,7 +178,6 @@ class StorageUnit:
         self._step_timer = timers.add(self._step, self._step_deadline, early=True)
         self._had_damage = bool(store.damage.offsets)
         """True if any offset was known to be damaged after the last event."""
-        parts = native or memory
         self._notices = NoticeHandler(
             context, self._copier, parts.Confirmations(), parts.EarlyNotices()
         )
@@ -497,6 +503,8 @@ class StorageUnit:
             Read: self._reads.read,
             ReadFiltered: self._filtered.read,
             ReadKeyed: self._filtered.read,
+            ReadPartial: self._filtered.read,
+            LoadDictionary: self._filtered.load_dictionary,
             ReadLast: partial(read_last, self._context),
             Fill: self._fills.fill,
             Measure: self._measure,
@@ -574,6 +582,7 @@ class StorageUnit:
             | FEATURE_SLOTS
             | FEATURE_CLOSED_READS
             | FEATURE_SPARSE
+            | FEATURE_PARTIAL
         )
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]
 

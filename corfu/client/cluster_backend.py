@@ -46,6 +46,7 @@ from corfu.client.reads.internal_streams import InternalEntryFilter
 from corfu.client.reads.interrupts import FollowerInterrupter
 from corfu.client.reads.last_match import read_last
 from corfu.client.reads.read import Reader
+from corfu.client.reads.record_ranges import read_ranges
 from corfu.client.reads.shared_follows import SharedFollows
 from corfu.client.reads.tail_estimate import estimate_tail
 from corfu.client.row_locks import RowLockClient
@@ -62,6 +63,7 @@ from corfu.errors import (
 from corfu.formats.conditions import Condition
 from corfu.formats.filters import Filter
 from corfu.formats.large import LargeAppend
+from corfu.formats.partial import IndexRange
 from corfu.formats.value import Value, head_value, stored_value
 from corfu.groups.group_connection import ClusterGroupConnection
 from corfu.groups.heartbeat import HeartbeatRunner
@@ -416,6 +418,12 @@ class ClusterBackend(Backend):
     ) -> Suffix | None:
         """See `Backend`."""
         return await self._run(read_last(self._filtered, only, Range(start, end), deadline))
+
+    async def read_ranges(
+        self, ranges: Sequence[IndexRange], flags: int, deadline: float
+    ) -> dict[Offset, Value]:
+        """See `Backend`."""
+        return await self._run(read_ranges(self._filtered, ranges, flags, deadline))
 
     async def read_stored(self, offset: Offset, deadline: float) -> Value:
         """See `Backend`."""

@@ -98,8 +98,27 @@ ColumnBuilder: type[PythonColumnBuilder]
 
 def json_objects(records: Iterable[Record | StreamRecord], separator: bytes) -> bytes | None: ...
 def decode_values(
-    entries: tuple[Entry, ...], start: int, end: int
+    entries: tuple[Entry, ...], start: int, end: int, accepts_partial: bool = False
 ) -> tuple[dict[Offset, Value], int] | None: ...
+def partial_value(offset: int, entry: bytes) -> Value | None: ...
+
+@final
+class EntryReducer:
+    """See `corfu.formats.reducer`."""
+
+    def __init__(self, cache_bytes_max: int) -> None: ...
+    @property
+    def spent_us(self) -> int: ...
+    def add_dictionary(self, client: bytes | None, dictionary: bytes) -> bool: ...
+    def reduce(
+        self,
+        offset: int,
+        digest: int,
+        entry: bytes,
+        client: bytes | None,
+        streams: Sequence[int],
+        choice: bytes,
+    ) -> bytes | None: ...
 
 @final
 class Clock:
@@ -517,6 +536,7 @@ class Unit:
         memory: EntryCache,
         tentative: TentativeEntries,
         streams: RecentStreams,
+        reducer: EntryReducer,
         confirmations: Confirmations,
         early_notices: EarlyNotices,
         parked: ParkedReads,

@@ -1,4 +1,4 @@
-"""The streams and keys of a `ReadArchive`, as they are encoded in its field `streams`. No I/O.
+"""The streams, keys and slots of a `ReadArchive`, as encoded in its field `streams`. No I/O.
 
 Stream ids have 32 bits, so higher numbers can carry the other parts of the filter. An archiver of
 an earlier version takes those for streams without records, and returns the whole streams. Clients
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from corfu.formats.partial import RecordChoice
 from corfu.types import StreamId
 
 KEY_HASH_MASK = 2**32 - 1
@@ -20,6 +21,9 @@ LOOKUPS_MAX = 1024
 
 _FINDS_LAST, _KEY = 1 << 32, 2 << 32
 
+_CHOICE, _CHOICE_BYTES, _PIECE_BYTES = 3 << 32, 129, 3
+"""A choice of slots travels in pieces. Each number has a piece's position (u8) and its bytes."""
+
 
 class ArchiveFilter(NamedTuple):
     """The entries that a reader wants.
@@ -28,26 +32,35 @@ class ArchiveFilter(NamedTuple):
         streams: The ids of the streams.
         keys: The hashes of the record keys; empty for any key.
         finds_last: Whether the result is only the highest offset that may match.
+        choice: An encoded `RecordChoice`. It is sent only if it has slots, and without its ranges.
     """
 
     streams: Collection[StreamId]
     keys: Collection[int] = ()
     finds_last: bool = False
+    choice: bytes = b""
 
     def encode(self) -> tuple[StreamId, ...]:
         """Return the value of `ReadArchive.streams`."""
         numbers = {*self.streams, *(_KEY | key & KEY_HASH_MASK for key in self._limited().keys)}
         if self.finds_last:
             numbers.add(_FINDS_LAST)
+        if (choice := RecordChoice.decode(self.choice)) and choice.slots is not None:
+            for at in range(0, _CHOICE_BYTES, _PIECE_BYTES):
+                numbers.add(
+                    _CHOICE | at << 24 | int.from_bytes(self.choice[at : at + _PIECE_BYTES])
+                )
         return tuple(map(StreamId, sorted(numbers)))
 
     @staticmethod
     def decode(numbers: Sequence[StreamId]) -> ArchiveFilter:
         """Decode the value of `ReadArchive.streams`. Unknown numbers are ignored."""
+        pieces = sorted([each for each in numbers if each & ~KEY_HASH_MASK == _CHOICE])
         return ArchiveFilter(
             [each for each in numbers if each < _FINDS_LAST],
             [each & KEY_HASH_MASK for each in numbers if each & ~KEY_HASH_MASK == _KEY],
             _FINDS_LAST in numbers,
+            b"".join([each.to_bytes(8)[-_PIECE_BYTES:] for each in pieces]),
         )._limited()
 
     def _limited(self) -> ArchiveFilter:

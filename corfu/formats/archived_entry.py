@@ -24,7 +24,7 @@ from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.formats.large import is_main, is_part, join_pieces, parts_of
-from corfu.formats.value import ReducedValue, Value, data_value
+from corfu.formats.value import Decode, ReducedValue, Value, data_value
 from corfu.types import Offset, State, StreamId
 
 ROW_HEAD = struct.Struct(">QII")
@@ -110,7 +110,7 @@ class Row(NamedTuple):
         details = b"" if self.details == NO_DETAILS else msgpack.encode(self.details)
         return ROW_HEAD.pack(self.offset, len(details), len(self.entry)) + details
 
-    def value(self, codec: EntryCodec) -> Value:
+    def value(self, codec: EntryCodec, decode: Decode = data_value) -> Value:
         """Decode the entry. Raises WireError if it is malformed."""
         offset, details, entry = self
         if not entry:
@@ -118,7 +118,7 @@ class Row(NamedTuple):
         if details.is_joined:
             value = _decode_joined(offset, entry, codec)
         else:
-            value = data_value(offset, entry, codec)
+            value = decode(offset, entry, codec)
         if details.indexes is None:
             return value
         value = replace(value, indexes=details.indexes)

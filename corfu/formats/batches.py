@@ -277,6 +277,16 @@ def open_batch(batch: bytes) -> list[BatchRecord]:
     return list(map(BatchRecord, *fields_of(expand_batch(batch))))
 
 
+def open_steps(expanded: ExpandedBatch) -> Steps[list[BatchRecord]]:
+    """Decode a decompressed batch in steps, without the fast path. May raise BadBatchError."""
+    records, stamp_ms = [], expanded.stamp_ms
+    for record in _decode_steps(*expanded[:4]):
+        yield _cost_us(record)
+        if record is not None:
+            records.append(record if stamp_ms is None else record._replace(time_ms=stamp_ms))
+    return records
+
+
 def fields_of(expanded: ExpandedBatch) -> Fields:
     """Decode a decompressed batch into columns. Raises BadBatchError if it is malformed."""
     fields = _call_native(record_fields, *expanded[:4])

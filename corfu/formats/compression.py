@@ -2,8 +2,8 @@
 
 This module does no I/O, except that it imports the codec libraries on first use. They are installed
 with the `compression` extra. A reader uses the codec that the entry's header names, regardless of
-its own settings. An entry is compressed once, by the client that creates it. Storage units
-decompress only its labels, and its digest covers the stored bytes.
+its own settings. An entry is compressed once, by the client that creates it. Its digest covers the
+stored bytes. Storage units decompress its labels, and its records only to build partial entries.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from types import ModuleType
 from typing import Any, Literal, get_args
 
@@ -25,6 +26,7 @@ from corfu.formats.entry import (
     CODEC_ZSTD,
     CODEC_ZSTD_DICTIONARY,
     ENTRY_HEAD_BYTES,
+    FORMAT_VERSION,
     Compressed,
     EntryBody,
     decode_compressed,
@@ -121,6 +123,20 @@ def dictionary_id(dictionary: bytes) -> int:
     return xxhash.xxh3_64_intdigest(dictionary)
 
 
+def dictionary_of(entry: bytes) -> int | None:
+    """Return the id of the dictionary that an entry needs, if any. Accepts malformed entries."""
+    if len(entry) <= ENTRY_HEAD_BYTES or entry[0] != FORMAT_VERSION:
+        return None
+    try:
+        if entry[1] == CODEC_ZSTD_DICTIONARY:
+            return decode_compressed(entry).dictionary
+        summary_of(headers := headers_of(entry))
+        columns = columns_of(headers)
+    except WireError:
+        return None
+    return columns.dictionary if columns.codec == CODEC_ZSTD_DICTIONARY else None
+
+
 class EntryCodec:
     """Encodes and decodes entries with one client's compression settings. Not thread-safe."""
 
@@ -134,6 +150,7 @@ class EntryCodec:
             UsageError: The required library is not installed, or a dictionary is invalid.
         """
         self.native = native
+        self.dictionaries = compression.dictionaries
         self.ratio = 1.0
         """An estimate of the factor by which `compress` will shrink the next entry."""
         self._decode: Callable[[bytes], EntryBody] = (
@@ -187,7 +204,7 @@ class EntryCodec:
         if data[1:2] == b"\0":
             return self._decode(data)
         packed = decode_compressed(data)
-        body = self._expanded(packed)
+        body = self.expand(packed)
         return (
             body
             if isinstance(body, MissingCodec)
@@ -211,9 +228,25 @@ class EntryCodec:
     def columns(self, headers: bytes) -> bytes | MissingCodec:
         """Decompress the columns of headers whose summary is valid. May raise WireError."""
         packed = columns_of(headers)
-        return bytes(packed.data) if packed.codec == CODEC_NONE else self._expanded(packed)
+        return bytes(packed.data) if packed.codec == CODEC_NONE else self.expand(packed)
 
-    def _expanded(self, packed: Compressed) -> bytes | MissingCodec:
+    @cached_property
+    def has_zstd(self) -> bool:
+        """Whether zstd's library is installed."""
+        try:
+            _require_library(CODEC_ZSTD)
+        except UsageError:
+            return False
+        return True
+
+    def pack(self, data: memoryview) -> bytes:
+        """Return a codec byte, its size fields, and `data` as that codec encodes it."""
+        if self._compressor is None:
+            return bytes((CODEC_NONE,)) + data
+        return self._compressor.pack(data)
+
+    def expand(self, packed: Compressed) -> bytes | MissingCodec:
+        """Decompress bytes, or return what is missing for that. May raise WireError."""
         expand = self._expand.get((packed.codec, packed.dictionary))
         if expand is None:
             made = self._make_expand(packed)
@@ -279,6 +312,11 @@ class _Compressor:
             entry = with_headers(entry, self._compress_columns(headers))
         return self._compress_records(entry)
 
+    def pack(self, data: memoryview) -> bytes:
+        """See `EntryCodec.pack`."""
+        sizes = encode_sizes(self._codec, len(data), self._dictionary)
+        return b"".join((bytes((self._codec,)), sizes, self._compress(data)))
+
     def _compress_records(self, uncompressed: bytes) -> bytes:
         if len(uncompressed) - records_at(uncompressed) + ENTRY_HEAD_BYTES < self._bytes_min:
             return uncompressed
@@ -290,9 +328,7 @@ class _Compressor:
         columns = columns_of(headers).data
         if len(columns) < self._bytes_min:
             return headers
-        summary = headers[: -len(columns) - 1]
-        sizes = encode_sizes(self._codec, len(columns), self._dictionary)
-        packed = b"".join((summary, bytes((self._codec,)), sizes, self._compress(columns)))
+        packed = headers[: -len(columns) - 1] + self.pack(columns)
         return packed if len(packed) < len(headers) else headers
 
 

@@ -53,8 +53,9 @@ class Filter(NamedTuple):
     `keys` has the `key_hash` of each wanted key, and is empty if any record is wanted. Only indexes
     use it: the methods here ignore it, and the reader compares the keys themselves.
 
-    With `strips_slots`, the records outside `slots` may arrive as empty records. The members of a
-    group then do not each receive the data of all others.
+    `choice` is an encoded `RecordChoice`, with which entries may arrive as partial entries. The
+    members of a group then do not each receive the data of all others. If the unit or the client is
+    too old for that, `strips_slots` lets the records outside `slots` arrive as empty records.
     """
 
     streams: frozenset[StreamId]
@@ -63,6 +64,7 @@ class Filter(NamedTuple):
     lists_open: bool = False
     keys: frozenset[int] = frozenset()
     strips_slots: bool = False
+    choice: bytes = b""
 
     def overlaps(self, other: Filter) -> bool:
         """Return True if a record could match both filters."""

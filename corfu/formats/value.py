@@ -35,8 +35,8 @@ class Value(Struct, frozen=True, gc=False):
             and only a caller that needs the records gets an error.
         headers: The entry's headers, which `corfu.formats.labels` parses.
         omitted: If the records are omitted, their count and the entry's uncompressed length.
-        indexes: For a sparse entry of the archive, from which records were removed: the index in
-            the original entry for each of its own, in ascending order.
+        indexes: For a sparse or partial entry, from which records were removed: the index in the
+            original entry for each of its own, in ascending order.
     """
 
     offset: Offset

@@ -17,7 +17,7 @@ from corfu.types import Address, Digest, EntryId, Epoch, Offset, Range, State, S
 
 
 class DataMessage(Message, frozen=True):
-    """Base class of the data messages, numbered 1 to 31."""
+    """Base class of the data messages, numbered 1 to 31, and 248."""
 
     epoch: Epoch
     offset: Offset
@@ -331,6 +331,19 @@ class ReadKeyed(ReadFiltered, frozen=True):
     """
 
     keys: Annotated[tuple[int, ...], U16]
+
+
+@numbered(248, Role.READER)
+class ReadPartial(ReadFiltered, frozen=True):
+    """Client to tail unit: a `ReadFiltered` whose entries may be reduced to the chosen records.
+
+    `choice` is a `RecordChoice` of `corfu.formats.partial`. A partial entry has its own digest, and
+    an entry without a chosen record may be omitted. `READ_HEADS` and `READ_SLOTS` are refused.
+
+    With `ONLY_RANGES`, the unit does not wait, and an omitted offset may also be EMPTY.
+    """
+
+    choice: bytes
 
 
 UNSETTLED_MAX = 32

@@ -411,6 +411,9 @@ FEATURE_INSPECT_HEADERS = 1 << 20
 FEATURE_CLOSED_READS = 1 << 22
 """The unit serves Reads of closed offsets even where it is not the tail unit."""
 
+FEATURE_PARTIAL = 1 << 24
+"""A `FeaturesAre` bit: the unit accepts `ReadPartial` and `LoadDictionary`."""
+
 FEATURE_TOKEN_STREAMS = 512
 """A `FeaturesAre` bit: the replica accepts token requests that name their streams."""
 
@@ -428,6 +431,23 @@ class FeaturesAre(UnitMessage, frozen=True):
     """Reply to `GetFeatures`: a set of `FEATURE_*` bits. Newer versions may add bits."""
 
     features: int
+
+
+@numbered(290, Role.READER)
+class LoadDictionary(UnitMessage, frozen=True):
+    """Client to unit: use this zstd dictionary for the sender's `ReadPartial` requests.
+
+    The unit keeps it only in memory, and may forget it at any time.
+    """
+
+    dictionary: bytes
+
+
+@numbered(291, reply=True)
+class DictionaryLoaded(UnitMessage, frozen=True):
+    """Reply to `LoadDictionary`. A dictionary is unusable if it is invalid, or zstd is missing."""
+
+    is_usable: bool
 
 
 @numbered(52, Role.READER)

@@ -24,7 +24,9 @@ from corfu.errors import (
     UnwrittenError,
 )
 from corfu.formats.filters import ALL_SLOTS, Filter, key_filter, slot_bits
+from corfu.formats.labels import SLOTS
 from corfu.formats.large import is_main
+from corfu.formats.partial import INDEX_END, IndexRange, RecordChoice, reader_flags
 from corfu.formats.value import Value
 from corfu.log_context import LogContext
 from corfu.messages import SlotMapping
@@ -105,7 +107,7 @@ class Scanner:
         """`mapping_for` returns the slot mapping for a scan of some streams that specifies none."""
         self.log = log
         self._backend = log.backend
-        self._mapping_for = mapping_for
+        self.mapping_for = mapping_for
         self._calls = SharedCalls(log.now)
 
     # The iterators of the public API. Each call validates its arguments at once.
@@ -230,11 +232,13 @@ class Scanner:
         if stop is not None and begin >= stop:
             return
         names, timeout_s = list(wanted.values()), timeout_s or self.log.timeout_s
-        mapping = self._mapping_for(names) if mapping is None else mapping
-        # Units see only the stored slots.
+        mapping = self.mapping_for(names) if mapping is None else mapping
+        # The summary of an entry has only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
         only = key_filter(wanted, keys, slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
-        only = only._replace(strips_slots=stop is None and only.slots != ALL_SLOTS and not on_entry)
+        ranges = [] if stop is None else _edge_ranges(start, end)
+        needs_whole = on_entry is not None or keys is not None
+        only = only if needs_whole else self._with_choice(only, slots, ranges, mapping)
         rules = rules or ScanOptions(start, end).rules
         # A stream can get a shape at any time, and a member must not depend on hearing of it.
         may_be_shaped = slots is not None or self._backend.has_shape(names)
@@ -265,6 +269,21 @@ class Scanner:
                         raise
                 if found:
                     yield selector.batch(self.log.reads, self.log.now())
+
+    def _with_choice(
+        self,
+        only: Filter,
+        slots: Collection[int] | None,
+        ranges: list[IndexRange],
+        mapping: SlotMapping,
+    ) -> Filter:
+        """Return a filter that asks for partial entries, unless all records are wanted."""
+        bits = None if slots is None or len(slots) == SLOTS else sum({1 << each for each in slots})
+        if bits is None and not ranges:
+            return only
+        flags = reader_flags(self._backend.codec, by_key=mapping is SlotMapping.KEY)
+        choice = RecordChoice(flags, bits, ranges).encode()
+        return only._replace(strips_slots=only.slots != ALL_SLOTS, choice=choice)
 
     async def ids_of(
         self, names: Sequence[str], timeout_s: float, *, waits: bool
@@ -677,6 +696,14 @@ class Scanner:
                         yield kept
                         self.require_data(value)
                 yield kept
+
+
+def _edge_ranges(start: Place | Edge, end: Place | Edge | None) -> list[IndexRange]:
+    """Return the wanted indexes of the entries inside which a scan starts and ends."""
+    firsts = {start.offset: start.index} if isinstance(start, Position) and start.index else {}
+    ends = {end.offset: end.index} if isinstance(end, Position) and end.index else {}
+    ranges = [(at, firsts.get(at, 0), ends.get(at, INDEX_END)) for at in sorted(firsts | ends)]
+    return [each for each in ranges if 0 <= each[1] < each[2] <= INDEX_END]
 
 
 def _is_skipped(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool:

@@ -168,7 +168,7 @@ class GroupSessions:
     def next_step(self, *, has_gateways: bool) -> MappingStep | None:
         """Return the step that is due towards the mapping that the members need, if any.
 
-        Without gateways the mappings agree, and only the stored one lets units filter by slot.
+        Without gateways the mappings agree, and only the stored one is in the summaries of entries.
         """
         if not has_gateways or self.of_gateways or self._unheard or self.is_mapping_fixed:
             return None

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.effects import Effect, Send
+from corfu.formats.reducer import EntryReducer
 from corfu.messages import (
     AlreadyWritten,
     Copy,
@@ -54,6 +55,7 @@ class UnitContext(Struct):
     loads: RecordLoader
     settings: UnitSettings
     log: Callable[[str], None]
+    reducer: EntryReducer
     free_bytes: int = 0
     is_chain_full: bool = False
     """Whether this unit is a head, and a later unit of its chain has reported a full disk."""

@@ -11,8 +11,9 @@ from functools import partial
 from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
-from corfu.effects import Effect
+from corfu.effects import Effect, Send
 from corfu.formats.filters import Filter
+from corfu.formats.partial import ONLY_RANGES, RecordChoice
 from corfu.formats.token_streams import (
     encode_streams,
 )
@@ -24,10 +25,13 @@ from corfu.messages import (
     READ_SLOTS,
     TOKEN_STREAMS_MAX,
     Copy,
+    DictionaryLoaded,
     Entry,
+    LoadDictionary,
     Read,
     ReadFiltered,
     ReadKeyed,
+    ReadPartial,
     Reason,
 )
 from corfu.scheduler import WorkKind
@@ -55,6 +59,12 @@ _SCAN_OFFSETS_MIN = 64
 _OPEN_MAX = 32
 """The most open offsets that one reply lists."""
 
+_UNREPORTED_MAX = 64
+"""A parked `ReadPartial` is answered after this many entries without a chosen record.
+
+Until then, they are examined again whenever it is woken.
+"""
+
 _PUSH_OVERHEAD_BYTES = 2048
 """What a push costs beyond its entries: about the memory of a datagram in the reader's socket."""
 
@@ -80,7 +90,8 @@ def filter_of(message: ReadFiltered) -> Filter:
         return Filter(frozenset(), message.slots, streams, lists_open)
     keys = message.keys if streams and isinstance(message, ReadKeyed) else ()
     strips_slots = bool(message.flags & READ_SLOTS)
-    return Filter(streams, message.slots, None, lists_open, frozenset(keys), strips_slots)
+    choice = message.choice if isinstance(message, ReadPartial) else b""
+    return Filter(streams, message.slots, None, lists_open, frozenset(keys), strips_slots, choice)
 
 
 def admit_read(
@@ -318,7 +329,7 @@ class ReadHandler(BaseReadHandler):
 
 
 class FilteredReadHandler(BaseReadHandler):
-    """Handler of ReadFiltered and ReadKeyed. `RecentStreams` wakes the parked ones."""
+    """Handler of ReadFiltered, ReadKeyed and ReadPartial. `RecentStreams` wakes the parked ones."""
 
     def __init__(
         self, context: UnitContext, parked: ParkedReads, timers: Timers, tokens: TokenQuerier
@@ -336,10 +347,48 @@ class FilteredReadHandler(BaseReadHandler):
     def _read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
         if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN | READ_PUSH | READ_SLOTS):
             return self._context.refuse(message, Reason.MALFORMED, sender)
+        if isinstance(message, ReadPartial):
+            choice = RecordChoice.decode(message.choice)
+            if choice is None or message.flags & (READ_HEADS | READ_SLOTS):
+                return self._context.refuse(message, Reason.MALFORMED, sender)
+            self._context.scheduler.charge(len(choice.ranges) / 2)
+            if choice.flags & ONLY_RANGES:
+                offsets = list(dict.fromkeys([each[0] for each in choice.ranges]))
+                return self._read_listed(message, offsets, sender, self.fast_selector, now)
         until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
         pushes = bool(message.flags & READ_PUSH) and message.end == OFFSET_MAX
         parked = ParkedRead(message, sender, until, pushes=pushes)
         return self._serve(parked, filter_of(message), self.fast_selector, now)
+
+    def _read_listed(
+        self,
+        message: ReadPartial,
+        offsets: list[Offset],
+        sender: Address,
+        fast: FastSelector | None,
+        now: float,
+    ) -> list[Effect]:
+        """Answer a `ReadPartial` for these ascending offsets."""
+        context, only, end = self._context, filter_of(message), message.end
+        position = admit_read(context, message, sender)
+        if isinstance(position, list):
+            return position
+        own = position.offsets(max(message.offset, context.unit_state.trim_mark), end)
+        listed = [offset for offset in offsets if offset in own]
+        if (count := context.store.pages.count_for_reply(listed)) < len(listed):
+            listed, end = listed[:count], listed[count]
+        if fast and (selection := fast.select(message, listed, end, only)):
+            fallback = partial(self._read_listed, message, offsets, sender, None)
+            return fast.answer(message, selection, sender, now, fallback)
+        found = self._select(message, position, only, (listed, end))
+        return self._selector.answer(message, found, sender)
+
+    def load_dictionary(
+        self, message: LoadDictionary, sender: Address, _now: float
+    ) -> list[Effect]:
+        """Load a dictionary at once: the scheduler's queues do not limit the bytes of requests."""
+        is_usable = self._context.reducer.add_dictionary(message.request.client, message.dictionary)
+        return [Send(sender, DictionaryLoaded(message.request, is_usable), ordered=False)]
 
     def wake(self) -> None:
         """Wake the parked Reads whose filter matches an entry just stored."""
@@ -402,6 +451,10 @@ class FilteredReadHandler(BaseReadHandler):
     ) -> list[Effect]:
         """Answer a Read in Python, or park it while there is nothing to report."""
         message, sender, (offsets, end) = parked.message, parked.sender, candidates
+        found = self._select(message, position, only, candidates) if offsets else None
+        is_short_follow = message.end == OFFSET_MAX and len(offsets) < _UNREPORTED_MAX
+        if found and is_short_follow and found.has_no_records and found.end == end:
+            found, offsets = None, []
         listed_open: list[Entry] = []
         if only.lists_open and not offsets:
             listed_open, end = self._list_open(position, message, only, offsets, end)
@@ -422,16 +475,20 @@ class FilteredReadHandler(BaseReadHandler):
                 self._timer.move()
                 return queries
         # An omitted entry need not be synced yet: a crash can only turn it into junk.
-        bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
-        found = self._selector.select(
-            offsets, end, bytes_max, is_head=position.previous is None, only=only
-        )
+        found = found or self._select(message, position, only, (offsets, end))
         open_offsets = tuple(each for each in listed_open if each.offset < found.end)
         found = replace(found, match_after_hole=match_after_hole, open_offsets=open_offsets)
         may_push = position.first(message.offset) >= self._streams.start
         if may_push and self._park_rest(parked, only, found, now):
             message = replace(message, end=found.end)
         return queries + self._selector.answer(message, found, sender)
+
+    def _select(
+        self, message: Read, position: ChainPosition, only: Filter, candidates: Candidates
+    ) -> Selection:
+        bytes_max, is_head = min(message.bytes_max, ENTRY_BYTES_MAX), position.previous is None
+        found = self._selector.select(*candidates, bytes_max, is_head=is_head, only=only)
+        return found if found.uncached else self._selector.reduce(message, found)
 
     def _park_rest(self, parked: ParkedRead, only: Filter, found: Selection, now: float) -> bool:
         """Park a Read for the offsets after a reply, if that can be a push; return True if so."""

@@ -7,15 +7,17 @@ from typing import TYPE_CHECKING
 
 import xxhash
 from msgspec import Struct
+from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect, Send, SendEncoded
 from corfu.formats.filters import Filter
+from corfu.formats.partial import NO_RECORDS
 from corfu.formats.stop_entry import stop_entry
 from corfu.journal.format import RECORD_HEADER_BYTES, Location, journal_name
 from corfu.messages import READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
 from corfu.scheduler import Job
-from corfu.storage_units.storage.index import JUNK_NAME, StoredEntry, cell_location
+from corfu.storage_units.storage.index import JUNK_NAME, EntryName, StoredEntry, cell_location
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
 
 from .context import UnitContext
@@ -32,6 +34,9 @@ up to `HELD_MAX`. The reader asks again for the rest."""
 
 _DECODED_BYTES_MAX = 1 << 20
 """Most bytes of cached entries from which Python strips other slots' records for one reply."""
+
+_REDUCING_US_MAX = 2000
+"""A reply ends once reducing its entries to partial entries has taken about this long."""
 
 _HOLE_ROWS_MAX = 16
 """A reply that lists this many offsets ends at the next hole (rule `holes-in-first-fragment`)."""
@@ -64,6 +69,8 @@ class Selection(Struct, frozen=True):
     """Offset of a matching entry beyond `end`; see `ReadFiltered`."""
     open_offsets: tuple[Entry, ...] = ()
     """The EMPTY offsets below `end` to list with their streams; see `READ_OPEN`."""
+    has_no_records: bool = False
+    """Whether the only listed entry is a partial entry without records."""
 
 
 def _strip_if_unneeded(entry: Entry, only: Filter) -> Entry:
@@ -146,7 +153,9 @@ class FastSelector:
             ]
             unchanged = marks == (unit_state.trim_mark, tuple(unit_state.lost))
             mark = unit_state.mark_for_readers
+            before_us = context.reducer.spent_us
             parts = selection.encode(message, mark, files) if unchanged else None
+            context.scheduler.charge(context.reducer.spent_us - before_us)
             if parts is None:
                 return fallback(later)
             return [SendEncoded(sender, parts, ordered, _asks_for_burst(message))]
@@ -192,7 +201,8 @@ class Selector:
             size = _ENTRY_OVERHEAD_BYTES
             stored = store.memory.entry(offset) if state is State.DATA else None
             if stored is not None and only is not None:
-                size += len(only.strip_if_unneeded(stored.entry))
+                # `reduce` applies the limit to what is left of a cached entry.
+                size += 0 if only.choice else len(only.strip_if_unneeded(stored.entry))
                 decoded += len(stored.entry) if only.strips_slots else 0
             elif state is State.DATA and store.memory.length(offset) is None:
                 location = cell_location(store.index.get(offset))
@@ -221,6 +231,53 @@ class Selector:
             tuple(listed), total, end, cached, tuple(uncached), durable, tentative, only
         )
 
+    def reduce(self, message: Read | Copy, found: Selection) -> Selection:
+        """Apply a filter that has a choice to the loaded entries, which may end the reply earlier.
+
+        Entries without a chosen record are omitted, except for one in a reply that has nothing
+        else. Readers thus get a value from every reply that makes progress.
+        """
+        if (only := found.only) is None or not only.choice or not isinstance(message, Read):
+            return found
+        context, reader = self._context, (message.request.client, sorted(only.streams), only.choice)
+        reducer, bytes_max = context.reducer, min(message.bytes_max, ENTRY_BYTES_MAX)
+        listed: list[Offset] = []
+        omitted: list[Offset] = []
+        entries, size, end, before_us = dict(found.cached), 0, found.end, reducer.spent_us
+        for offset in found.offsets:
+            if reducer.spent_us - before_us >= _REDUCING_US_MAX:
+                end = offset
+                break
+            length = _ENTRY_OVERHEAD_BYTES
+            if (whole := entries.get(offset)) is not None:
+                if not context.stream_index.passes(only, whole.entry):
+                    continue
+                if entry := reducer.reduce(offset, whole.name.digest, whole.entry, *reader):
+                    digest = Digest(xxhash.xxh3_64_intdigest(entry))
+                    entries[offset] = StoredEntry(
+                        EntryName(whole.name.entry_id, digest, len(entry)), entry
+                    )
+                if entry == NO_RECORDS:
+                    omitted = [offset]
+                    continue
+                length += len(entry or whole.entry)
+            if listed and size + length > bytes_max:
+                end = offset
+                break
+            listed.append(offset)
+            size += length
+        context.scheduler.charge(reducer.spent_us - before_us)
+        return replace(
+            found,
+            offsets=tuple(listed or omitted),
+            size=size or (_ENTRY_OVERHEAD_BYTES + len(NO_RECORDS)) * len(omitted),
+            end=end,
+            cached=entries,
+            only=None,
+            open_offsets=tuple(each for each in found.open_offsets if each.offset < end),
+            has_no_records=bool(omitted and not listed),
+        )
+
     def answer(self, message: Read | Copy, found: Selection, sender: Address) -> list[Effect]:
         """Send the selected entries, after reading from disk those that are not in memory."""
         context = self._context
@@ -230,7 +287,8 @@ class Selector:
         def then(values: Mapping[Offset, StoredEntry], _: float) -> list[Effect]:
             # Reply in the epoch that admitted the request, even if it was sealed meanwhile: values
             # are final, and EMPTY is only a hint.
-            return self._replies(message, found, {**found.cached, **values}, sender)
+            loaded = self.reduce(message, replace(found, cached={**found.cached, **values}))
+            return self._replies(message, loaded, loaded.cached, sender)
 
         return context.loads.start(found.uncached, then, keep_names=False)
 

@@ -6,6 +6,8 @@ implementation. The Rust code also imports the tables' element types from this m
 
 from __future__ import annotations
 
+from corfu.formats.reducer import EntryReducer
+
 from .confirmations import Confirmation, Confirmations, EarlyNotices
 from .entry_cache import EntryCache
 from .index import OffsetIndex
@@ -21,6 +23,7 @@ __all__ = [
     "Confirmations",
     "EarlyNotices",
     "EntryCache",
+    "EntryReducer",
     "OffsetIndex",
     "ParkedRead",
     "ParkedReads",

@@ -11,6 +11,7 @@ from corfu import codec
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.effects import Send
 from corfu.fastpath import native
+from corfu.formats.partial import ONLY_RANGES
 from corfu.link import Link
 from corfu.messages import (
     AlreadyWritten,
@@ -26,6 +27,7 @@ from corfu.messages import (
     Offer,
     Probe,
     ReadFiltered,
+    ReadPartial,
     Rebuild,
     Resolve,
     Seal,
@@ -204,6 +206,9 @@ class UnitTarget:
                 self._judge_filtered(message, send.message)
 
     def _judge_filtered(self, message: ReadFiltered, reply: Entries) -> None:
+        if isinstance(message, ReadPartial) and message.choice[0] & ONLY_RANGES:
+            # The reply says nothing about the offsets that it omits.
+            return
         store = self.bench.unit.store
         position = store.unit_state.chain_position_of_range(message.offset, message.end)
         listed = {entry.offset for entry in reply.entries}

@@ -140,11 +140,11 @@ BUGS = (
                 ("context = self._context", "context = self._context; state = context.unit_state"),
                 ("    def then(", "    before = state.trim_mark\n\n    def then("),
                 (
-                    "return self._replies(message, found, {**found.cached, **values}, sender)",
+                    "return self._replies(message, loaded, loaded.cached, sender)",
                     "was = state.uses_archive\n"
                     "        overtaken = planted.when(before <= message.offset < state.trim_mark)\n"
                     "        state.uses_archive = was and not overtaken\n"
-                    "        sent = self._replies(message, found, found.cached | values, sender)\n"
+                    "        sent = self._replies(message, loaded, loaded.cached, sender)\n"
                     "        state.uses_archive = was\n"
                     "        return sent",
                 ),

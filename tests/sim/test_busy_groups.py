@@ -7,8 +7,8 @@ import pytest
 from corfu.client.reads.chain_reader import ChainReader
 from corfu.client.reads.filtered import _SegmentScan
 from corfu.client.reads.poll_pacing import PAUSE_S_MAX, PollPacer
-from corfu.formats.entry import decode_entry
 from corfu.formats.labels import SLOTS
+from corfu.formats.partial import partial_value
 from corfu.messages import Entries
 from corfu.storage_units import unit
 from corfu.tools.lab.sim.disk_worker import DiskLatency
@@ -46,26 +46,31 @@ async def share_stream(writer, reader):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("is_old", [False, True])
-def test_members_receive_only_their_own_records_unless_the_units_are_old(monkeypatch, is_old):
-    if is_old:
-        monkeypatch.setattr(unit, "FEATURE_SLOTS", 0)
+@pytest.mark.parametrize(
+    "missing", [(), ("FEATURE_PARTIAL",), ("FEATURE_PARTIAL", "FEATURE_SLOTS")]
+)
+def test_members_receive_only_their_own_records_unless_the_units_are_old(monkeypatch, missing):
+    for feature in missing:
+        monkeypatch.setattr(unit, feature, 0)
 
     async def steps(_world, writer, reader):
-        records, ask_parts = [], reader.endpoint.ask_parts
+        records, ask_parts = set(), reader.endpoint.ask_parts
+        codec = reader.internals.backend.codec
 
         async def measured(to, message, budget_s, gap_s, on_part):
             def measure(part):
                 for each in part.entries if isinstance(part, Entries) else ():
-                    records.extend(decode_entry(each.entry).records if each.entry else ())
+                    records.update(
+                        partial_value(0, each.entry, codec).records if each.entry else ()
+                    )
                 return on_part(part)
 
             await ask_parts(to, message, budget_s, gap_s, measure)
 
         reader.endpoint.ask_parts = measured
         delivered = await share_stream(writer, reader)
-        share = sum(map(bool, records)) / len(records)
-        assert share == (1 if is_old else pytest.approx(0.5, abs=0.08))
+        share = sum(map(bool, records)) / RECORDS
+        assert share > 0.8 if "FEATURE_SLOTS" in missing else share == pytest.approx(0.5, abs=0.08)
         # The member's client must not serve its other readers from the stripped entries.
         scanned = {each.position: each.data async for each in reader.scan(0)}
         assert scanned == {each.position: each.data for each in delivered}

@@ -28,7 +28,8 @@ from corfu.formats.archive_filter import ArchiveFilter
 from corfu.formats.archive_results import ArchiveResult, EntryPage, FoundOffset, StartPassed
 from corfu.formats.archived_entry import decode_rows
 from corfu.formats.filters import Filter
-from corfu.formats.value import Value
+from corfu.formats.partial import partial_value
+from corfu.formats.value import Decode, Value, data_value
 from corfu.messages import EVERY_START, ReadArchive, SeekArchive
 from corfu.runtime.event_loop import retrieve_error
 from corfu.runtime.loggers import LOG
@@ -160,14 +161,14 @@ class ArchiveReader:
         """Scan the archive and the units. See `Backend.scan`."""
         return _Scan(self, start, end, timeout_s, only, rules).run(units)
 
-    def decode(self, page: EntryPage) -> Iterator[list[Value]]:
+    def decode(self, page: EntryPage, decode: Decode = data_value) -> Iterator[list[Value]]:
         """Yield a page's values, in lists of a bounded size."""
         values: list[Value] = []
         size, offset, codec = 0, None, self.cluster.codec
         try:
             for row in decode_rows(page.rows):
                 offset = row.offset
-                values.append(value := row.value(codec))
+                values.append(value := row.value(codec, decode))
                 if (size := size + value.size) >= _LIST_BYTES:
                     yield values
                     values, size = [], 0
@@ -196,8 +197,11 @@ class _Scan:
         self._at, self._end = start, end
         self._timeout_s = timeout_s
         self._listed = (
-            ArchiveFilter(only.streams, only.keys).encode() if only and only.streams else None
+            ArchiveFilter(only.streams, only.keys, choice=only.choice).encode()
+            if only and only.streams
+            else None
         )
+        self._decode = partial_value if only and only.choice else data_value
         self._rules = rules
         self._accepted = EVERY_START if rules.accepts_starts else 0
         self._page_bytes = _FIRST_PAGE_BYTES
@@ -266,7 +270,7 @@ class _Scan:
                 if page.reached < self._stop:
                     ahead = asyncio.ensure_future(self._fetch(page.reached, self._stop))
                 last = -1
-                for values in self._reader.decode(page):
+                for values in self._reader.decode(page, self._decode):
                     last = values[-1].offset
                     # Let the next page be requested and received while this one is processed.
                     await asyncio.sleep(0)

@@ -19,11 +19,13 @@ from msgspec import Struct, field, structs
 from corfu.chain_span import ChainSpan
 from corfu.client.appends.write import Inconclusive, ask_fill, describe_reply, state_without_chain
 from corfu.client.cluster import Cluster, Spawn
+from corfu.client.reads.dictionaries import DictionarySender
 from corfu.client.reads.read_ahead import ReplyLimit
 from corfu.client.reads.routing import FOLLOWER_CHECK_S, ReadRouter
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError, WireError
 from corfu.formats.filters import ALL_SLOTS, Filter, OpenOffset
+from corfu.formats.partial import partial_value
 from corfu.formats.stop_entry import stop_mark
 from corfu.formats.token_streams import (
     decode_streams,
@@ -31,6 +33,7 @@ from corfu.formats.token_streams import (
 from corfu.formats.value import Decode, Value, data_value, stored_value
 from corfu.layout import Unit
 from corfu.messages import (
+    FEATURE_PARTIAL,
     FILTER_KEYS_MAX,
     FILTER_STREAMS_MAX,
     READ_BURST,
@@ -47,6 +50,7 @@ from corfu.messages import (
     Read,
     ReadFiltered,
     ReadKeyed,
+    ReadPartial,
 )
 from corfu.ports import UnansweredError
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Offset, Range, RequestId, State, UnitId
@@ -95,6 +99,8 @@ class ReadResult(Struct):
     """For a filtered Read that stopped at an EMPTY offset: a later offset known to be written."""
     ends_at_closed: bool = False
     """Whether the later offsets cannot be read until they close, for lack of the tail unit."""
+    partial_from: Address | None = None
+    """The unit that was asked, if the request was a `ReadPartial`."""
 
     def holes(self, offsets: Iterable[int]) -> list[Offset]:
         """Return the offsets that have neither a value nor a damaged entry."""
@@ -168,6 +174,8 @@ class ChainReader:
         self._settings = cluster.settings
         self._value_of = partial(decode, codec=cluster.codec)
         self._native = None if decode is stored_value else cluster.codec.native
+        self._partial_value_of = partial(partial_value, codec=cluster.codec)
+        self._dictionaries = DictionarySender(cluster)
         self._spawn = spawn
         self.reply_limit = ReplyLimit()
         self.router = ReadRouter(cluster)
@@ -240,6 +248,9 @@ class ChainReader:
             raise Retry(f"the unit at {span.tail_unit.address} did not answer")
         if route.unit == span.tail_unit:
             return None
+        supports = self._cluster.features.supports
+        if isinstance(message, ReadPartial) and not supports(route.unit.address, FEATURE_PARTIAL):
+            message = ReadFiltered(*structs.astuple(message)[:-1])
         # A new request id keeps late replies of the tail unit apart.
         closed = structs.replace(
             message,
@@ -306,7 +317,7 @@ class ChainReader:
         self, span: ChainSpan, unit: Unit, message: Read
     ) -> tuple[ReadResult, Offset]:
         """Send a Read and collect its multi-part reply, of which some parts may be lost."""
-        found = ReadResult()
+        found = ReadResult(partial_from=unit.address if isinstance(message, ReadPartial) else None)
         add = self.add_filtered_reply if isinstance(message, ReadFiltered) else self._add_reply
         arrivals: list[float] = []
 
@@ -402,23 +413,27 @@ class ChainReader:
             found.values.setdefault(offset, Value(offset, State.TRIMMED))
         return end
 
-    def decode_intact(self, reply: Entries) -> tuple[dict[Offset, Value], int] | None:
-        """Return a reply's values and their size, if it has only intact, uncompressed entries."""
+    def decode_intact(
+        self, reply: Entries, accepts_partial: bool
+    ) -> tuple[dict[Offset, Value], int] | None:
+        """Return a reply's values and their size, if the fast path can decode all entries."""
         cluster, native, start = self._cluster, self._native, reply.offset
         if not (native and reply.entries and reply.trim_mark <= cluster.trim_mark <= start):
             return None
         # A stop entry is not decoded, because it has no valid format.
         decoded: tuple[dict[Offset, Value], int] | None
-        if decoded := native.decode_values(reply.entries, start, reply.end):
+        if decoded := native.decode_values(reply.entries, start, reply.end, accepts_partial):
             cluster.saw(max(decoded[0]))
         return decoded
 
     def _add_entries(self, reply: Entries, found: ReadResult) -> Offset:
-        end, native = reply.end, self._native
+        end, native, accepts_partial = reply.end, self._native, found.partial_from is not None
         # This case accesses no item of `reply.entries`, for which the fast path would copy them.
         # It never applies to a stop entry, which has no valid format.
         decoded = (
-            native and reply.entries and native.decode_values(reply.entries, reply.offset, end)
+            native
+            and reply.entries
+            and native.decode_values(reply.entries, reply.offset, end, accepts_partial)
         )
         if decoded and found.size + decoded[1] <= _UNCOMPRESSED_BYTES_MAX:
             found.values.update(decoded[0])
@@ -434,10 +449,13 @@ class ChainReader:
         if (mark := stop_mark(reply)) is not None:
             self._cluster.archived_until = max(self._cluster.archived_until, mark)
             raise EvictedError
-        end, last = reply.end, reply.entries[-1]
+        end, last, value_of = reply.end, reply.entries[-1], self._value_of
+        if found.partial_from is not None:
+            value_of = self._partial_value_of
+            self._dictionaries.on_entries(found.partial_from, reply.entries)
         for entry in reply.entries:
             if reply.offset <= entry.offset < end:
-                _add_entry(found, entry, self._value_of)
+                _add_entry(found, entry, value_of)
                 self._cluster.has_seen_loss |= entry.state is State.LOST
                 if found.size > _UNCOMPRESSED_BYTES_MAX:
                     end = Offset(entry.offset + 1)
@@ -590,9 +608,11 @@ def filtered_request(
         # Too many streams to list in the request, so the unit filters by hash slot only.
         heads, streams = 0, frozenset()
     flags |= heads | (READ_OPEN if only.lists_open else 0)
-    flags |= READ_SLOTS if only.strips_slots else 0
+    flags |= READ_SLOTS if only.strips_slots and not only.choice else 0
     epoch, wait_ms = span.layout.epoch, int(wait_s * 1000)
     fields = request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(streams))
+    if only.choice:
+        return ReadPartial(*fields, only.choice)
     if 0 < len(only.keys) <= FILTER_KEYS_MAX:
         return ReadKeyed(*fields, tuple(sorted(only.keys)))
     return ReadFiltered(*fields)

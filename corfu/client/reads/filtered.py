@@ -36,6 +36,7 @@ from corfu.messages import (
     FEATURE_HEADS,
     FEATURE_KEYS,
     FEATURE_OPEN,
+    FEATURE_PARTIAL,
     FEATURE_PUSH,
     FEATURE_SLOTS,
     FILTER_STREAMS_MAX,
@@ -234,7 +235,7 @@ class _SegmentScan:
         self._filtered_reader = filtered_reader
         self._reader = filtered_reader.reader
         self._only = only
-        self._busy_bytes = _STRIPPED_BUSY_BYTES if only.strips_slots else _BUSY_BYTES
+        self._busy_bytes = _STRIPPED_BUSY_BYTES if only.choice else _BUSY_BYTES
         self._passes_here = len(only.streams) > FILTER_STREAMS_MAX and not only.lists_open
         """The unit does not get so many streams, so this client decides which offsets to pass."""
         self._layout = cluster.layout
@@ -575,7 +576,7 @@ class _SegmentScan:
         if found.written_ahead is not None:
             self._mark_granted(found.written_ahead)
         chain.is_busy = reached > asked.start and found.size >= self._busy_bytes
-        if self._only.strips_slots and found.values and not wait_s:
+        if self._only.choice and found.values and not wait_s:
             is_full = 2 * found.size > self._chain_bytes_max
             entry_us = None if is_full else found.values[max(found.values)].timestamp_us
             chain.pacer.record(self._cluster.endpoint.now() - asked_at, entry_us)
@@ -600,6 +601,8 @@ class _SegmentScan:
             only = only._replace(keys=frozenset())
         if only.strips_slots and not chain.features & FEATURE_SLOTS:
             only = only._replace(strips_slots=False)
+        if only.choice and not chain.features & FEATURE_PARTIAL:
+            only = only._replace(choice=b"")
         if self._passes_here and start != chain.awaited:
             only = only._replace(lists_open=True)
         return only if chain.features & FEATURE_OPEN else only._replace(lists_open=False)

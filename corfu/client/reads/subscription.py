@@ -26,7 +26,7 @@ from corfu.formats.filters import Filter
 from corfu.formats.value import Value
 from corfu.messages import READ_PUSH, Entries, Message
 from corfu.ports import UnansweredError
-from corfu.types import OFFSET_MAX, Offset, Range
+from corfu.types import OFFSET_MAX, Address, Offset, Range
 
 _CREDIT_BYTES = 3 * PART_BYTES_MAX
 """Byte limit of one Read, which allows about 60 small pushes (rule `pushes-use-credit`)."""
@@ -82,6 +82,7 @@ class ChainSubscription:
         self._request = cluster.endpoint.new_request()
         self._early: dict[Offset, Entries] = {}
         self._start, self._end = Offset(0), OFFSET_MAX
+        self._partial_from: Address | None = None
         self._failure: Retry | ConflictError | EvictedError | None = None
 
     async def receive(self, only: Filter, bytes_max: int, wait_s: float) -> None:
@@ -96,6 +97,8 @@ class ChainSubscription:
         self._start, self._end = wanted = Range(self._subscriber.reached_on(span), OFFSET_MAX)
         self.largest_bytes, self.is_confirmed = 0, False
         self._early.clear()
+        if only.choice:
+            self._partial_from = address
         credit = min(bytes_max, _CREDIT_BYTES)
         message = filtered_request(self._request, span, wanted, only, credit, wait_s, READ_PUSH)
         budget_s = wait_s + settings.unit_budget_s
@@ -128,7 +131,7 @@ class ChainSubscription:
             and reply.offset == subscriber.reached_on(span)
             and reply.epoch == span.layout.epoch
             and not self._early
-            and (decoded := self._chains.decode_intact(reply))
+            and (decoded := self._chains.decode_intact(reply, self._partial_from is not None))
         ):
             # The common case, which determines the CPU time of a follower.
             self.pushed_at, self.is_confirmed = self._endpoint.now(), True
@@ -160,7 +163,7 @@ class ChainSubscription:
             self._catch_up_below(reply.offset)
 
     def _deliver(self, reply: Entries) -> None:
-        span, found = self._span, ReadResult()
+        span, found = self._span, ReadResult(partial_from=self._partial_from)
         end = self._chains.add_filtered_reply(span, reply, found)
         if found.values:
             self.pushed_at = self._endpoint.now()

@@ -6,7 +6,8 @@ use crate::link::frame::Fields;
 /// Maximum size of an entry.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 
-const HEAD_BYTES: usize = 20;
+/// Size of the fixed fields before the headers.
+pub const HEAD_BYTES: usize = 20;
 const LENGTH_BYTES: usize = 4;
 
 /// Returns an entry's timestamp and its record boundaries: the start of each record, then the end

@@ -241,15 +241,27 @@ impl Labels {
         mut streams: impl FnMut(u32) -> Stream,
         out: &mut Vec<u8>,
     ) {
-        let (rows, mut keys) = (self.rows.iter(), &self.keys[..]);
-        let (mut runs, mut slots) = (Vec::new(), Vec::with_capacity(rows.len()));
+        let mut keys = &self.keys[..];
+        let (mut runs, mut slots) = (Vec::new(), Vec::with_capacity(self.rows.len()));
         for run in self.runs() {
             let Stream { id, shape } = streams(run[0].stream);
             runs.push([id, run.len() as u32]);
             let own = run.iter().map(|row| take_value(&mut keys, row.key_bytes).flatten());
             slots.extend(own.map(|key| key.map_or(slot, |key| shape.slot_of(key))));
         }
-        let slots = slots.iter().copied();
+        self.encode_with_slots(columns, &runs, &slots, now_us, out);
+    }
+
+    /// Like `encode`, given each run's stream id and record count, and each record's slot.
+    pub fn encode_with_slots(
+        &self,
+        columns: u8,
+        runs: &[[u32; 2]],
+        slots: &[u16],
+        now_us: i64,
+        out: &mut Vec<u8>,
+    ) {
+        let (rows, slots) = (self.rows.iter(), slots.iter().copied());
         let (listed, unlisted) = runs.split_at(if runs.len() <= RUNS_MAX { runs.len() } else { 0 });
         let groups = slots.clone().fold(0_u64, |groups, slot| groups | 1 << (slot / GROUP_SLOTS));
         out.extend([FORM, listed.len() as u8]);
@@ -325,7 +337,7 @@ pub fn header_pairs(mut headers: &[u8]) -> Option<Vec<Header<'_>>> {
     Some(pairs)
 }
 
-/// The number of the column that labels Kafka batches, which only Python decodes.
+/// The number of the column that labels Kafka batches.
 const BATCHES_COLUMN: u8 = 7;
 
 /// The summary and the columns of an entry's headers.
@@ -341,18 +353,30 @@ pub struct SplitHeaders<'a> {
 /// Splits the headers of native records. Returns None if they are compressed or malformed, or if
 /// they label Kafka batches.
 pub fn split_uncompressed(headers: &[u8]) -> Option<SplitHeaders<'_>> {
+    let (0, split) = split(headers)? else { return None };
+    batch_column(split.columns)?.is_none().then_some(split)
+}
+
+/// Returns the codec of the columns, and the headers with the columns as they are stored.
+pub fn split(headers: &[u8]) -> Option<(u8, SplitHeaders<'_>)> {
     let &[1, count, high, low] = headers.first_chunk()? else { return None };
     let (summary, rest) = headers.split_at_checked(u16::from_be_bytes([high, low]).into())?;
-    let (mut summary, [0, columns @ ..]) = (summary.get(4..)?, rest) else { return None };
+    let (mut summary, [codec, columns @ ..]) = (summary.get(4..)?, rest) else { return None };
     let groups = u64::from_be_bytes(take(&mut summary)?);
     let mut field = || take(&mut summary).map(u32::from_be_bytes);
     let runs: Vec<_> = (0..count).map(|_| field().zip(field())).collect::<Option<_>>()?;
-    let mut rest = columns;
-    while let Some([number]) = take(&mut rest) {
-        let length = u32::from_be_bytes(take(&mut rest)?);
-        rest = rest.get(length as usize..).filter(|_| number != BATCHES_COLUMN)?;
+    (runs.len() <= RUNS_MAX).then_some((*codec, SplitHeaders { runs, groups, columns }))
+}
+
+/// Returns the column that labels Kafka batches, if any. Returns None if a column is truncated.
+pub fn batch_column(mut columns: &[u8]) -> Option<Option<&[u8]>> {
+    let mut found = None;
+    while let Some([number]) = take(&mut columns) {
+        let length = u32::from_be_bytes(take(&mut columns)?);
+        let column = columns.split_off(..length as usize)?;
+        found = found.or((number == BATCHES_COLUMN).then_some(column));
     }
-    (runs.len() <= RUNS_MAX).then_some(SplitHeaders { runs, groups, columns })
+    Some(found)
 }
 
 /// Returns the slot and the label of each record of an entry. Returns None if the columns are

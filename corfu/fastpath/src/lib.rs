@@ -6,6 +6,7 @@
 //! - `link`: sockets, encryption, frames and message encodings.
 //! - `client`, `sequencer`, `unit`: the `FastPathHandler` of each kind of process, and its state.
 //! - `entry`, `labels`, `batches`: the formats of entries and of Kafka record batches.
+//! - `compression`, `partial`: their codecs, and entries that are reduced to some records.
 //! - `columns`, `json`: records as Arrow buffers and as JSON text.
 //! - `python`: the PyO3 bindings. No other module knows about Python.
 //!
@@ -14,10 +15,12 @@
 pub mod batches;
 pub mod client;
 pub mod columns;
+pub mod compression;
 pub mod entry;
 pub mod json;
 pub mod labels;
 pub mod link;
+pub mod partial;
 pub mod planted;
 pub mod sequencer;
 pub mod shared;

@@ -58,6 +58,8 @@ REQUEST = RequestId(Incarnation(b"c" * 16), 7)
 ID = EntryId(b"e" * 16)
 MUTATIONS = some(200_000)
 ENDLESS = (
+    "LoadDictionary",
+    "ReadPartial",
     "ImagePart",
     "ArchivePart",
     "GetTokenIf",

@@ -90,6 +90,8 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "storage_units.handlers.control.LISTED_BLOCKS_MAX": (1, 2),
     "storage_units.handlers.last_match.LOOKUPS_MAX": (1, 2),
     "storage_units.handlers.reads.PYTHON_SEARCH_MAX": (32, 128),
+    "storage_units.handlers.reads.UNREPORTED_MAX": (1, 3),
+    "storage_units.handlers.selection.REDUCING_US_MAX": (1, 100),
     "storage_units.handlers.reads.OPEN_MAX": (1, 2),
     "storage_units.handlers.selection.LISTED_MAX": (8, 32),
     "storage_units.handlers.selection.DECODED_BYTES_MAX": (500, 5000),

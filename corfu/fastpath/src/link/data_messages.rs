@@ -9,6 +9,7 @@ use crate::link::frame::{Fields, Head, Request};
 use crate::link::gather::Piece;
 use crate::link::handler::Message;
 use crate::link::outbox::Outbox;
+use crate::partial::choice::{ONLY_RANGES, RecordChoice};
 use crate::unit::recent_streams::Filter;
 
 /// Message kind of `Write`.
@@ -34,6 +35,9 @@ pub const DELIVER: u8 = 20;
 
 /// Message kind of `ReadFiltered`.
 pub const READ_FILTERED: u8 = 21;
+
+/// Message kind of `ReadPartial`.
+pub const READ_PARTIAL: u8 = 248;
 
 /// Maximum number of streams in a `ReadFiltered`.
 const FILTER_STREAMS_MAX: usize = 64;
@@ -148,8 +152,8 @@ impl Read {
         Self::of_parts(message.head, message.body.try_into().ok()?)
     }
 
-    /// Decodes the body of a `ReadFiltered`. Returns None if it is malformed or has flags that only
-    /// Python supports. The last result is true if the read asks for pushes.
+    /// Decodes the body of a `ReadFiltered` or `ReadPartial`. Returns None if it is malformed or
+    /// needs Python. The last result is true if the read asks for pushes.
     pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter, bool)> {
         let (read, rest) = message.body.split_first_chunk()?;
         let (fixed, streams) = rest.split_at_checked(14)?;
@@ -158,14 +162,22 @@ impl Read {
         let (flags, lists_open) = (flags & !READ_OPEN, flags & READ_OPEN != 0);
         let (flags, pushes) = (flags & !READ_PUSH, flags & READ_PUSH != 0);
         let (flags, strips_slots) = (flags & !READ_SLOTS, flags == READ_SLOTS);
-        if flags > READ_HEADS || count > FILTER_STREAMS_MAX || streams.len() != 4 * count {
+        let (streams, choice) = streams.split_at_checked(4 * count)?;
+        let is_supported = if message.head.kind == READ_PARTIAL {
+            let choice = RecordChoice::decode(choice)?;
+            flags == 0 && !strips_slots && choice.is_ordered() && !choice.has(ONLY_RANGES)
+        } else {
+            flags <= READ_HEADS && choice.is_empty()
+        };
+        if !is_supported || count > FILTER_STREAMS_MAX {
             return None;
         }
         let streams = streams.chunks_exact(4).map(|stream| Fields(stream).u32()).collect();
         let (streams, whole) =
             if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
         let read = Self::of_parts(message.head, read)?;
-        let only = Filter { streams, slots, whole, lists_open, keys: Vec::new(), strips_slots };
+        let (keys, choice) = (Vec::new(), choice.to_vec());
+        let only = Filter { streams, slots, whole, lists_open, keys, strips_slots, choice };
         Some((read, only, pushes && read.end == OFFSET_MAX))
     }
 

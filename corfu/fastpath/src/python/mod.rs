@@ -30,6 +30,7 @@ mod produce;
 mod ready;
 mod recent;
 mod records;
+mod reducer;
 mod selection;
 mod stream_records;
 mod streams;
@@ -139,6 +140,8 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<produce::ProduceCodec>()?;
     module.add_class::<selection::Selection>()?;
     module.add_class::<selection::EncodedReply>()?;
+    module.add_class::<reducer::EntryReducer>()?;
+    module.add_function(wrap_pyfunction!(values::partial_value, module)?)?;
     module.add_class::<clock::Clock>()?;
     module.add_function(wrap_pyfunction!(values::decode_values, module)?)?;
     module.add_class::<grants::RelayState>()?;

@@ -42,6 +42,8 @@ pub struct StreamRecords {
     /// values, and then share these objects.
     first_headers: Py<PyTuple>,
     rows: Vec<Row>,
+    /// The original index of each record of a sparse or partial entry.
+    indexes: Option<Vec<u32>>,
     /// Total size of the selected records' data.
     #[pyo3(get)]
     data_bytes: usize,
@@ -68,6 +70,10 @@ pub fn stream_records<'py>(
     let Some(labels) = labels::decode(summary.0, summary.1, bytes, records.len()?) else {
         return Ok(None);
     };
+    let indexes: Option<Vec<u32>> = value.getattr(intern!(py, "indexes"))?.extract()?;
+    if indexes.as_ref().is_some_and(|indexes| indexes.len() < labels.len()) {
+        return Ok(None);
+    }
     let native = records.cast_exact::<Records>().ok();
     let (mut rows, mut selected_names) = (Vec::with_capacity(labels.len()), Vec::new());
     let (mut stream, mut is_wanted, mut first_headers) = (0, false, None);
@@ -107,6 +113,7 @@ pub fn stream_records<'py>(
         names: selected_names,
         first_headers: PyTuple::new(py, first_headers)?.unbind(),
         rows,
+        indexes,
         data_bytes,
         header_count,
         entry_bytes: value.getattr(intern!(py, "size"))?.extract::<usize>()? + bytes.len(),
@@ -170,6 +177,7 @@ impl StreamRecords {
             Ok(records) => Some(records.get().record(py, index).into_any()),
             Err(_) => Some(records.get_item(index)?),
         };
+        let index = self.indexes.as_ref().map_or(index, |indexes| indexes[index] as usize);
         let previous = position.take();
         let position =
             position.insert(self.objects.position(previous, self.offset.bind(py), index)?);

@@ -15,6 +15,7 @@ use super::endpoint::FastPathHandler;
 use super::index::OffsetIndex;
 use super::parked::ParkedReads;
 use super::recent::{EntryCache, RecentStreams};
+use super::reducer::EntryReducer;
 use super::selection::Selection;
 use super::tail::JournalTail;
 use super::tentative::TentativeEntries;
@@ -74,6 +75,7 @@ impl Unit {
         memory: &EntryCache,
         tentative: &TentativeEntries,
         streams: &RecentStreams,
+        reducer: &EntryReducer,
         confirmations: &Confirmations,
         early_notices: &EarlyNotices,
         parked: &ParkedReads,
@@ -82,7 +84,14 @@ impl Unit {
         session: [u8; 16],
     ) -> Self {
         let (tail, index, memory) = (tail.0.clone(), index.0.clone(), memory.0.clone());
-        let store = Store::new(tail, index, memory, tentative.0.clone(), streams.0.clone());
+        let store = Store::new(
+            tail,
+            index,
+            memory,
+            tentative.0.clone(),
+            streams.0.clone(),
+            reducer.0.clone(),
+        );
         let settings = Settings {
             parallel_persist: settings.parallel_persist,
             parallel_bytes_min: settings.parallel_bytes_min,

@@ -2,25 +2,57 @@
 
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyBytes, PyDict, PyType};
+use pyo3::types::{PyBytes, PyDict, PyTuple, PyType};
 use twox_hash::XxHash3_64;
 
 use super::entries::{Entry, EntryList, states};
 use super::entry_bytes::EntryBytes;
 use super::objects::call;
 use super::records::Records;
-use crate::entry;
 use crate::unit::index::DATA;
+use crate::{entry, partial};
 
 static VALUE: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
-/// Returns the `Value` of each `Entry` by offset, and their total size. Returns None unless all are
-/// valid, uncompressed entries in `[start, end)` that match their digests.
+/// Python limits what a reply expands to beyond this size.
+const UNCOMPRESSED_BYTES_MAX: usize = 8 << 20;
+
+/// Returns the `Value` of a partial entry, or None if it is malformed or needs a dictionary.
 #[pyfunction]
+pub fn partial_value<'py>(
+    py: Python<'py>,
+    offset: u64,
+    entry: &[u8],
+) -> PyResult<Option<Bound<'py, PyAny>>> {
+    Ok(sized_partial_value(py, offset, entry)?.map(|(value, _)| value))
+}
+
+fn sized_partial_value<'py>(
+    py: Python<'py>,
+    offset: u64,
+    entry: &[u8],
+) -> PyResult<Option<(Bound<'py, PyAny>, usize)>> {
+    let class = VALUE.import(py, "corfu.formats.value", "Value")?;
+    let value = partial::decode(entry, |decoded| {
+        let partial::Decoded { body, timestamp_us, headers, indexes, places } = decoded;
+        let records = Records::new(EntryBytes::Object(PyBytes::new(py, body).unbind()), places);
+        let (state, size, none) = (&states(py)?[DATA as usize], body.len(), &py.None());
+        let indexes = PyTuple::new(py, indexes)?;
+        let fields = (offset, state, records, size, timestamp_us, none, headers, none, indexes);
+        Ok((class.call1(fields)?, size))
+    });
+    value.transpose()
+}
+
+/// Returns the `Value` of each `Entry` by offset, and their total size. Returns None unless all are
+/// valid entries in `[start, end)` that match their digests, and are uncompressed or partial.
+#[pyfunction]
+#[pyo3(signature = (entries, start, end, accepts_partial = false))]
 pub fn decode_values<'py>(
     entries: &Bound<'py, PyAny>,
     start: u64,
     end: u64,
+    accepts_partial: bool,
 ) -> PyResult<Option<(Bound<'py, PyDict>, usize)>> {
     let py = entries.py();
     let entries = match entries.cast_exact::<EntryList>() {
@@ -33,12 +65,20 @@ pub fn decode_values<'py>(
     for listed in entries {
         let bytes = listed.entry.as_bytes(py);
         let is_wanted = u64::from(listed.state) == DATA && (start..end).contains(&listed.offset);
-        let Some((time_us, places)) = entry::records(bytes).filter(|_| is_wanted) else {
-            return Ok(None);
-        };
-        if XxHash3_64::oneshot(bytes) != listed.digest {
+        let whole = entry::records(bytes);
+        let is_partial = accepts_partial && bytes.first() == Some(&partial::MARKER);
+        let is_decodable = (whole.is_some() || is_partial) && total <= UNCOMPRESSED_BYTES_MAX;
+        if !(is_wanted && is_decodable) || XxHash3_64::oneshot(bytes) != listed.digest {
             return Ok(None);
         }
+        let Some((time_us, places)) = whole else {
+            let Some((value, size)) = sized_partial_value(py, listed.offset, bytes)? else {
+                return Ok(None);
+            };
+            total += size;
+            values.set_item(listed.offset, value)?;
+            continue;
+        };
         total += bytes.len();
         let (size, time_us) = (bytes.len().into_pyobject(py)?, time_us.into_pyobject(py)?);
         let headers = PyBytes::new(py, entry::headers(bytes));

@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::link::data_messages::{
     DELIVER, DURABLE, DurableEntry, FAN_OUT_WRITE, FORWARD, Forward, NOTICE_ENTRIES_MAX, OFFER,
-    OFFSET_MAX, READ, READ_FILTERED, Read, WRITE, Write, read_durable, send_durable, send_stored,
-    send_written,
+    OFFSET_MAX, READ, READ_FILTERED, READ_PARTIAL, Read, WRITE, Write, read_durable, send_durable,
+    send_stored, send_written,
 };
 use crate::link::frame::{Head, Request};
 use crate::link::gather::GatherBuffer;
@@ -230,7 +230,7 @@ impl FastPathHandler for Unit {
             FILL => self.fill(&chain_position, message, now, out),
             FILL_LIST => self.fill_list(&chain_position, message, now, out),
             READ => self.read(&chain_position, message, now, out),
-            READ_FILTERED => self.read_filtered(&chain_position, message, now, out),
+            READ_FILTERED | READ_PARTIAL => self.read_filtered(&chain_position, message, now, out),
             _ => None,
         };
         done.is_some()
@@ -626,7 +626,7 @@ impl Unit {
         (!must_wait).then_some(())
     }
 
-    /// Handles a `ReadFiltered`.
+    /// Handles a `ReadFiltered` or `ReadPartial`.
     fn read_filtered(
         &mut self,
         chain_position: &ChainPosition,

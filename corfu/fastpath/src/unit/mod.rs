@@ -10,6 +10,7 @@ pub mod handler;
 pub mod index;
 pub mod ordered_map;
 pub mod parked;
+pub mod partial_reads;
 pub mod postings;
 pub mod reads;
 pub mod recent;

@@ -13,6 +13,7 @@ use crate::link::outbox::Outbox;
 use crate::planted::planted;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::index::{DATA, JUNK, OffsetIndex, STATE_MASK, TENTATIVE};
+use crate::unit::partial_reads::{has_no_records, reduce};
 use crate::unit::recent::{EntryCache, StoredEntry};
 use crate::unit::recent_streams::Filter;
 use crate::unit::store::{self, Store};
@@ -28,6 +29,9 @@ pub const HOLE_ROWS_MAX: usize = 16;
 
 /// Among recent entries, a filtered read may scan this multiple of the usual number of offsets.
 const RECENT_REACH: u64 = 16;
+
+/// A parked `ReadPartial` is answered after this many entries without a chosen record.
+const UNREPORTED_MAX: usize = 64;
 
 /// Maximum size of one part of a reply, without its header.
 const PART_BYTES_MAX: usize = BURST_BYTES_MAX - 256;
@@ -54,7 +58,8 @@ pub struct Listed {
 }
 
 impl Listed {
-    fn size(&self) -> usize {
+    /// Returns an upper bound for the bytes that this adds to a reply.
+    pub fn size(&self) -> usize {
         ENTRY_OVERHEAD_BYTES + self.stored.as_ref().map_or(0, |stored| stored.entry.len())
     }
 }
@@ -85,6 +90,7 @@ pub struct Found {
     pub end: u64,
     durable: bool,
     listed: Vec<Listed>,
+    reducing_us: usize,
 }
 
 impl Found {
@@ -107,7 +113,7 @@ impl Found {
             let first = chain_position.first(read.offset);
             let scan_end = first.saturating_add(chain_position.step.saturating_mul(offsets_max));
             let end = if scan_end < horizon { scan_end } else { read.end };
-            let mut found = Self { end, durable, listed: Vec::new() };
+            let mut found = Self { end, durable, listed: Vec::new(), reducing_us: 0 };
             let offsets = (first..scan_end.min(horizon)).step_by(chain_position.step as usize);
             let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
             store.memory.with(|memory| {
@@ -157,8 +163,10 @@ impl Found {
         }
         let durable =
             chain_position.other_commit < store.tail.with(|tail| tail.commits_done) as i64;
-        let mut found = Self { end, durable, listed: Vec::new() };
-        let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
+        let mut found = Self { end, durable, listed: Vec::new(), reducing_us: 0 };
+        let is_partial = !only.choice.is_empty();
+        let bytes_max =
+            if is_partial { usize::MAX } else { ENTRY_BYTES_MAX.min(read.bytes_max as usize) };
         store.index.with(|index| {
             store.memory.with(|memory| {
                 found.list(
@@ -171,6 +179,16 @@ impl Found {
                 )
             })
         })?;
+        if is_partial {
+            let spent_us = || store.reducer.with(|reducer| reducer.spent_us);
+            let (count, before_us) = (found.listed.len(), spent_us());
+            reduce(store, read, only, &mut found.listed, &mut found.end);
+            found.reducing_us = spent_us() - before_us;
+            let has_nothing = found.end == end && found.listed.iter().any(has_no_records);
+            if has_nothing && count < UNREPORTED_MAX && !is_blocked() {
+                found.listed.clear();
+            }
+        }
         Some(found)
     }
 
@@ -243,7 +261,8 @@ impl Found {
 
     /// Returns the estimated microseconds that it takes to send this reply.
     pub fn cost_us(&self) -> usize {
-        8 + self.listed.len() / 8 + self.listed.iter().map(Listed::size).sum::<usize>() / 1024
+        let size: usize = self.listed.iter().map(Listed::size).sum();
+        8 + self.reducing_us + self.listed.len() / 8 + size / 1024
     }
 
     /// Returns the reply, in one message or in parts; None if one of them exceeds a burst.

@@ -48,6 +48,8 @@ pub struct Filter {
     pub keys: Vec<u64>,
     /// Whether the records outside `slots` may be sent as empty records.
     pub strips_slots: bool,
+    /// The encoded `RecordChoice` of a reader that accepts partial entries, or empty.
+    pub choice: Vec<u8>,
 }
 
 impl Filter {

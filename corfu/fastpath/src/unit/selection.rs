@@ -7,6 +7,7 @@
 use bytes::Bytes;
 
 use super::index::{DATA, JUNK, Place, STATE_MASK, TENTATIVE, cell_place};
+use super::partial_reads::reduce;
 use super::reads::{
     ENTRY_OVERHEAD_BYTES, Found, HOLE_ROWS_MAX, LISTED_MAX, Listed, Part, as_needed,
 };
@@ -143,6 +144,8 @@ impl Selection {
         let place = cell_place(cell);
         let cached = cached.map(|stored| as_needed(stored.clone(), self.filter.as_ref()));
         let length = match &cached {
+            // `reduce` applies the limit to what is left of a cached entry.
+            Some(_) if self.filter.as_ref().is_some_and(|only| !only.choice.is_empty()) => 0,
             Some(stored) => stored.entry.len(),
             None if is_junk => 0,
             None => place.length as usize - RECORD_HEADER_BYTES,
@@ -226,6 +229,10 @@ impl Selection {
             };
             listed.push(Listed { offset: *offset, stored });
         }
-        Some(Found::split(listed, read, self.end))
+        let mut end = self.end;
+        if let Some(only) = only {
+            reduce(store, read, only, &mut listed, &mut end);
+        }
+        Some(Found::split(listed, read, end))
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::link::gather::Piece;
+use crate::partial::reducer::EntryReducer;
 use crate::shared::Shared;
 use crate::unit::index::{DATA, OffsetIndex, Place, STATE_MASK, TENTATIVE, pack_cell};
 use crate::unit::recent::{EntryCache, EntryName, StoredEntry};
@@ -43,6 +44,8 @@ pub struct Store {
     pub tentative: Shared<TentativeEntries>,
     /// The index of recent entries by stream.
     pub streams: Shared<RecentStreams>,
+    /// The builder of partial entries.
+    pub reducer: Shared<EntryReducer>,
     /// The lowest and highest offset that have newly become readable.
     pub fresh: Option<(u64, u64)>,
     /// The pairs of journal file and index block for which records were written.
@@ -57,8 +60,18 @@ impl Store {
         memory: Shared<EntryCache>,
         tentative: Shared<TentativeEntries>,
         streams: Shared<RecentStreams>,
+        reducer: Shared<EntryReducer>,
     ) -> Self {
-        Self { tail, index, memory, tentative, streams, fresh: None, blocks: BTreeSet::new() }
+        Self {
+            tail,
+            index,
+            memory,
+            tentative,
+            streams,
+            reducer,
+            fresh: None,
+            blocks: BTreeSet::new(),
+        }
     }
 
     /// Returns true if Python must check for reads that wait for newly stored values.

@@ -1,14 +1,10 @@
 //! The terms under which the stream index lists an entry. Mirrors `storage_units/storage/terms.py`,
 //! which defines them.
 
-use std::borrow::Cow;
-use std::cell::RefCell;
-
 use twox_hash::XxHash3_64;
-use zstd_safe::DCtx;
 
 use super::recent_streams::{ENTRY_HEAD_BYTES, Filter, RUN_BYTES, SUMMARY_BYTES};
-use crate::entry::ENTRY_BYTES_MAX;
+use crate::compression::decompress;
 use crate::link::frame::Fields;
 
 const UNKNOWN_STREAMS: u64 = 0;
@@ -18,17 +14,10 @@ const KEY: u64 = 1 << 39;
 const MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 const KEY_TERMS_MAX: usize = 256;
 
-const CODEC_NONE: u8 = 0;
-const CODEC_ZSTD: u8 = 1;
-const CODEC_LZ4: u8 = 2;
 const COLUMN_RUNS: u8 = 1;
 const COLUMN_KEYS: u8 = 3;
 const COLUMN_BATCHES: u8 = 7;
 const NULL: u32 = u32::MAX;
-
-thread_local! {
-    static ZSTD: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
-}
 
 fn key_term(stream: u32, hash: u64) -> u64 {
     KEY | (hash ^ u64::from(stream)).wrapping_mul(MULTIPLIER) >> 25
@@ -75,7 +64,8 @@ pub fn entry_terms(entry: &[u8], mut add: impl FnMut(u64)) {
 fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
     let end = ENTRY_HEAD_BYTES + usize::from(Fields(&entry[4..]).u16());
     let headers = &entry[ENTRY_HEAD_BYTES..end.min(entry.len())];
-    let data = decompress(&headers[usize::from(Fields(&headers[2..]).u16())..])?;
+    let (codec, packed) = headers[usize::from(Fields(&headers[2..]).u16())..].split_first()?;
+    let data = decompress(*codec, packed, None)?;
     let columns = Columns::decode(&data)?;
     let listed = &headers[SUMMARY_BYTES..][..RUN_BYTES * usize::from(headers[1])];
     let runs = if listed.is_empty() { columns.runs } else { listed };
@@ -106,26 +96,6 @@ fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
         }
     }
     Some(())
-}
-
-/// Returns the columns that follow a codec byte.
-fn decompress(packed: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let (&codec, rest) = packed.split_first()?;
-    if codec == CODEC_NONE {
-        return Some(rest.into());
-    }
-    let (size, data) = rest.split_first_chunk()?;
-    let size = u32::from_be_bytes(*size) as usize;
-    if !(1..=ENTRY_BYTES_MAX).contains(&size) {
-        return None;
-    }
-    let mut columns = vec![0; size];
-    let written = match codec {
-        CODEC_ZSTD => ZSTD.with_borrow_mut(|zstd| zstd.decompress(&mut columns[..], data)).ok()?,
-        CODEC_LZ4 => lz4_flex::block::decompress_into(data, &mut columns).ok()?,
-        _ => return None,
-    };
-    (written == size).then_some(columns.into())
 }
 
 /// The label columns that determine an entry's terms.

@@ -15,6 +15,7 @@ from corfu.messages import (
     FEATURE_INSPECT_HEADERS,
     FEATURE_KEYS,
     FEATURE_OPEN,
+    FEATURE_PARTIAL,
     FEATURE_PUSH,
     FEATURE_SLOTS,
     FEATURE_SPARSE,
@@ -137,6 +138,7 @@ def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
         | FEATURE_PUSH
         | FEATURE_KEYS
         | FEATURE_SLOTS
+        | FEATURE_PARTIAL
         | FEATURE_CLOSED_READS
         | FEATURE_SPARSE,
     )
