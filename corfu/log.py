@@ -558,8 +558,10 @@ class Log(abc.ABC):
 
         Args:
             group: The group's name. The first member creates the group.
-            streams: The streams to read. They must exist, and all members must pass the same ones.
-            start: Where the group starts reading. Used only if this member creates the group.
+            streams: The streams to read. They must exist. If the group reads others, this member
+                gets no records until the members with those have left, and then changes the group's
+                streams. The group keeps its progress in each stream, also in a removed one.
+            start: Where the group starts in the streams that it has never read.
             on_slots: Called as `on_slots(gained, lost)`, before the first record of a gained slot
                 and after the last record of a lost one. Unless this member's lease has expired, no
                 other member gets a lost slot before the callback returns. A slot that restarts, for
@@ -572,8 +574,8 @@ class Log(abc.ABC):
                 for a record. The member stays in the group, and may loop again.
 
         Raises:
-            UsageError: On entering the `async with` block: the group exists and reads different
-                streams.
+            UsageError: On entering the `async with` block: the group exists and reads none of
+                these streams.
         """
         options = self._group_options(group, streams, start, on_lost, name, idle_timeout)
         if on_trimmed not in ("raise", "skip"):
@@ -602,19 +604,19 @@ class Log(abc.ABC):
                 await queue.run(send_mail, parallel=8)
 
         Each job goes to a worker that is waiting for one, whatever its key. Jobs may be finished in
-        any order, and each is delivered at least once. A record that retention or a trim removes
-        before it is finished is dropped, with a warning. Workers need a writer's key.
+        any order, and each is delivered at least once. Retention waits for unfinished jobs, but
+        trims and compaction drop them, with a warning. Workers need a writer's key.
 
         Args:
             queue: The queue's name. The first worker creates the queue.
-            streams: The streams to read. They must exist, and all workers must pass the same ones.
+            streams: The streams to read. They must exist, and can change as in `group`.
             tries: The maximum number of deliveries of a job, or None for no limit. A delivery
                 counts if it ends in `retry` or fails in `run`. If an error or a crash ends the
                 worker, it counts only for a job that was alone in it.
             dead: The dead-letter stream, which gets each job that is rejected or runs out of tries
                 exactly once. See `Member.run` for its records. Without it, such jobs are discarded
                 with a warning.
-            start: Where the queue starts reading. Used only if this worker creates the queue.
+            start: Where the queue starts in the streams that it has never read.
             on_lost: What to do at an offset with no intact copy: "raise" or "skip".
             name: This worker's name in `corfu queue show`. The default is its host and process id.
             idle_timeout: End a loop over the worker when it has waited that many seconds for a job.
@@ -622,8 +624,8 @@ class Log(abc.ABC):
                 are waiting. Pass False if such jobs are mixed with ones that hold the GIL for long.
 
         Raises:
-            UsageError: On entering the `async with` block: the queue exists and reads different
-                streams.
+            UsageError: On entering the `async with` block: the queue exists and reads none of
+                these streams.
         """
         own = self._group_options(queue_group(queue), streams, start, on_lost, name, idle_timeout)
         options = QueueOptions(

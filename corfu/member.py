@@ -20,6 +20,7 @@ from corfu.client.appends.large_limits import check_record_size
 from corfu.client.directory import checked_name
 from corfu.errors import NotAwaitedError, UnavailableError, UsageError
 from corfu.formats.labels import NewRecord
+from corfu.group_joiner import GroupJoiner
 from corfu.groups.assignment import AssignmentChange, WorkerState
 from corfu.groups.batch_assignment import BatchAssignment
 from corfu.groups.batch_iterator import BatchIterator
@@ -29,6 +30,7 @@ from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.handler_calls import check_handler, start_in_context
+from corfu.groups.input_reader import read_inputs
 from corfu.log_internals import JoinedMember, LogInternals
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
@@ -122,6 +124,8 @@ class Member:
     cursors and immediately hands its slots to the other members. If no leader confirms that, the
     exit raises UnavailableError, and the most recently processed records may be delivered again.
     """
+
+    _joiner: GroupJoiner
 
     def __init__(
         self, log: LogInternals, options: GroupOptions, connection: GroupConnection
@@ -327,17 +331,17 @@ class Member:
         # ids anyway.
         ids = await log.backend.stream_ids(options.streams, deadline, create=False)
         start = await start_position(log, ids, options.start)
-        await self._connection.open_group(options.group, options.streams, start, deadline)
+        joiner = GroupJoiner(log, self._connection, options.group, options.streams, start)
+        self._joiner = joiner
+        await joiner.open()
         log.enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
         read = partial(
-            log.scanner.read_streams, options.streams, follow=True, on_lost=options.on_lost
+            read_inputs, log.scanner, options.streams, options.on_lost, joiner.present_inputs
         )
         readers = GroupReaders(options.group, self._assignment, read, options.on_trimmed)
         self._reader_task = background_task(loop, readers.run())
-        self._heartbeat_task = background_task(
-            loop, self._connection.send_heartbeats(self._assignment, admitted.notify)
-        )
+        self._heartbeat_task = background_task(loop, joiner.run(self._assignment, admitted.notify))
         self._heartbeat_task.add_done_callback(self._on_heartbeats_ended)
         self._heartbeat_task.add_done_callback(lambda _: admitted.set())
         log.members.append(self._callbacks())
@@ -439,6 +443,7 @@ class Member:
         if heartbeat_task is None or reading is None:
             return ""
         self._stopped = True
+        self._joiner.stop()
         # If `run` is active in another task, its workers still report the slots that they are
         # processing.
         self._assignment.leave(reports_changes=self._running)
@@ -617,7 +622,14 @@ class Worker:
         member, log, connection = self._member, self._member._log, self._member._connection
         done = Table(log, connection.done_table, member._options.on_lost)
         options = ProcessOptions(
-            job.handle, job.tries, job.dead, member._options.group, done, connection.allows_large
+            job.handle,
+            job.tries,
+            job.dead,
+            member._options.group,
+            done,
+            connection.allows_large,
+            member._options.streams,
+            member._joiner.inputs.original,
         )
         batch: Sequence[StreamRecord] | None = None
 

@@ -14,12 +14,14 @@ from contextvars import copy_context
 from typing import NamedTuple, TypeVar
 
 from corfu.contention import TransactionLock
+from corfu.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
 from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
 from corfu.formats.labels import NewRecord
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.handler_calls import start_in_context
 from corfu.log_internals import LogInternals
 from corfu.manual_transaction import ManualTransaction
+from corfu.messages import GROUP_SLOTS
 from corfu.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
@@ -85,6 +87,8 @@ class ProcessOptions(NamedTuple):
     group: str
     done: Table
     allows_large: bool
+    streams: tuple[str, ...]
+    original_streams: tuple[str, ...]
 
 
 class _Progress(NamedTuple):
@@ -216,15 +220,39 @@ class Processor:
         """Return the positions of those of the records that are already processed."""
         done, last = self._options.done, {}
         keys = {slot: _SLOT.pack(slot) for slot in dict.fromkeys([r.slot for r in records])}
-        await tx._prepare(done, [SINGLE_RECORDS_KEY, *keys.values()])
+        await tx._prepare(done, [SINGLE_RECORDS_KEY, STREAMS_KEY, *keys.values()])
+        streams = await self._switch_streams(tx)
         for slot, key in keys.items():
             if (value := await tx.get(done, key)) is not None:
                 last[slot] = Position(*_POSITION.unpack(value))
         found = {r.position for r in records if r.slot in last and r.position <= last[r.slot]}
+        if streams.earlier:
+            found |= {r.position for r in records if streams.covers(r.stream, r.slot, r.position)}
         if await tx.get(done, SINGLE_RECORDS_KEY) is not None:
             singles = {single_record_key(r.position): r.position for r in records}
             found |= {at for key, at in singles.items() if await tx.get(done, key) is not None}
         return found
+
+    async def _switch_streams(self, tx: Transaction) -> DoneStreams:
+        """Make the slots' rows apply to this member's streams. See `corfu.done_streams`."""
+        options, done = self._options, self._options.done
+        value = await tx.get(done, STREAMS_KEY)
+        old = (
+            decode_done_streams(value)
+            if value
+            else DoneStreams(frozenset(options.original_streams), {})
+        )
+        if old.streams == frozenset(options.streams):
+            return old
+        keys, rows = list(map(_SLOT.pack, range(GROUP_SLOTS))), []
+        await tx._prepare(done, keys)
+        for key in keys:
+            if (value := await tx.get(done, key)) is not None:
+                rows.append(decode_done_row(key, value))
+                tx.delete(done, key)
+        new = old.switched(options.streams, dict(rows))
+        tx.put(done, STREAMS_KEY, new.encode())
+        return new
 
     async def _handle(
         self, tx: Transaction, records: list[StreamRecord], processed: set[Position]

@@ -172,7 +172,7 @@ KAFKA_OFFSETS = StateKind(
 )
 GROUP_CURSORS = StateKind(
     "group cursors",
-    "directory.GROUP directory.RANGES directory.ACCEPTED directory.MAPPING done:",
+    "directory.GROUP directory.RANGES directory.ACCEPTED directory.MAPPING directory.INPUTS done:",
     backup=_COPIED,
     restore=_AS_OF_POINT,
     mirror=_IF_LISTED,

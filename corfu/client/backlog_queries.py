@@ -12,6 +12,7 @@ from corfu.messages import (
     REMOVAL_VERSION,
     GetGroup,
     GetGroupMapping,
+    GroupInputsAre,
     GroupIs,
     GroupMappingIs,
     GroupRefusal,
@@ -19,6 +20,7 @@ from corfu.messages import (
     GroupsAre,
     GroupSummary,
     ListGroups,
+    OpenGroup,
     PolicyOwner,
     SlotMapping,
     StreamState,
@@ -49,6 +51,16 @@ async def group_cursors(
     cursors = [(range(each.first, each.end), max(each.cursor, lowest)) for each in ranges]
     members = [each.member for each in info.members]
     return GroupCursors(info.summary.streams, cursors, members, mapping)
+
+
+async def group_inputs(
+    directory: DirectoryClient, request: RequestId, name: str, deadline: float
+) -> GroupInputsAre | None:
+    """Return a group's inputs; None if it does not exist, or if the leader is too old."""
+    reply = await directory.ask(OpenGroup(request, name, (), None), deadline, f"group {name}")
+    if not isinstance(reply, GroupInputsAre | GroupRefused):
+        raise UnavailableError(f"group {name}: the leader answered {type(reply).__name__}")
+    return reply if isinstance(reply, GroupInputsAre) else None
 
 
 async def list_groups(

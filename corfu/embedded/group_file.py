@@ -8,12 +8,15 @@ import xxhash
 from msgspec import DecodeError, Struct, json
 
 from corfu.errors import CorruptionError
+from corfu.messages import GroupInputs
 from corfu.ports import Disk
 from corfu.types import Position
 
 GROUPS_NAME = "groups"
 
 _HEAD = b"CORFUGRP\0\1"
+_CHANGED_HEAD = b"CORFUGRP\0\2"
+"""Version 2 has groups whose streams have changed. An older version would repeat their records."""
 _DIGEST_BYTES = 8
 
 
@@ -25,11 +28,14 @@ class StoredGroup(Struct, frozen=True, omit_defaults=True):
     cursors: tuple[tuple[int, Position], ...]
     revision: int = 0
     """The manifest's revision when the group was created. It skips what was deleted until then."""
+    inputs: GroupInputs | None = None
+    """Present once the group's streams have changed."""
 
 
 def encode_groups(groups: Mapping[str, StoredGroup]) -> bytes:
     """Return the contents of the file for these groups."""
-    data = _HEAD + json.encode(groups)
+    head = _CHANGED_HEAD if any(each.inputs for each in groups.values()) else _HEAD
+    data = head + json.encode(groups)
     return data + xxhash.xxh3_64_digest(data)
 
 
@@ -46,7 +52,7 @@ def read_groups(disk: Disk, path: str) -> dict[str, StoredGroup]:
     advice = "move it away, and each group starts again at its `start`"
     if whole[-_DIGEST_BYTES:] != xxhash.xxh3_64_digest(data):
         raise CorruptionError(name, f"its digest is wrong: {advice}")
-    if not data.startswith(_HEAD):
+    if not data.startswith((_HEAD, _CHANGED_HEAD)):
         raise CorruptionError(name, "written by a later version: upgrade corfu-log")
     try:
         return json.decode(data[len(_HEAD) :], type=dict[str, StoredGroup])

@@ -14,14 +14,17 @@ from itertools import groupby
 from corfu.backend import GroupCursors
 from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
 from corfu.errors import UnavailableError, UsageError
+from corfu.group_inputs import apply_change, as_runs, by_slot, is_next
 from corfu.groups.assignment import HeartbeatPayload
-from corfu.groups.heartbeat import HeartbeatSource, ThreadSafeEvent
+from corfu.groups.heartbeat import HeartbeatSource, StreamsChangedError, ThreadSafeEvent
 from corfu.journal.planner import replace_file
 from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,
     QUEUE_GROUP_SUFFIX,
     GroupHeartbeatReply,
+    GroupInputs,
+    InputChange,
     MemberId,
     RangeCursor,
     SlotRange,
@@ -42,12 +45,14 @@ class LocalGroup:
 
     def __init__(self, stored: StoredGroup) -> None:
         self.streams = stored.streams
+        names = tuple(sorted(set(stored.streams)))
+        self.inputs = stored.inputs or GroupInputs(names, names)
         self.revision = stored.revision
         self.member_ids: set[MemberId] = set()
         self._fence = stored.fence
         self._lowered_fence = 0
         """Cursors that are reported under a lower fence are void."""
-        self._cursors = [cursor for length, cursor in stored.cursors for _ in range(length)]
+        self._cursors = by_slot(stored.cursors)
         self._owners: list[tuple[_Member, int] | None] = [None] * GROUP_SLOTS
         """Each slot's member and fence."""
         self._members: list[_Member] = []
@@ -56,8 +61,8 @@ class LocalGroup:
     @property
     def stored(self) -> StoredGroup:
         """The state that survives the process."""
-        runs = tuple((len(list(slots)), cursor) for cursor, slots in groupby(self._cursors))
-        return StoredGroup(self.streams, self._fence, runs, self.revision)
+        runs, inputs = as_runs(self._cursors), self.inputs if self.inputs.version else None
+        return StoredGroup(self.streams, self._fence, runs, self.revision, inputs)
 
     @property
     def has_members(self) -> bool:
@@ -83,6 +88,13 @@ class LocalGroup:
                 self._owners[slot] = member, self._fence
         ranges = self._ranges_of(member)
         return GroupHeartbeatReply(_NO_REQUEST, 0, ranges, target, _LEASE_MS, _HEARTBEAT_MS)
+
+    def change_inputs(self, change: InputChange, log_start: Position) -> None:
+        """Apply the next change of the streams."""
+        assert not self.has_members
+        self.inputs, first = apply_change(self.inputs, change, self._cursors, log_start)
+        self.streams = self.inputs.streams
+        self.lower_cursors(first)
 
     def lower_cursors(self, cursor: Position) -> None:
         """Move all later cursors back to a position, under a new fence."""
@@ -132,17 +144,22 @@ class LocalCoordinator:
         self._store_lock = asyncio.Lock()
 
     def open(self, name: str, streams: tuple[str, ...], start: Position) -> LocalGroup:
-        """Return a group, which is created if necessary. Raises UsageError if streams differ."""
+        """Return a group, which is created if necessary."""
         if name not in self._groups:
             stored = StoredGroup(streams, 0, ((GROUP_SLOTS, start),), self._revision())
             self._groups[name] = LocalGroup(stored)
-        group = self._groups[name]
-        if set(group.streams) != set(streams):
-            raise UsageError(
-                f"group {name} reads {', '.join(group.streams)}, not {', '.join(streams)}: "
-                "pass the same streams, or use another group name"
-            )
-        return group
+        return self._groups[name]
+
+    async def change_inputs(self, name: str, change: InputChange, log_start: Position) -> bool:
+        """See `GroupConnection.change_inputs`."""
+        group = self._groups.get(name)
+        if group is None or group.has_members or not is_next(group.inputs, change):
+            return False
+        if not set(change.streams) <= set(group.streams):
+            group.revision = self._revision()
+        group.change_inputs(change, log_start)
+        await self.store(name)
+        return True
 
     def revision_of(self, name: str) -> int:
         """Return `StoredGroup.revision`, or 0 if there is no such group."""
@@ -213,6 +230,7 @@ class LocalGroupConnection:
     allows_large = False
     _name: str
     _group: LocalGroup
+    _inputs: GroupInputs
 
     def __init__(
         self,
@@ -236,13 +254,27 @@ class LocalGroupConnection:
 
     async def open_group(
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
-    ) -> None:
+    ) -> GroupInputs:
         """See `GroupConnection`. The first heartbeat stores a new group."""
         self._group = self._coordinator.open(name, streams, start or self._earliest())
-        self._name = name
+        self._name, self._inputs = name, self._group.inputs
+        if self._inputs.previous:
+            # The change must be durable before it is applied to the queue's table.
+            await self._coordinator.store(name)
+        return self._inputs
+
+    async def read_inputs(self, deadline: float) -> GroupInputs:
+        """See `GroupConnection`."""
+        return self._group.inputs
+
+    async def change_inputs(self, change: InputChange, deadline: float) -> bool:
+        """See `GroupConnection`."""
+        return await self._coordinator.change_inputs(self._name, change, self._earliest())
 
     async def send_heartbeats(self, source: HeartbeatSource, admitted: Callable[[], None]) -> None:
         """See `GroupConnection`."""
+        if self._group.inputs.version != self._inputs.version:
+            raise StreamsChangedError(f"the streams of group {self._name!r} have just changed")
         due = ThreadSafeEvent()
         member = source.wake_heartbeat = due.notify
         self._group.member_ids.add(self.member)

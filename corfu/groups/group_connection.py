@@ -4,20 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
-from typing import Protocol
+from typing import Any, Protocol
 
+from corfu.client.backlog_queries import group_inputs
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
-from corfu.errors import UnavailableError
+from corfu.cluster_features import ClusterFeature
+from corfu.errors import UnavailableError, UsageError
 from corfu.groups.heartbeat import HeartbeatLoop, HeartbeatRunner, HeartbeatSource, error_of
 from corfu.messages import (
     DONE_PREFIX,
     MEMBER_LABEL_MAX,
+    ChangeGroupInputs,
     GetGroup,
     GroupDone,
     GroupId,
+    GroupInputs,
+    GroupInputsAre,
     GroupIs,
+    GroupRefusal,
     GroupRefused,
+    InputChange,
     MemberId,
     OpenGroup,
 )
@@ -42,12 +49,18 @@ class GroupConnection(Protocol):
 
     async def open_group(
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
-    ) -> None:
+    ) -> GroupInputs:
         """Create the group if it does not exist. None as `start` means the beginning of the log.
 
-        Raises:
-            UsageError: The group exists, and reads other streams.
+        Returns:
+            The group's inputs, which may have other streams. Heartbeats need them to be current.
         """
+
+    async def read_inputs(self, deadline: float) -> GroupInputs:
+        """Return the present inputs of the opened group."""
+
+    async def change_inputs(self, change: InputChange, deadline: float) -> bool:
+        """Change the opened group. Return False if it has members, or has changed meanwhile."""
 
     async def send_heartbeats(self, source: HeartbeatSource, admitted: Callable[[], None]) -> None:
         """Keep a member in the opened group. See `HeartbeatLoop.run_until_left`."""
@@ -65,7 +78,7 @@ class ClusterGroupConnection:
         self,
         cluster: Cluster,
         directory: DirectoryClient,
-        run: Callable[[Coroutine[object, object, None]], Awaitable[None]],
+        run: Callable[[Coroutine[object, object, Any]], Awaitable[Any]],
         runner: HeartbeatRunner,
         id_: MemberId,
         label: str | None,
@@ -79,6 +92,7 @@ class ClusterGroupConnection:
         self._run = run
         self._runner = runner
         self._identity = ("", GroupId(0), id_)
+        self._inputs = GroupInputs((), ())
         self._label = (label or runner.label)[-MEMBER_LABEL_MAX:]
 
     @property
@@ -88,16 +102,46 @@ class ClusterGroupConnection:
 
     async def open_group(
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
-    ) -> None:
+    ) -> GroupInputs:
         """See `GroupConnection`."""
         message = OpenGroup(self._cluster.endpoint.new_request(), name, streams, start)
         await self._run(self._open(message, deadline))
+        return self._inputs
+
+    async def read_inputs(self, deadline: float) -> GroupInputs:
+        """See `GroupConnection`."""
+        return (await self._read_inputs(self._identity[0], deadline)).inputs
+
+    async def _read_inputs(self, name: str, deadline: float) -> GroupInputsAre:
+        request = self._cluster.endpoint.new_request()
+        if (reply := await group_inputs(self._directory, request, name, deadline)) is None:
+            raise UsageError(
+                f"group {name!r} reads other streams, or has just been removed. To change its "
+                "streams, upgrade the sequencer's replicas first"
+            )
+        return reply
+
+    async def change_inputs(self, change: InputChange, deadline: float) -> bool:
+        """See `GroupConnection`."""
+        name, group, _ = self._identity
+        message = ChangeGroupInputs(self._cluster.endpoint.new_request(), name, group, change)
+        try:
+            answer = await self._run(self._directory.ask(message, deadline, f"group {name}"))
+        except UnavailableError:
+            await self._directory.require_support(ClusterFeature.CHAINS)
+            raise
+        passing = GroupRefusal.HAS_MEMBERS, GroupRefusal.OLD_FENCE
+        if isinstance(answer, GroupRefused) and answer.reason not in passing:
+            raise error_of(answer)
+        return isinstance(answer, GroupDone)
 
     async def send_heartbeats(self, source: HeartbeatSource, admitted: Callable[[], None]) -> None:
         """See `GroupConnection`."""
 
         async def send(cluster: Cluster) -> None:
-            heartbeats = HeartbeatLoop(cluster, source, self._identity, self._label)
+            heartbeats = HeartbeatLoop(
+                cluster, source, self._identity, self._label, self._inputs.version
+            )
             await heartbeats.run_until_left(admitted)
 
         await self._runner.run(send, self._cluster)
@@ -115,9 +159,14 @@ class ClusterGroupConnection:
     async def _open(self, message: OpenGroup, deadline: float) -> None:
         directory, name = self._directory, message.name
         answer = await directory.ask(message, deadline, f"group {name}")
+        names = tuple(sorted(set(message.streams)))
+        self._inputs = GroupInputs(names, names)
+        if isinstance(answer, GroupRefused) and answer.reason is GroupRefusal.OTHER_STREAMS:
+            answer = await self._read_inputs(name, deadline)
+            self._inputs = answer.inputs
         if isinstance(answer, GroupRefused):
             raise error_of(answer)
-        if not isinstance(answer, GroupDone):
+        if not isinstance(answer, GroupDone | GroupInputsAre):
             raise UnavailableError(f"group {name}: the leader answered {type(answer).__name__}")
         # The stream of a deleted topic may have been replaced since its id was cached. From now on
         # the group keeps it from being removed.

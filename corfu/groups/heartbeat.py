@@ -15,6 +15,8 @@ from corfu.groups.assignment import HeartbeatPayload
 from corfu.messages import (
     EXTENDED_NUMBER_MIN,
     GROUPS_MAX,
+    INPUTS_VERSION_MASK,
+    INPUTS_VERSION_SHIFT,
     SLOT_RANGES_MAX,
     GroupHeartbeat,
     GroupHeartbeatReply,
@@ -82,12 +84,18 @@ class ThreadSafeEvent(asyncio.Event):
                 await self.wait_and_clear()
 
 
+class StreamsChangedError(UsageError):
+    """The streams of a group have changed since a member has opened it."""
+
+
 def error_of(refused: GroupRefused) -> UsageError:
     """Return the exception that reports a refusal to the program."""
     if refused.reason is GroupRefusal.TOO_MANY_GROUPS:
         return LimitError("groups", GROUPS_MAX)
     if refused.reason is GroupRefusal.TOO_MANY_RUNS:
         return LimitError("runs", SLOT_RANGES_MAX)
+    if refused.reason is GroupRefusal.OTHER_STREAMS:
+        return StreamsChangedError(refused.detail)
     return UsageError(refused.detail)
 
 
@@ -116,12 +124,14 @@ class HeartbeatLoop:
         source: HeartbeatSource,
         identity: tuple[str, GroupId, MemberId],
         label: str,
+        inputs_version: int = 0,
     ) -> None:
         self._cluster = cluster
         self._source = source
         self._identity = identity
         self.label = label
-        self._numbers = itertools.count(EXTENDED_NUMBER_MIN)
+        version_bits = (inputs_version & INPUTS_VERSION_MASK) << INPUTS_VERSION_SHIFT
+        self._numbers = itertools.count(version_bits + EXTENDED_NUMBER_MIN)
         self._due = ThreadSafeEvent()
         self._listening: asyncio.Task[bool] | None = None
         source.wake_heartbeat = self._due.notify

@@ -41,6 +41,9 @@ EXTENDED_NUMBER_MIN = 1 << 32
 An older leader ignores messages that it does not know, but accepts any number.
 """
 
+INPUTS_VERSION_SHIFT, INPUTS_VERSION_MASK = 44, (1 << 19) - 1
+"""These bits of a heartbeat's number are the low bits of the member's `GroupInputs.version`."""
+
 BY_KEY_NONCE = 1 << 63
 """The bit of `ResetGroup.nonce` that states that a skip's slot is that of `SlotMapping.KEY`."""
 
@@ -103,8 +106,11 @@ class OpenGroup(GroupMessage, frozen=True):
 
     `start` is used only on creation. None means the beginning of the log.
 
-    Without `streams`, it instead lowers the cursors of a queue's group to `start`, where a job has
-    become unfinished again (rule `jobs-hold-retention`). An older leader refuses that as malformed.
+    A group whose streams have ever changed answers OTHER_STREAMS, which locks out older members.
+
+    Without `streams`, the request has two other uses, which an older leader refuses as malformed.
+    With a `start`, it lowers the cursors of a queue's group to a job that is unfinished again
+    (rule `jobs-hold-retention`). Without one, it asks for `GroupInputsAre`.
     """
 
     name: str
@@ -369,3 +375,62 @@ class ConsumerHoldsAre(Message, frozen=True):
 
     holds: tuple[ConsumerHold, ...]
     total: int
+
+
+CursorRuns = tuple[tuple[int, Position], ...]
+"""A cursor for every hash slot, as the length and the cursor of each run of slots."""
+
+
+class StreamCursors(NamedTuple):
+    """Streams whose records below `runs` are done or skipped, wherever the group's cursors are."""
+
+    streams: tuple[str, ...]
+    runs: CursorRuns
+
+
+class GroupInputs(Struct, frozen=True):
+    """The streams of a group, and what remains of their changes. All names are sorted.
+
+    Attributes:
+        streams: The streams that it reads.
+        original: The streams with which it was created.
+        version: Increases with each `InputChange`.
+        cursors: The progress in present and removed streams, as of the last change.
+        previous: A queue's streams before a change that is not yet applied to its table.
+    """
+
+    streams: tuple[str, ...]
+    original: tuple[str, ...]
+    version: int = 0
+    cursors: tuple[StreamCursors, ...] = ()
+    previous: tuple[str, ...] = ()
+
+
+class InputChange(Struct, frozen=True):
+    """A change of the `GroupInputs` of version `based_on`.
+
+    Streams that the group has never read begin at `start`. Without `streams`, this completes the
+    change of a queue, whose removed streams would continue at `start`.
+    """
+
+    based_on: int
+    streams: tuple[str, ...]
+    start: Position
+    of_queue: bool
+
+
+@numbered(262, reply=True)
+class GroupInputsAre(Message, frozen=True):
+    """Reply to an `OpenGroup` without streams and start."""
+
+    group: GroupId
+    inputs: GroupInputs
+
+
+@numbered(263, Role.READER)
+class ChangeGroupInputs(GroupMessage, frozen=True):
+    """Member to leader: change the streams of a group without members. The reply is `GroupDone`."""
+
+    name: str
+    group: GroupId
+    change: InputChange

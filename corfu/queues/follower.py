@@ -18,6 +18,7 @@ from corfu.messages import QUEUE_PREFIX, GuardedInfo
 from corfu.places import OnLost
 from corfu.queues.checkpointer import QueueCheckpointer, TableSnapshot
 from corfu.queues.ranges import RangeChange
+from corfu.queues.stream_rows import check_streams
 from corfu.queues.table import QueueTable
 from corfu.queues.view import QueueView
 from corfu.table_loader import CheckpointState
@@ -34,7 +35,12 @@ class QueueFollower:
     """
 
     def __init__(
-        self, log: LogInternals, name: str, on_lost: OnLost, on_change: Callable[[], None]
+        self,
+        log: LogInternals,
+        name: str,
+        on_lost: OnLost,
+        on_change: Callable[[], None],
+        streams: Sequence[str],
     ) -> None:
         self.view = QueueView({})
         self.offset = Offset(0)
@@ -45,6 +51,7 @@ class QueueFollower:
         self._table = QueueTable(log, name, on_lost)
         self._stream: GuardedInfo | None = None
         self._is_dropped = False
+        self._streams = streams
         self._on_change = on_change
         self._reads: set[bytes] = set()
         """The keys on which the commit in flight depends."""
@@ -82,9 +89,11 @@ class QueueFollower:
 
         Raises:
             ChangedError: A row that it depends on has changed. Nothing was written.
-            UsageError: The dead letters are too large. Nothing was written.
+            UsageError: The dead letters are too large, or the queue has other streams by now.
+                Nothing was written.
             AppendError: See `Log.append`.
         """
+        check_streams(self.view, self._name.removeprefix(QUEUE_PREFIX), self._streams)
         log, guarded = self._log, self._log.backend.guarded
         rows = (new_record(self._name, value, key, (), None) for key, value in change.rows)
         records = (*rows, *letters)

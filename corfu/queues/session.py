@@ -50,7 +50,9 @@ class QueueSession:
         self._connection = connection
         self._changed, self._replied = ThreadSafeEvent(), ThreadSafeEvent()
         self._window_moved = ThreadSafeEvent()
-        self._table = QueueFollower(log, options.name, options.on_lost, self._changed.set)
+        self._table = QueueFollower(
+            log, options.name, options.on_lost, self._changed.set, options.streams
+        )
         self._reader = QueueReader(log, options.name, options.streams, options.on_lost)
         self._delivery = JobDelivery(context)
         self._held = self._delivery.held

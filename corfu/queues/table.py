@@ -21,6 +21,7 @@ from corfu.queues.ranges import (
     stored_ranges,
 )
 from corfu.queues.rows import PARKED_PREFIX, rows_per_write
+from corfu.queues.stream_rows import STREAMS_KEY, SUSPENDED_PREFIX
 from corfu.queues.view import QueueView
 from corfu.retries import LASTING_ERRORS, ConsumerBackoff, retry
 from corfu.table_reader import Rows
@@ -95,10 +96,14 @@ class QueueTable:
                     tx.delete(self._table, key)
             return True
 
-        rows, size = await self.rows(), rows_per_write(b"")
+        rows = await self.rows()
         fence = max((each.reset_fence for each in stored_ranges(rows)), default=0)
-        fenced = (key for key in rows if key.startswith((PARKED_PREFIX, CLAIM_PREFIX, SPANS_KEY)))
+        kinds = PARKED_PREFIX, CLAIM_PREFIX, SPANS_KEY, STREAMS_KEY, SUSPENDED_PREFIX
+        fenced = (key for key in rows if key.startswith(kinds))
         obsolete = [key for key in fenced if fence_of(rows[key]) < fence]
+        size = rows_per_write(
+            max((k for k in obsolete if k[:1] == SUSPENDED_PREFIX), key=len, default=b"")
+        )
         for at in range(0, len(obsolete), size):
             progress(at, len(obsolete))
             if not await self._transact(attempt, obsolete[at : at + size]):

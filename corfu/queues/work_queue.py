@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Self
 
 from corfu.errors import AccessError, ChangedError, NotAwaitedError, UnavailableError, UsageError
+from corfu.group_joiner import GroupJoiner
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.log_internals import JoinedWorker, LogInternals
@@ -21,6 +22,7 @@ from corfu.queues.context import QueueOptions, WorkerContext, queue_group
 from corfu.queues.jobs import Job
 from corfu.queues.runner import Backoff, JobHandler, JobRunner, JobSource, RunOptions
 from corfu.queues.session import QueueSession
+from corfu.queues.stream_change import QueueStreams
 from corfu.queues.table import QueueTable
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
@@ -46,6 +48,8 @@ class WorkQueue:
     workers. If that is not confirmed in time, the exit raises UnavailableError, and the most
     recently finished jobs may be delivered again.
     """
+
+    _joiner: GroupJoiner
 
     def __init__(
         self,
@@ -145,6 +149,8 @@ class WorkQueue:
         log, context = self._log, self._context
         deadline = log.deadline(timeout)
         _, session = self._check_entered()
+        if not self._joiner.has_joined:
+            return
         event = ThreadSafeEvent()
         stored = asyncio.create_task(event.wait())
         context.outcomes.submit_all_retries()
@@ -183,10 +189,15 @@ class WorkQueue:
         if options.dead is not None:
             await Stream(log, options.dead).create()
         group = queue_group(options.name)
-        await self._connection.open_group(group, options.streams, start, deadline)
+        streams = QueueStreams(log, options.name, options.on_lost)
+        self._joiner = GroupJoiner(log, self._connection, group, options.streams, start, streams)
+        await self._joiner.open()
+        if self._joiner.inputs.version:
+            # Applying a change of the streams may have taken long.
+            deadline = log.deadline(None)
         log.enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
-        heartbeats = self._connection.send_heartbeats(context.membership, admitted.notify)
+        heartbeats = self._joiner.run(context.membership, admitted.notify)
         self._tasks = background_task(loop, heartbeats), background_task(loop, self._serve())
         for task in self._tasks:
             task.add_done_callback(self._on_task_ended)
@@ -255,6 +266,8 @@ class WorkQueue:
         async def serve(log: LogInternals, connection: GroupConnection) -> None:
             await QueueSession(self._context, log, connection).run()
 
+        if not await self._joiner.wait_until_joined():
+            return
         if self._session_runner is None:
             await serve(self._log, self._connection)
         else:
@@ -270,6 +283,7 @@ class WorkQueue:
         if self._tasks is None:
             return None
         context, (heartbeats, session) = self._context, self._tasks
+        self._joiner.stop()
         context.outcomes.is_open = False
         context.outcomes.submit_all_retries()
         self._is_stopped = context.is_closing = True

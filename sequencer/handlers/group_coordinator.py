@@ -42,12 +42,13 @@ from corfu.sequencer.state.groups import (
     SwitchMapping,
     are_valid_ranges,
     find_group,
+    inputs_of,
+    is_mapping_fixed,
     leasing_ballot,
     mapping_of,
     packed_ranges,
     room_for_ranges,
 )
-from corfu.sequencer.state.guarded_rows import done_table_of
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.retention import OffsetAges
 from corfu.timers import Timer, Timers
@@ -199,12 +200,14 @@ class GroupCoordinator:
             self._groups.pop(id_, None)
             return None
         mapping = mapping_of(self._core.directory, id_)
-        if group is None:
+        version = inputs.version if (inputs := inputs_of(self._core.directory, id_)) else 0
+        if group is None or group.inputs_version != version:
             found = (find_group(self._core.directory, name) for name in GATEWAY_GROUPS)
             gateways = [each[0] for each in found if each is not None]
             group = self._groups[id_] = GroupSessions(
                 id_, row, mapping, of_gateways=id_ in gateways
             )
+            group.inputs_version = version
             if group.of_gateways:
                 self._gateways[id_] = group
             for owner in filter(None, group.owned):
@@ -216,7 +219,7 @@ class GroupCoordinator:
                 self._drop_silent()
                 self._arm()
         group.read(row, mapping)
-        group.is_mapping_fixed = done_table_of(self._core.directory, id_) is not None
+        group.is_mapping_fixed = is_mapping_fixed(self._core.directory, id_, group.table)
         return group
 
     @property
@@ -307,6 +310,8 @@ class GroupCoordinator:
         # The role that a heartbeat requires depends on its group name, so name and id must agree.
         if group is None or group.of_gateways != (heartbeat.name in GATEWAY_GROUPS):
             return _removed(heartbeat)
+        if not group.has_same_streams(heartbeat):
+            return _other_streams(heartbeat)
         if not _is_valid(heartbeat):
             return GroupRefusal.MALFORMED, "the heartbeat has an invalid member id, label or range"
         member = group.members.get(heartbeat.member)
@@ -404,10 +409,9 @@ class GroupCoordinator:
             return
         (heartbeat, sender), group = member.last, self.group(member.group.id)
         member.waits, member.was_answered = False, True
-        if group is None:
-            self._directory_handler.send(
-                sender, GroupRefused(heartbeat.request, *_removed(heartbeat))
-            )
+        if group is None or not group.has_same_streams(heartbeat):
+            refusal = _removed(heartbeat) if group is None else _other_streams(heartbeat)
+            self._directory_handler.send(sender, GroupRefused(heartbeat.request, *refusal))
             return
         self._directory_handler.send(sender, self._reply(group, heartbeat))
 
@@ -599,6 +603,13 @@ class GroupCoordinator:
 
 def _removed(heartbeat: GroupHeartbeat) -> tuple[GroupRefusal, str]:
     return GroupRefusal.NO_GROUP, f"group {heartbeat.name!r} has been removed"
+
+
+def _other_streams(heartbeat: GroupHeartbeat) -> tuple[GroupRefusal, str]:
+    return GroupRefusal.OTHER_STREAMS, (
+        f"the streams of group {heartbeat.name!r} were changed while this member was unreachable: "
+        "restart it"
+    )
 
 
 def _is_valid(heartbeat: GroupHeartbeat) -> bool:

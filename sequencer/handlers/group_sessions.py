@@ -10,6 +10,8 @@ from typing import NamedTuple
 from corfu.messages import (
     EXTENDED_NUMBER_MIN,
     GROUP_SLOTS,
+    INPUTS_VERSION_MASK,
+    INPUTS_VERSION_SHIFT,
     NO_MEMBER,
     GroupHeartbeat,
     GroupId,
@@ -49,12 +51,14 @@ class GroupSessions:
         """Set by `ConsumerGroupHandler.sessions`, since streams are stored by group name."""
         self.of_queue = False
         """Whether the members are the workers of a queue. It is set together with `streams`."""
+        self.inputs_version = 0
+        """See `GroupInputs`. This object is replaced when the version changes."""
         self.crashes = CrashTracker()
         self.gaps = GroupGaps()
         self.is_paused = False
         """Whether all slots are being revoked, so that the slot mapping can change."""
         self.is_mapping_fixed = False
-        """Whether the group has a done table, whose rows are by slot (`done-fixes-mapping`)."""
+        """Whether the group has progress by slot besides its cursors (`done-fixes-mapping`)."""
         self._row, self.mapping = b"", mapping
         self._since_reset = RangeTable.unpack(row)
         """The ranges after the last reset or change of mapping, or at the start of the term."""
@@ -115,6 +119,11 @@ class GroupSessions:
     def frontier(self) -> Frontier:
         """The lowest offset that may have a record which the group has not processed."""
         return self.gaps.frontier(self.table.ranges, self.uses_stored_slots)
+
+    def has_same_streams(self, heartbeat: GroupHeartbeat) -> bool:
+        """Return False if the group's streams have changed since a member has opened it."""
+        difference = heartbeat.number >> INPUTS_VERSION_SHIFT ^ self.inputs_version
+        return not (self.inputs_version and difference & INPUTS_VERSION_MASK)
 
     def target_of(self, member: MemberId) -> SlotRange:
         """Return the slots that a member should own now."""

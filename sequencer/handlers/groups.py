@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import nsmallest
 from typing import Any, NamedTuple
 
+from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     BY_KEY_NONCE,
     CUT_OFF_SUFFIX,
@@ -19,6 +20,7 @@ from corfu.messages import (
     QUEUE_GROUP_SUFFIX,
     QUEUE_PREFIX,
     STANDBY_SUFFIX,
+    ChangeGroupInputs,
     ConsumerHold,
     ConsumerHoldsAre,
     GetConsumerHolds,
@@ -27,6 +29,8 @@ from corfu.messages import (
     GroupDone,
     GroupHeartbeat,
     GroupId,
+    GroupInputs,
+    GroupInputsAre,
     GroupIs,
     GroupMappingIs,
     GroupMessage,
@@ -57,12 +61,14 @@ from corfu.sequencer.state.groups import (
     OLD_FENCE,
     TOO_MANY_GROUPS,
     TOO_MANY_RANGES,
+    ChangeInputs,
     ChangeRanges,
     CreateGroup,
     DeleteGroup,
     ResetRanges,
     consumer_groups,
     find_group,
+    inputs_of,
     mapping_of,
 )
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readable_id
@@ -128,6 +134,7 @@ class ConsumerGroupHandler:
             GetGroup: self._show,
             GetGroupMapping: self._show_mapping,
             GetConsumerHolds: self._show_holds,
+            ChangeGroupInputs: self._change_inputs,
             ResetGroup: self._reset,
             RemoveGroup: self._remove,
         }
@@ -232,17 +239,20 @@ class ConsumerGroupHandler:
     def _open(self, message: OpenGroup, sender: Address) -> None:
         directory, names = self._core.directory, tuple(sorted(set(message.streams)))
         problem = next(filter(None, map(name_problem, names)), None)
-        if not names and message.start is not None and self._is_queue(message.name):
+        if not names and message.start is None and (group := self.sessions(message.name)):
+            reply = GroupInputsAre(message.request, group.id, self._inputs(group))
+            self._directory_handler.send(sender, reply)
+        elif not names and message.start is not None and self._is_queue(message.name):
             self._lower_hold(message, sender, message.start)
         elif problem or not 0 < len(names) <= GROUP_STREAMS_MAX:
             text = problem or f"a group reads 1 to {GROUP_STREAMS_MAX} streams, not {len(names)}"
             self._refuse(message, sender, GroupRefusal.MALFORMED, text)
         elif (found := find_group(directory, message.name)) is None:
             self._create(message, sender, names)
-        elif (own := self._names(found[1])) != names:
+        elif (own := self._names(found[1])) != names or inputs_of(directory, found[0]):
             text = (
-                f"group {message.name!r} reads {list(own)}, not {list(names)}: name the same "
-                "streams, or another group"
+                f"group {message.name!r} reads {list(own)}, and this client does not support "
+                "changes of a group's streams: upgrade corfu-log"
             )
             self._refuse(message, sender, GroupRefusal.OTHER_STREAMS, text)
         else:
@@ -258,6 +268,24 @@ class ConsumerGroupHandler:
         command = CreateGroup(message.name, tuple(filter(None, ids)), start)
         # Check again afterwards: another client may create the group first, with other streams.
         self._decide(command, message, sender, lambda: self._open(message, sender))
+
+    def _inputs(self, group: GroupSessions) -> GroupInputs:
+        names = self._names(sorted(group.streams))
+        return inputs_of(self._core.directory, group.id) or GroupInputs(names, names)
+
+    def _change_inputs(self, message: ChangeGroupInputs, sender: Address) -> None:
+        handler, now = self._directory_handler, self._coordinator.now
+        if (group := self.sessions(message.name)) is None:
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
+        elif not handler.require(ClusterFeature.CHAINS, message, sender, now):
+            return
+        elif group.targets or group.has_owners:
+            self._refuse(message, sender, GroupRefusal.HAS_MEMBERS, HAS_MEMBERS)
+        else:
+            streams, start = self._inputs(group).streams, self._core.log_start
+            command = ChangeInputs(message.name, message.group, streams, message.change, start)
+            done = GroupDone(message.request, group.id)
+            self._decide(command, message, sender, lambda: handler.send(sender, done))
 
     def _is_queue(self, group: str) -> bool:
         name = group.removesuffix(QUEUE_GROUP_SUFFIX)

@@ -59,6 +59,7 @@ class Kind(enum.IntEnum):
     HIDDEN_GUARDED = 21
     NEW_TOPIC = 25
     ERASURE = 27
+    INPUTS = 30
 
 
 _LIMITS = {

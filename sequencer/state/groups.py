@@ -9,13 +9,23 @@ from __future__ import annotations
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import lru_cache, partial
 from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec import Struct
 
+from corfu import schema
 from corfu.errors import LimitError
+from corfu.group_inputs import (
+    apply_change,
+    by_slot,
+    cursors_ahead,
+    is_next,
+    map_cursors,
+    stream_cursors,
+    with_cursors,
+)
 from corfu.messages import (
     GATEWAY_GROUPS,
     GROUP_SLOTS,
@@ -23,18 +33,21 @@ from corfu.messages import (
     GROUPS_MAX,
     NO_MEMBER,
     SLOT_RANGES_MAX,
+    CursorRuns,
     GroupId,
+    GroupInputs,
     GroupMapping,
+    InputChange,
     MemberId,
     RangeCursor,
     SlotMapping,
     name_problem,
 )
-from corfu.types import OFFSET_MAX, Ballot, Position, ReplicaId, StreamId
+from corfu.types import OFFSET_MAX, Ballot, Offset, Position, ReplicaId, StreamId
 
 from .directory import STREAMS_REVISION, Directory, DirectoryCommand, Kind
-from .guarded_rows import done_table_of
-from .policies import expire_stream
+from .guarded_rows import done_table_of, readable_id
+from .policies import expire_stream, state_of
 
 _U32_END = 1 << 32
 
@@ -43,6 +56,9 @@ _OWNED = struct.Struct("<HHQQQI")
 PACKED_RANGE = struct.Struct("<HHQQI")
 """A slot range in a command: first, end, fence, and the cursor's offset and index."""
 _MAPPING = struct.Struct("<B?QI")
+
+_INPUTS_BYTES = 48_000
+"""The room for a group's `GroupInputs`, which are sent in one message."""
 
 _RANGE_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
 
@@ -57,6 +73,10 @@ _NO_REWIND = (
     "process them again, remove the group (corfu group rm)"
 )
 """Rule `no-silent-rewind`."""
+_INPUTS_TOO_LARGE = (
+    "the group has no room for its progress in so many streams: let it catch up, and delete the "
+    "streams that it no longer reads (corfu stream rm)"
+)
 _LATER_LEADER = "a later leader has granted leases"
 MALFORMED = "the request has invalid slots, streams or cursors"
 
@@ -113,6 +133,38 @@ def mapping_of(directory: Directory, group: GroupId) -> GroupMapping:
     current, has_barrier, offset, index = _MAPPING.unpack(row)
     has_barrier = has_barrier and done_table_of(directory, group) is None
     return GroupMapping(SlotMapping(current), Position(offset, index) if has_barrier else None)
+
+
+def inputs_of(directory: Directory, group: GroupId) -> GroupInputs | None:
+    """Return the inputs of a group; None if its streams have never changed."""
+    row = directory.get(Kind.INPUTS, _key(group))
+    return None if row is None else _unpack_inputs(row)
+
+
+@lru_cache(maxsize=1024)
+def _unpack_inputs(row: bytes) -> GroupInputs:
+    return schema.unpack(GroupInputs, row)
+
+
+def _map_stream_cursors(
+    directory: Directory,
+    group: GroupId,
+    change: Callable[[list[Position]], Iterable[Position]],
+    *,
+    of_removed: bool = True,
+) -> None:
+    if (inputs := inputs_of(directory, group)) is not None:
+        new = map_cursors(inputs, stream_cursors(inputs) if of_removed else inputs.streams, change)
+        directory.put(Kind.INPUTS, _key(group), schema.pack(new))
+
+
+def is_mapping_fixed(directory: Directory, group: GroupId, table: RangeTable) -> bool:
+    """Return True if a done table or a stream's cursors have progress by slot."""
+    if (inputs := inputs_of(directory, group)) is not None:
+        ahead = cursors_ahead(inputs, min(slots.cursor for slots in table.ranges))
+        if any(len(runs) > 1 for runs in ahead.values()):
+            return True
+    return done_table_of(directory, group) is not None
 
 
 def _key(group: GroupId) -> bytes:
@@ -380,6 +432,7 @@ def restart_groups(directory: Directory, cursor_max: Position, fence: int) -> No
         for first, end, _, _, cursor in RangeTable.unpack(row).ranges:
             _extend(table.ranges, OwnedRange(first, end, NO_MEMBER, fence, min(cursor, cursor_max)))
         table.store(directory, group)
+        _map_stream_cursors(directory, group, lambda own: (min(at, cursor_max) for at in own))
         mapping = mapping_of(directory, group)
         if mapping.barrier is not None and mapping.barrier > cursor_max:
             directory.put(Kind.MAPPING, key, _MAPPING.pack(mapping.current, True, *cursor_max))
@@ -424,7 +477,82 @@ class ResetRanges(DirectoryCommand, frozen=True):
         table.store(directory, self.group)
         if not self.forward_only:
             _accept_starts(directory, self.group)
+            inputs = inputs_of(directory, self.group)
+            if inputs is not None and not inputs.previous:
+                _map_stream_cursors(directory, self.group, self._lowered, of_removed=False)
         return None
+
+    def _lowered(self, cursors: list[Position]) -> list[Position]:
+        first, end, _, to = self.to
+        return [min(at, to) if first <= slot < end else at for slot, at in enumerate(cursors)]
+
+
+def _is_deleted(directory: Directory, stream: str, runs: CursorRuns) -> bool:
+    """Return True if a stream was deleted, and has no records below these cursors."""
+    if (id_ := readable_id(directory, stream)) is None:
+        return True
+    state = state_of(directory, id_)
+    return state.is_hidden and all(at <= Position(state.start, 0) for _, at in runs)
+
+
+class ChangeInputs(DirectoryCommand, frozen=True):
+    """Command for `ChangeGroupInputs`. `streams` has the names of the group's present streams."""
+
+    name: str
+    group: GroupId
+    streams: tuple[str, ...]
+    change: InputChange
+    log_start: Offset
+
+    def apply(self, directory: Directory) -> str | None:
+        """Change the streams, unless a slot has an owner (rule `streams-change-when-empty`)."""
+        found, table = find_group(directory, self.name), RangeTable.load(directory, self.group)
+        if found is None or table is None or found[0] != self.group:
+            return NO_GROUP
+        old = inputs_of(directory, self.group) or GroupInputs(self.streams, self.streams)
+        if refusal := self._problem(old, table):
+            return refusal
+        names = self.change.streams or old.streams
+        if None in (ids := [readable_id(directory, name) for name in names]):
+            return NO_STREAM
+        kept = {
+            name: runs
+            for name, runs in stream_cursors(old).items()
+            if not _is_deleted(directory, name, runs)
+        }
+        cursors = by_slot(tuple((r.end - r.first, r.cursor) for r in table.ranges))
+        start = Position(self.log_start, 0)
+        new, first = apply_change(with_cursors(old, kept), self.change, cursors, start)
+        if len(row := schema.pack(new)) > _INPUTS_BYTES and self.change.streams:
+            return _INPUTS_TOO_LARGE
+        directory.put(Kind.INPUTS, _key(self.group), row)
+        directory.put(
+            Kind.GROUP, self.name.encode(), struct.pack(f"<{1 + len(ids)}I", self.group, *ids)
+        )
+        # The new fence voids the cursors that were computed for the previous streams.
+        table.fence += 1
+        table.change(
+            0, GROUP_SLOTS, lambda r: r._replace(fence=table.fence, cursor=min(r.cursor, first))
+        )
+        table.store(directory, self.group)
+        if (mapping := mapping_of(directory, self.group)).barrier is not None:
+            directory.put(
+                Kind.MAPPING, _key(self.group), _MAPPING.pack(mapping.current, False, 0, 0)
+            )
+        if not set(names) <= set(old.streams):
+            _accept_starts(directory, self.group)
+        return None
+
+    def _problem(self, old: GroupInputs, table: RangeTable) -> str | None:
+        names, start = self.change.streams, RangeCursor(0, GROUP_SLOTS, 0, self.change.start)
+        is_sorted = list(names) == sorted(set(names))
+        if not (is_sorted and len(names) <= GROUP_STREAMS_MAX and are_valid_ranges([start])):
+            return MALFORMED
+        if not is_next(old, self.change):
+            return OLD_FENCE
+        if any(slots.member != NO_MEMBER for slots in table.ranges):
+            return HAS_MEMBERS
+        return next(filter(None, map(name_problem, names)), None)
 
 
 class SwitchMapping(DirectoryCommand, frozen=True):
@@ -452,7 +580,7 @@ class SwitchMapping(DirectoryCommand, frozen=True):
             return _LATER_LEADER
         if any(slots.member != NO_MEMBER for slots in table.ranges):
             return HAS_MEMBERS
-        if done_table_of(directory, self.group) is not None:
+        if is_mapping_fixed(directory, self.group, table):
             # Rule `done-fixes-mapping`.
             return None
         current, barrier = mapping_of(directory, self.group).current, None
@@ -463,6 +591,7 @@ class SwitchMapping(DirectoryCommand, frozen=True):
             table.fence += 1
             table.ranges = [OwnedRange(0, GROUP_SLOTS, NO_MEMBER, table.fence, min(cursors))]
             table.store(directory, self.group)
+            _map_stream_cursors(directory, self.group, lambda own: [min(own)] * GROUP_SLOTS)
         elif current != self.to:
             barrier = max(cursors)
         row = _MAPPING.pack(current, barrier is not None, *(barrier or (0, 0)))
@@ -489,6 +618,7 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         directory.remove(Kind.GROUP, self.name.encode())
         directory.remove(Kind.RANGES, _key(self.group))
         directory.remove(Kind.MAPPING, _key(self.group))
+        directory.remove(Kind.INPUTS, _key(self.group))
         directory.remove(Kind.ACCEPTED, _key(self.group))
         if (done := done_table_of(directory, self.group)) is not None:
             directory.remove(Kind.GUARDED, done.name.encode())

@@ -61,7 +61,7 @@ from .directory import (
 from .dropped_tables import OpenDrops, RemoveTable
 from .erasures import AddErasures, FinishErasures
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
-from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
+from .groups import ChangeInputs, ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
 from .guarded import AddGuarded, OpenGuarded
 from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive
 from .policies import (
@@ -557,6 +557,7 @@ KINDS: dict[int, type[Command]] = {
     90: LoseOffsets,
     92: AddErasures,
     93: FinishErasures,
+    94: ChangeInputs,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

@@ -15,6 +15,7 @@ UNSTRESSED = (
     "first_offset=default",
     "copies_changes=default",
     "archiver_changes=default",
+    "stream_changes=default",
     "full_chains=default",
     "replica_counts=default",
 )

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing
+from operator import gt
 
-from corfu.client.backlog_queries import list_groups
+from corfu.client.backlog_queries import group_inputs, list_groups
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.group_inputs import by_slot, cursors_ahead
 from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,
@@ -36,7 +38,13 @@ from corfu.transactions import Transaction
 from corfu.types import Offset, Position
 
 from .positions import after, records_at
-from .promoted import OTHER_ORDER, POSITIONS_DELETED, PromotedGroup, PromotedMirror
+from .promoted import (
+    OTHER_ORDER,
+    POSITIONS_DELETED,
+    STREAMS_CHANGING,
+    PromotedGroup,
+    PromotedMirror,
+)
 from .state import BEGINNING, MirroredGroup, MirrorSpec, in_commits, internal_table
 
 _MAPPING_POLL_S, _MAPPING_WAIT_S = 0.05, 5.0
@@ -63,8 +71,20 @@ async def read_groups(source: LogClient, spec: MirrorSpec) -> dict[str, Mirrored
             by_key = isinstance(reply, GroupMappingIs) and reply.mapping.current
             has_same_slots = by_key is SlotMapping.KEY
         cursors = tuple((r.slots.first, r.slots.end, r.slots.cursor) for r in group.ranges)
-        found[name] = MirroredGroup(group.summary.group, streams, cursors, has_same_slots)
+        is_changing = await _is_changing(source, name, cursors_by_slot(cursors))
+        found[name] = MirroredGroup(
+            group.summary.group, streams, cursors, has_same_slots, is_changing=is_changing
+        )
     return found
+
+
+async def _is_changing(source: LogClient, name: str, cursors: Sequence[Position]) -> bool:
+    request = source.endpoint.new_request()
+    reply = await group_inputs(source.directory, request, name, request_deadline(source))
+    if reply is None:
+        return False
+    ahead = set(cursors_ahead(reply.inputs, min(cursors)).values())
+    return bool(reply.inputs.previous) or any(any(map(gt, by_slot(e), cursors)) for e in ahead)
 
 
 async def groups_reading(log: LogClient, streams: Iterable[str]) -> list[GroupSummary]:
@@ -129,14 +149,15 @@ async def promote_group(
     ):
         cursors, rows = [(0, GROUP_SLOTS, start)], []
         if has_same_slots and done:
-            by_slot = cursors_by_slot(group.cursors)
-            limits = [max(at, ends.get(slot, at)) for slot, at in enumerate(by_slot)]
+            of_slots = cursors_by_slot(group.cursors)
+            limits = [max(at, ends.get(slot, at)) for slot, at in enumerate(of_slots)]
             rows = await _processed_rows(mirror, streams, limits, singles, window, start)
         else:
             problem = problem or "it may repeat records, because they have other slots here"
     if mirror.state.is_in_history and not problem:
         # Also without done rows: compaction may have removed all that were due.
         problem = "it may repeat records, because the mirror was reading the source's archive"
+    problem = problem or STREAMS_CHANGING * group.is_changing
     group_id = await create_group(log, own, streams, cursors)
     if done:
         if not rows and start != BEGINNING:

@@ -21,6 +21,7 @@ from .store import MirrorStore
 POSITIONS_DELETED = (
     "it starts at the first record, because it is so far behind that its positions were deleted"
 )
+STREAMS_CHANGING = "its progress is inexact, because it had not caught up after a change of streams"
 OTHER_ORDER = "it may repeat records, because an earlier failover has left them in another order"
 
 

@@ -29,7 +29,13 @@ from corfu.types import Position
 from .dead_letters import promoted_letter_rows
 from .groups import create_group, cursors_by_slot
 from .positions import records_at
-from .promoted import POSITIONS_DELETED, FencedWrite, PromotedGroup, PromotedMirror
+from .promoted import (
+    POSITIONS_DELETED,
+    STREAMS_CHANGING,
+    FencedWrite,
+    PromotedGroup,
+    PromotedMirror,
+)
 from .state import (
     BEGINNING,
     CURSOR_PREFIX,
@@ -132,6 +138,7 @@ async def promote_queue(
         if queue is None
         else await _translate(mirror, streams, queue)
     )
+    problem = problem or STREAMS_CHANGING * group.is_changing
     await create_group(log, own, streams, [(0, GROUP_SLOTS, cursor)])
     table = internal_table(log, _table_name(own))
     letter_rows = await promoted_letter_rows(mirror, name)

@@ -179,6 +179,7 @@ class MirroredGroup(Struct, frozen=True):
         cursors: The first slot, end slot and cursor of each range.
         has_same_slots: Whether its records have the same slots in the target.
         is_translated: Whether a promotion has created it in the target.
+        is_changing: Whether its cursors are inexact, because its streams have just changed.
     """
 
     id: int
@@ -186,6 +187,7 @@ class MirroredGroup(Struct, frozen=True):
     cursors: tuple[tuple[int, int, Position], ...]
     has_same_slots: bool
     is_translated: bool = False
+    is_changing: bool = False
 
 
 def checked_mirror_name(name: str) -> str:

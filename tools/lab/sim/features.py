@@ -252,6 +252,7 @@ def _with_queue(options: Options, seed: int) -> Options:
         crashing_jobs=rng.choice((0, 0, 1)),
         queue_reset=rng.random() < 0.25,
         job_burst=rng.choice((0, 0, 300)),
+        stream_changes=generator("stream-changes-option", seed).random() < 0.3,
         queue_mirror=generator("queue-mirror-option", seed).random() < 0.4,
     )
 

@@ -379,6 +379,8 @@ class Options:
 
     queue_reset: bool = False
     """Whether the queue is reset to the beginning once."""
+    stream_changes: bool = False
+    """Whether a run with a queue also has a queue and a group whose streams keep changing."""
     queue_mirror: bool = False
     """Whether the queue is mirrored to a second cluster, and promoted there."""
 

@@ -58,6 +58,7 @@ from .recovery import (
 from .replica_changes import FAULTS_S_PER_COUNT, ReplicaChanges
 from .retirement import RETIREMENT_FAULTS_S, RetirementOperator
 from .stalled_writers import StalledWriters
+from .stream_changes import StreamChangeWorkload
 from .transactions import TransactionWorkload, transaction_constants
 from .world import Host, World
 
@@ -306,6 +307,7 @@ _TableWorkload = (
     TransactionWorkload
     | MirrorWorkload
     | QueueWorkload
+    | StreamChangeWorkload
     | QueueMirrorWorkload
     | CancellationWorkload
 )
@@ -320,6 +322,8 @@ async def _begin_transactions(world: World) -> list[_TableWorkload]:
             workloads.append(MirrorWorkload(world))
     if world.options.queue_workers:
         workloads.append(queue := QueueWorkload(world))
+        if world.options.stream_changes:
+            workloads.append(StreamChangeWorkload(world))
         if world.options.queue_mirror:
             workloads.append(QueueMirrorWorkload(world, queue))
     if world.options.cancelled_writes and world.options.has_tables:

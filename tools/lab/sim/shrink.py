@@ -156,6 +156,7 @@ def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]
         "groups": (1,),
         "mirror": ("off",),
         "transactors": (0,),
+        "stream_changes": (False,),
         "queue_mirror": (False,),
         "queue_workers": (0, 1),
         "gateways": (0, 1, 2),
