@@ -29,8 +29,8 @@ from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.heartbeat import ThreadSafeEvent
-from corfu.handler_calls import check_handler, start_in_context
 from corfu.groups.input_reader import read_inputs
+from corfu.handler_calls import check_handler, start_in_context
 from corfu.log_internals import JoinedMember, LogInternals
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us

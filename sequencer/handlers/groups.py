@@ -250,8 +250,11 @@ class ConsumerGroupHandler:
         elif (found := find_group(directory, message.name)) is None:
             self._create(message, sender, names)
         elif (own := self._names(found[1])) != names or inputs_of(directory, found[0]):
+            what = (
+                "has had other streams" if own == names else f"reads {list(own)}, not {list(names)}"
+            )
             text = (
-                f"group {message.name!r} reads {list(own)}, and this client does not support "
+                f"group {message.name!r} {what}, and this client does not support "
                 "changes of a group's streams: upgrade corfu-log"
             )
             self._refuse(message, sender, GroupRefusal.OTHER_STREAMS, text)

@@ -18,6 +18,7 @@ from corfu.tools.lab.sim.pulsar import RULES as PULSAR_RULES
 from corfu.tools.lab.sim.queues import RULES as QUEUE_RULES
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.stalled_writers import RULES as STALLED_RULES
+from corfu.tools.lab.sim.stream_changes import RULES as STREAM_CHANGE_RULES
 from corfu.tools.lab.sim.tenant_auditor import RULES as TENANT_RULES
 from corfu.tools.lab.sim.transactions import RULES as TRANSACTION_RULES
 
@@ -81,6 +82,7 @@ def violation_of(problem: str) -> str:
         *MIRROR_RULES,
         *PULSAR_RULES,
         *QUEUE_RULES,
+        *STREAM_CHANGE_RULES,
         *CANCELLATION_RULES,
         *PROGRESS_RULES,
     )

@@ -164,7 +164,7 @@ def _print_queue(info: GroupIs, status: QueueStatus, names: dict[int, str]) -> N
         f"queue {status.name} reads {', '.join(group.streams)}; {counted(group.members, 'worker')}"
         f"; cursor {group.cursor}{dead}\n"
         f"jobs: {', '.join(counts)}{oldest if stats.waiting else ''}\n"
-        f"{status.retried:,} retried; {status.dropped:,} dropped by retention"
+        f"{status.retried:,} retried; {status.dropped:,} dropped by deletions"
     )
     workers = plain_table("worker", "last heartbeat")
     for each in info.members:
