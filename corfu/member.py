@@ -37,6 +37,7 @@ from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_
 from corfu.processing import PROCESS_BATCH_SIZE, Handler, ProcessOptions, Processor
 from corfu.retries import RETRY_S_MAX, RETRY_S_MIN
 from corfu.runtime.event_loop import background_task, call_soon_if_open
+from corfu.runtime.interrupts import is_from_stop_signal
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
 from corfu.streams import Stream, StreamRecord
@@ -58,6 +59,9 @@ _YIELD_INTERVAL_S = 0.002
 
 _POLL_S = 0.025
 """Between retries, how often a worker checks whether its slot is being reassigned."""
+
+_SIGNAL_WAIT_S = 2.0
+"""How long a dead letter is delayed if SIGINT or SIGTERM has ended the handler's subprocess."""
 
 _ONE_LOOP = "only one loop may iterate over a member: use run(parallel=) for more"
 
@@ -794,8 +798,7 @@ class Worker:
         if tried >= job.tries and job.dead is not None:
             crashed = MemberCrashedError(f"the process died in {tried} of {job.tries} tries")
             LOG.warning("record %s of %s failed: %r", record.position, record.stream, crashed)
-            await self._dead_letter(record, crashed, job.dead)
-            return True
+            return await self._dead_letter(record, crashed, job.dead)
         while True:
             try:
                 context = copy_context()
@@ -815,8 +818,7 @@ class Worker:
                     raise
                 LOG.warning("%s failed: %r", what, error)
                 if tried == job.tries and job.dead is not None:
-                    await self._dead_letter(record, error, job.dead)
-                    return True
+                    return await self._dead_letter(record, error, job.dead)
             else:
                 return True
             for _ in range(round(pause_s / _POLL_S)):
@@ -825,12 +827,26 @@ class Worker:
                     return False
             pause_s = min(2 * pause_s, RETRY_S_MAX)
 
+    async def _was_interrupted(self, error: Exception) -> bool:
+        """Return True if the program's end may have caused an error, and not the record."""
+        if not is_from_stop_signal(error):
+            return self.halted
+        # A terminal sends Ctrl-C to subprocesses too, which can end before the program reacts.
+        for _ in range(round(_SIGNAL_WAIT_S / _POLL_S)):
+            if self.halted or self._member._stopped:
+                return True
+            await self._sleep(_POLL_S)
+        return False
+
     async def _call(self, function: Callable[..., object], *args: object) -> bool:
         """Call a function in its own context. Return True if a skip cancelled it."""
         context = copy_context()
         return await self._await_result(context.run(function, *args), context)
 
-    async def _dead_letter(self, record: StreamRecord, error: Exception, dead: str) -> None:
+    async def _dead_letter(self, record: StreamRecord, error: Exception, dead: str) -> bool:
+        """Append a dead letter. Return False instead if the handler was only interrupted."""
+        if await self._was_interrupted(error):
+            return False
         log, group = self._member._log, self._member._options.group
 
         async def append(letter: NewRecord) -> None:
@@ -839,6 +855,7 @@ class Worker:
             await log.backend.append((letter,), log.deadline(None))
 
         await self._in_loop(append_dead_letter(append, dead, group, record, error))
+        return True
 
     def _skipped(self) -> None:
         if (task := self._handling) is not None:

@@ -2,6 +2,8 @@
 
 import asyncio
 from contextvars import ContextVar
+from signal import SIGINT
+from subprocess import CalledProcessError
 
 import pytest
 
@@ -77,6 +79,22 @@ async def test_call_that_fails_after_a_cancellation_uses_no_try(scenario, retrie
             await asyncio.wait_for(queue.run(handle), 1)
         async with worker(log, tries=1) as other:
             assert (await anext(other)).deliveries == 1
+
+
+@pytest.mark.parametrize("stops", [False, True])
+@cluster_test
+async def test_interrupted_subprocess_makes_no_dead_letter_if_the_member_stops(scenario, stops):
+    log = await with_jobs(scenario, 1)
+
+    def handle(_record):
+        scenario.loop.call_later(0.3 if stops else 5, member.stop)
+        raise CalledProcessError(-SIGINT, "convert")
+
+    async with log.group("g", streams=["jobs"]) as member:
+        await member.run(handle, dead="dead")
+    async with log.group("g", streams=["jobs"], idle_timeout=1) as member:
+        left = [each async for each in member]
+    assert (len(left), len(await letters_of(log))) == ((1, 0) if stops else (0, 1))
 
 
 @pytest.mark.parametrize("short_jobs", [0, 300])
