@@ -221,6 +221,9 @@ class Processor:
         done, last = self._options.done, {}
         keys = {slot: _SLOT.pack(slot) for slot in dict.fromkeys([r.slot for r in records])}
         await tx._prepare(done, [SINGLE_RECORDS_KEY, STREAMS_KEY, *keys.values()])
+        has_singles = await tx.get(done, SINGLE_RECORDS_KEY) is not None
+        if (cached := self._log.row_cache.cached(done.name, done._on_lost)) is not None:
+            cached.has_few_keys = not has_singles
         streams = await self._switch_streams(tx)
         for slot, key in keys.items():
             if (value := await tx.get(done, key)) is not None:
@@ -228,7 +231,7 @@ class Processor:
         found = {r.position for r in records if r.slot in last and r.position <= last[r.slot]}
         if streams.earlier:
             found |= {r.position for r in records if streams.covers(r.stream, r.slot, r.position)}
-        if await tx.get(done, SINGLE_RECORDS_KEY) is not None:
+        if has_singles:
             singles = {single_record_key(r.position): r.position for r in records}
             found |= {at for key, at in singles.items() if await tx.get(done, key) is not None}
         return found

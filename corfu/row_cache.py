@@ -46,6 +46,9 @@ _SMALL_TABLE_BYTES = 64 << 10
 _SCAN_BUDGET_S_MIN, _CATCH_UP_S_MAX = 0.002, 0.1
 """The least time for which a scan is started, and the most that one keeps for the next."""
 
+_RECENT_RECORDS = 8192
+"""The scan of a table with few keys skips to about this many records before its end."""
+
 _SCAN_STALL_S = 1.0
 """Reads turn to lookups if a scan makes no progress for this long, as without an archiver."""
 
@@ -70,6 +73,7 @@ class CachedTable:
         has_index: Whether the log had an index by key at the last lookup.
         scan_active_at: When the scan began, or last made progress.
         has_large_entry: Whether a lookup has met an entry that exceeds a small table.
+        has_few_keys: Whether its reader uses so few keys that it can look each of them up once.
     """
 
     def __init__(self, source: TableSource, rows: RowVersions) -> None:
@@ -83,7 +87,7 @@ class CachedTable:
         self.scan_budget_s, self.scan_needs_s = 0.0, _SCAN_BUDGET_S_MIN
         self.has_index = True
         self.scan_active_at = -math.inf
-        self.has_large_entry = False
+        self.has_large_entry = self.has_few_keys = False
 
     def on_entry(self, value: Value) -> None:
         """Record an entry that a lookup has examined."""
@@ -434,7 +438,12 @@ class RowCache:
         self, table: CachedTable, until: Offset, budget_s: float, bytes_max: float
     ) -> None:
         try:
-            await self._apply_records(table, until, self._log.now() + budget_s, bytes_max)
+            apply = partial(
+                self._apply_records, table, until, self._log.now() + budget_s, bytes_max
+            )
+            skip_to = await apply(None)
+            while skip_to is not None:
+                skip_to = await apply(skip_to)
         except CorfuError as error:
             # The lookup that follows raises the error, if it affects that row.
             LOG.debug("the scan of table %s has failed: %s", table.stream.name, error)
@@ -449,39 +458,55 @@ class RowCache:
             table.scan_budget_s, table.scan_needs_s = 0.0, 2 * budget_s
 
     async def _apply_records(
-        self, table: CachedTable, until: Offset, stop_at: float, bytes_left: float
-    ) -> None:
+        self,
+        table: CachedTable,
+        until: Offset,
+        stop_at: float,
+        bytes_left: float,
+        skip_to: Offset | None,
+    ) -> Offset | None:
+        """Continue the scan, or restart it at `skip_to`. Return the next such offset, if any."""
         rows, log = table.rows, self._log
-        if is_first := not rows.scanned_until:
-            rows.reset_scan()
+        if is_first := skip_to is not None or not rows.scanned_until:
+            rows.reset_scan(is_partial=skip_to is not None)
         # After a new gap, even a table that accepts losses is scanned from its start.
         reader = TableReader(
             self._scanner,
             (table.stream,),
-            Offset(rows.scanned_until or min(until, table.stream.start)),
+            Offset(skip_to or rows.scanned_until or min(until, table.stream.start)),
             TombstoneCheck.SINCE_FIRST_PAGE if is_first else TombstoneCheck.ALL,
             table.on_lost if is_first else "raise",
             waits_for_files=False,
         )
         is_small, has_read_archive = bytes_left < math.inf, False
+        counted, counted_from = 0, reader.offset
         while rows.scanned_until < until:
             async with aclosing(reader.batches(until)) as batches:
                 async for records in batches:
                     if is_small and (bytes_left := bytes_left - sum(map(_size_of, records))) < 0:
-                        return
+                        return None
                     table.scan_active_at = log.now()
                     rows.apply_scanned(records, reader.offset)
                     if reader.is_snapshot and not has_read_archive:
                         rows.finish_scan(reader.offset)
                     self._limit_size(table)
+                    counted += len(records)
+                    if table.has_few_keys and table.has_index and counted >= _RECENT_RECORDS:
+                        width = 1 + (reader.offset - counted_from) * _RECENT_RECORDS // counted
+                        if (
+                            recent := min(until, rows.last_write()) - width
+                        ) > reader.offset + width:
+                            return Offset(recent)
+                        counted, counted_from = 0, reader.offset
                     if reader.offset < until and log.now() > stop_at:
-                        return
+                        return None
             if has_read_archive := not reader.is_snapshot:
                 await self._check_exists(table, log.deadline(None))
             if has_read_archive and self._backend.archived_until > until:
                 until = await snapshot_end(log)
             else:
                 rows.finish_scan(until)
+        return None
 
     def _limit_size(self, table: CachedTable) -> None:
         """Count a table's new size, and evict rows of the largest tables if the cache is full.

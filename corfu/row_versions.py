@@ -78,6 +78,8 @@ class RowVersions:
         """The scan's first snapshot. Compaction may have removed all traces of earlier rows."""
         self._applied_until = 0
         """Like `scanned_until`, but it need not be a snapshot (rule `history-is-no-snapshot`)."""
+        self._is_partial = False
+        """Whether the scan began above the table's start, and so proves no row to be missing."""
         self._mark = self._tail = 0
         """The table has no record from `_mark` up to `_tail`."""
 
@@ -87,6 +89,8 @@ class RowVersions:
             self._rows.move_to_end(key)
             if row.is_scanned and row.until < self.scanned_until:
                 row.until = self.scanned_until
+        elif self._is_partial:
+            return None
         elif self.scanned_until and not (self._has_evicted and self.was_evicted(key)):
             row = RowVersion(None, self._scanned_since, self.scanned_until)
         else:
@@ -151,13 +155,17 @@ class RowVersions:
         self.scanned_until = max(self.scanned_until, snapshot)
         self._applied_until = max(self._applied_until, snapshot)
 
-    def reset_scan(self) -> None:
-        """Let the next scan begin at the table's start. The rows keep their ranges."""
+    def reset_scan(self, *, is_partial: bool = False) -> None:
+        """Let the next scan begin at the table's start, or above. The rows keep their ranges."""
         for row in self._rows.values() if self._applied_until else ():
             if row.is_scanned:
                 row.until, row.is_scanned = max(row.until, self.scanned_until), False
         self.scanned_until = self._scanned_since = self._applied_until = 0
-        self._has_evicted = False
+        self._has_evicted, self._is_partial = False, is_partial
+
+    def last_write(self) -> int:
+        """Return the first snapshot that has the newest cached value, or 0."""
+        return max((row.since for row in self._rows.values() if row.value is not None), default=0)
 
     def evict(self, size_bytes: int) -> None:
         """Remove the least recently used rows, until at most `size_bytes` are left."""
@@ -175,7 +183,7 @@ class RowVersions:
             if (row := self.get(key)) is None or row.until < self._stale_since:
                 return None
             return {} if row.value is None else {key: row.value}
-        if self._has_evicted or self.scanned_until < max(1, self._stale_since):
+        if self._has_evicted or self._is_partial or self.scanned_until < max(1, self._stale_since):
             return None
         return {
             own: row.value

@@ -61,6 +61,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "contention.LEASES_MAX": (1, 2),
     "contention.TURN_COMMITS": (1, 2),
     "table_cache.OWN_WRITES_MAX": (1, 4),
+    "row_cache.RECENT_RECORDS": (1, 8),
     "table_loader.CHECKPOINT_BYTES": (1000, 4000),
     "formats.table_checkpoint.PART_BYTES": (200, 1000),
     "processing.PROCESS_BATCH_SIZE": (2, 8),
