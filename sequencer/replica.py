@@ -24,6 +24,7 @@ from corfu.limits import usage_counters
 from corfu.maintenance import COPIED_COUNTER
 from corfu.messages import (
     CONSUMER_HOLDS_COUNTER,
+    FEATURE_QUEUE_CALLS,
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_TOKEN_STREAMS,
@@ -133,6 +134,7 @@ from .handlers.limits import limit_usage
 from .handlers.maintenance import MaintenanceHandler
 from .handlers.network import NetworkHandler
 from .handlers.open_tokens import OpenGrant
+from .handlers.queue_calls import QueueCallHandler
 from .handlers.relay import RelayHandler
 from .handlers.slow_clients import SlowClients
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
@@ -319,6 +321,7 @@ class ReplicaCore:
             **self.feature_handler.handlers,
             **self.directory_handler.handlers,
             **self.group_handler.handlers,
+            **QueueCallHandler(self.directory_handler, self.timers).handlers,
             **self.archive_handler.handlers,
             **self.maintenance_handler.handlers,
             **self.network_handler.handlers,
@@ -774,7 +777,7 @@ class ReplicaCore:
     # Requests from clients, units and tools.
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
-        features = FEATURE_TOKEN_STREAMS | FEATURE_WRITE_MARKS
+        features = FEATURE_TOKEN_STREAMS | FEATURE_WRITE_MARKS | FEATURE_QUEUE_CALLS
         if self._relay_handler is not None:
             features |= FEATURE_RELAY | FEATURE_RELAY_IF
         self._out.send(sender, FeaturesAre(message.request, features), ordered=False)

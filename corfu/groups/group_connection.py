@@ -44,6 +44,10 @@ class GroupConnection(Protocol):
     """The member's id, which is not zero."""
 
     @property
+    def cluster(self) -> Cluster | None:
+        """The cluster, or None for an embedded log."""
+
+    @property
     def done_table(self) -> str:
         """The name of the opened group's done table. See `corfu.processing`."""
 
@@ -87,7 +91,7 @@ class ClusterGroupConnection:
         self.now = runner.now
         self.member = id_
         self.lock = runner.lock()
-        self._cluster = cluster
+        self.cluster = cluster
         self._directory = directory
         self._run = run
         self._runner = runner
@@ -104,7 +108,7 @@ class ClusterGroupConnection:
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
     ) -> GroupInputs:
         """See `GroupConnection`."""
-        message = OpenGroup(self._cluster.endpoint.new_request(), name, streams, start)
+        message = OpenGroup(self.cluster.endpoint.new_request(), name, streams, start)
         await self._run(self._open(message, deadline))
         return self._inputs
 
@@ -144,11 +148,11 @@ class ClusterGroupConnection:
             )
             await heartbeats.run_until_left(admitted)
 
-        await self._runner.run(send, self._cluster)
+        await self._runner.run(send, self.cluster)
 
     async def list_members(self, name: str, deadline: float) -> frozenset[MemberId]:
         """See `GroupConnection`."""
-        message = GetGroup(self._cluster.endpoint.new_request(), name)
+        message = GetGroup(self.cluster.endpoint.new_request(), name)
         answer = await self._directory.ask(message, deadline, f"group {name}")
         if isinstance(answer, GroupRefused):
             raise error_of(answer)

@@ -16,6 +16,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `archive`, `archive_members`: the archive, its archivers and the policies of streams.
 - `erasures`: the erasure of record keys.
 - `transactions`: guarded streams and conditional appends.
+- `queues`: calls from a queue's workers to its dispatcher.
 - `open_tokens`: the streams of tokens.
 - `slow_clients`: the clients that hold offsets longest.
 - `recovery`: disaster recovery.
@@ -43,6 +44,7 @@ from corfu.messages.network import *
 from corfu.messages.open_tokens import *
 from corfu.messages.paxos import *
 from corfu.messages.pulsar import *
+from corfu.messages.queues import *
 from corfu.messages.recovery import *
 from corfu.messages.retained import *
 from corfu.messages.sequencer import *

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import islice
 
@@ -90,14 +91,16 @@ class QueueChange:
 
     def replace_span(self, old: Span, *parts: Span) -> None:
         """Replace a span by some parts of it. The rest must be finished or parked."""
-        at = self.spans.index(old)
-        spans: list[Span] = []
-        for each in (*self.spans[:at], *parts, *self.spans[at + 1 :]):
+        at = bisect_left(self.spans, old)
+        assert self.spans[at] == old
+        first = max(0, at - 1)
+        spans = self.spans[first:at]
+        for each in (*parts, *self.spans[at + 1 : at + 2]):
             if spans and spans[-1].end == each.start and spans[-1][2:] == each[2:]:
                 spans[-1] = spans[-1]._replace(end=each.end)
             elif each.start < each.end:
                 spans.append(each)
-        self.spans = spans
+        self.spans[first : at + 2] = spans
 
     def evict(self, worker: int) -> None:
         """Release the jobs of a dead worker, as many as fit (rule `queue-blame-alone`)."""

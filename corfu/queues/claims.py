@@ -60,11 +60,11 @@ class WorkerRow(NamedTuple):
     """The row that every write of a worker changes.
 
     Attributes:
-        write: The number of its last write.
+        version: Increases with each write. See `corfu.queues.requests.row_version`.
         has_slots: Whether it owned slots of the group, so that a new leader knows it at once.
     """
 
-    write: int
+    version: int
     has_slots: bool
 
     def encode(self) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from itertools import islice
 from typing import NamedTuple
 
 from corfu.errors import UsageError
@@ -44,20 +45,12 @@ class DeadLetters:
 
     def next_batch(self) -> list[Position]:
         """Return the positions of the oldest letters, as many as fit one write."""
-        batch: list[Position] = []
-        data_bytes = label_bytes = 0
-        for position, letter in self._letters.items():
-            data_bytes += len(letter.copy.data or b"")
-            label_bytes += letter.copy.label_bytes
-            fits = data_bytes <= _DATA_BYTES_MAX and label_bytes <= _LABEL_BYTES_MAX
-            if batch and not (fits and len(batch) < _LETTERS_MAX):
-                break
-            batch.append(position)
-        return batch
+        count = count_fitting(each.copy for each in self._letters.values())
+        return list(islice(self._letters, count))
 
-    def records(self, positions: Iterable[Position]) -> list[NewRecord]:
+    def records(self, positions: Iterable[Position]) -> tuple[NewRecord, ...]:
         """Return the records to append."""
-        return [] if self._dead is None else [self._letters[each].copy for each in positions]
+        return () if self._dead is None else tuple(self._letters[each].copy for each in positions)
 
     def omit_contents(self, positions: Iterable[Position], refusal: UsageError) -> bool:
         """Shorten letters whose append was refused. Return False if none can be shortened."""
@@ -72,12 +65,26 @@ class DeadLetters:
             self._letters[position] = _Letter(record, reason, copy, has_contents=False)
         return bool(whole)
 
-    def remove(self, stored: Iterable[Position], ended: Iterable[Position]) -> None:
-        """Forget the letters that were stored, and those of other jobs that have ended."""
+    def remove(self, stored: Iterable[Position]) -> None:
+        """Forget the letters that were stored, or whose jobs were finished already."""
         for position in stored:
             reason = self._letters.pop(position).reason
             if self._dead is None:
                 text = "queue %s has no dead-letter stream, and discards job %s: %s"
                 warn_always(text, self._queue, position, reason)
-        for position in ended:
-            self._letters.pop(position, None)
+
+    def clear(self) -> None:
+        """Forget all letters."""
+        self._letters.clear()
+
+
+def count_fitting(letters: Iterable[NewRecord]) -> int:
+    """Return how many of the first letters fit one write. A single letter always does."""
+    count = data_bytes = label_bytes = 0
+    for letter in islice(letters, _LETTERS_MAX):
+        data_bytes += len(letter.data or b"")
+        label_bytes += letter.label_bytes
+        if count and (data_bytes > _DATA_BYTES_MAX or label_bytes > _LABEL_BYTES_MAX):
+            break
+        count += 1
+    return count

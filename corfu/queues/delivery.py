@@ -10,10 +10,10 @@ from typing import TypeVar
 
 from corfu.queues.context import WorkerContext
 from corfu.queues.dead_letters import DeadLetters
-from corfu.queues.held_jobs import HeldJobs, Release, WorkerWrite
+from corfu.queues.held_jobs import HeldJob, HeldJobs, PlannedReport
 from corfu.queues.jobs import Job, error_text
 from corfu.queues.prefetch import PrefetchPolicy
-from corfu.queues.view import QueueView
+from corfu.queues.requests import Release, WriteEffect, WriteResult
 from corfu.runtime.loggers import warn_always
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
@@ -29,79 +29,90 @@ class JobDelivery:
     """
 
     def __init__(self, context: WorkerContext) -> None:
-        self.held = HeldJobs(context.worker)
+        self.held = HeldJobs()
         self.letters = DeadLetters(context.options.name, context.options.dead)
         self.prefetch = PrefetchPolicy(context.now())
-        self.pending: WorkerWrite | None = None
+        self.pending: WriteResult | None = None
         self.tries = context.options.tries or math.inf
         self._context = context
         self._buffer = context.buffer
-        self._reset_fence = 0
         self._filled = 0
         """How many jobs the last claim has put into the buffer."""
 
-    def plan(self, view: QueueView) -> WorkerWrite:
-        """Return a write of the outcomes that were collected."""
-        undelivered = len(self.pending.batch if self.pending else self._buffer.batch)
-        rejected = self.letters.next_batch()
-        write = self.held.plan(view, rejected, undelivered, self._context.outcomes.wall_time())
-        write.is_complete &= len(rejected) == len(self.letters.positions)
-        return write
+    def plan(self) -> PlannedReport:
+        """Return a report of the outcomes that were collected."""
+        is_fetching = self.pending is not None and self.pending.batch
+        undelivered = len(self.held.batch if is_fetching else self._buffer.batch)
+        planned = self.held.plan(rejected := self.letters.next_batch(), undelivered)
+        has_all_letters = len(rejected) == len(self.letters.positions)
+        return planned if has_all_letters else planned._replace(is_complete=False)
 
-    def on_committed(self, write: WorkerWrite) -> None:
-        """Apply a write. If it has claimed jobs, it becomes `pending`."""
-        self.held.on_committed(write, self._context.now())
-        self.letters.remove(write.letters, write.ended)
-        self._context.lost_outcomes += write.loses_outcomes
-        if write.claimed or write.batch:
-            self.pending = write
+    def on_result(self, planned: PlannedReport, result: WriteResult) -> WriteResult | None:
+        """Apply the result of a report. Return the new value of `pending`, if it has new jobs."""
+        context, held, now = self._context, self.held, self._context.now()
+        if result.effect is WriteEffect.REGISTERED:
+            self.take_back()
+            held.on_registered(now)
+        else:
+            held.on_stored(planned, now)
+            self.letters.remove(planned.report.rejected)
+            context.lost_outcomes += result.effect is WriteEffect.PARTLY_DISCARDED
+        if result.reset_fence > held.reset_fence:
+            self.take_back()
+            has_retries = any(each.counts for each in held.releases.values())
+            context.lost_outcomes += bool(held.acks or has_retries or self.letters.positions)
+            self.letters.clear()
+            held.on_reset(result.reset_fence)
+        claim = held.hold(result, now)
+        if not (claim.claimed or claim.batch):
+            return None
+        if self.pending is not None:
+            # Only a lost entry of the table can bring back claims that were not requested.
+            self.take_back()
+        self.pending = claim
+        return claim
 
     def deliver(self, found: Mapping[Position, StreamRecord], lease_until: float) -> None:
-        """Put the pending jobs into the buffer. `found` has the records of the parked ones."""
-        context, buffer, write = self._context, self._buffer, self.pending
-        assert write is not None
+        """Put the pending jobs into the buffer. `found` has the records that they lack."""
+        context, buffer, claim = self._context, self._buffer, self.pending
+        assert claim is not None
         singles, dropped, self.pending = [], [], None
-        for position, deliveries, crashes, given in write.claimed:
+        for position, deliveries, crashes, given in claim.claimed:
             if (record := found.get(position, given)) is None:
                 dropped.append(position)
             elif deliveries >= self.tries:
                 cause = ": its worker died" if crashes else ""
                 self.letters.add(record, f"not finished in {deliveries} tries{cause}")
             else:
-                singles.append(Job(record, deliveries + 1, write.fence, context.outcomes))
+                singles.append(Job(record, deliveries + 1, claim.fence, context.outcomes))
+        self.held.drops.update(dropped)
+        records = claim.records or [found[each] for each in claim.batch if each in found]
+        if len(records) < len(claim.batch):
+            # The next report finishes these jobs by passing them.
+            dropped += [each for each in claim.batch if each not in found]
+            self.held.batch = [each.position for each in records]
         if dropped:
-            self.held.drops.update(dropped)
             text = "queue %s drops %d jobs whose records were deleted"
             warn_always(text, context.options.name, len(dropped))
-        same = repeat(1), repeat(write.fence), repeat(context.outcomes)
-        batch = list(map(Job, write.batch_records, *same))
+        same = repeat(1), repeat(claim.fence), repeat(context.outcomes)
+        batch = list(map(Job, records, *same))
         self._filled = len(singles) + len(batch)
         hold_s = self.prefetch.hold_s(is_prefetch=self._filled > max(1, len(buffer.waiters)))
         buffer.fill(singles, batch, min(lease_until, context.now() + hold_s))
 
     def take_back(self) -> int:
         """Release the claimed jobs that the program has not started. Return their number."""
-        write, self.pending = self.pending, None
-        if write is None:
+        claim, self.pending = self.pending, None
+        if claim is None:
             singles, batch_count = self._buffer.clear()
         else:
-            singles, batch_count = [each.position for each in write.claimed], len(write.batch)
+            singles, batch_count = [each.position for each in claim.claimed], len(claim.batch)
         self.held.give_back(singles, batch_count)
         return len(singles) + batch_count
 
-    def collect(self, view: QueueView) -> None:
-        """Apply a reset, an eviction, the program's outcomes, and the expiry of the buffer."""
-        context, held, buffer = self._context, self.held, self._buffer
-        if view.reset_fence > self._reset_fence:
-            self._reset_fence = view.reset_fence
-            self.take_back()
-            has_retries = any(each.counts for each in held.releases.values())
-            context.lost_outcomes += bool(held.acks or has_retries or self.letters.positions)
-            self.letters.remove((), list(self.letters.positions))
-            held.on_reset()
-        if held.batch and view.span_of(held.worker) is None:
-            self.take_back()
-            held.on_span_lost(context.now())
+    def collect(self) -> None:
+        """Apply the program's outcomes, and the expiry of the buffer."""
+        context, buffer = self._context, self._buffer
         self._collect_outcomes()
         if buffer and context.now() >= buffer.deliver_until:
             self.prefetch.on_expired(has_started_any=self.take_back() < self._filled)
@@ -109,7 +120,7 @@ class JobDelivery:
             buffer.notify()
 
     def _collect_outcomes(self) -> None:
-        context, held, fence = self._context, self.held, self._reset_fence
+        context, held, fence = self._context, self.held, self.held.reset_fence
         acks, retries = _popped(context.outcomes.acks), _popped(context.outcomes.retries)
         rejections = _popped(context.outcomes.rejections)
         ended = [job.record.position for job in acks if job._fence >= fence]
@@ -132,10 +143,10 @@ class JobDelivery:
         context.lost_outcomes += len(acks) + len(retries) + len(rejections) - len(ended)
         if ended:
             now, singles = context.now(), held.singles.keys() & ended if held.singles else ()
-            first = min(map(held.singles.__getitem__, singles), default=now)
+            first = min((held.singles[each].claimed_at for each in singles), default=now)
             self.prefetch.on_finished(len(ended), now - first)
 
-    def release_all(self, view: QueueView) -> Position | None:
+    def release_all(self) -> Position | None:
         """Give up all jobs when the worker closes (rule `queue-blame-alone`).
 
         Return the job that has used its last try by ending the worker, if any.
@@ -143,13 +154,11 @@ class JobDelivery:
         self.take_back()
         error, running = self._context.exit_error, self.held.in_progress(self.letters.positions)
         is_alone = error is not None and len(running) == 1
+        job = self.held.singles.get(running[0], HeldJob(0.0)) if running else HeldJob(0.0)
         # A signal handler may raise SystemExit too, so that counts only after an earlier crash.
-        counts = is_alone and (isinstance(error, Exception) or view.claim(running[0]).crashes > 0)
+        counts = is_alone and (isinstance(error, Exception) or job.crashes > 0)
         self.held.releases |= dict.fromkeys(running, Release(0.0, counts, error is not None))
-        if not counts or view.worker_of(running[0]) != self.held.worker:
-            return None
-        before = view.parked[running[0]].deliveries if running[0] in view.parked else 0
-        return running[0] if before + 1 >= self.tries else None
+        return running[0] if counts and job.deliveries + 1 >= self.tries else None
 
     def reject_for_exit(self, record: StreamRecord) -> None:
         """Make the result of `release_all` a dead letter, with the error that ended the worker."""

@@ -1,4 +1,4 @@
-"""`QueueFollower`: keeps a worker's `QueueView` current, and commits changes that depend on it."""
+"""`QueueFollower`: keeps a dispatcher's `QueueView` current, and commits changes of it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from corfu.types import Offset, Position
 
 
 class QueueFollower:
-    """Follows a queue's table, so that a claim needs no read and idle workers see released jobs.
+    """Follows a queue's table, so that a claim needs no read and released jobs are seen at once.
 
     Attributes:
         view: The rows, which reflect exactly the entries below `offset`.

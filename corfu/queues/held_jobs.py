@@ -1,103 +1,73 @@
-"""The jobs that one worker holds, and the writes that store their outcomes. No I/O.
+"""The jobs that one worker holds, and the reports that store their outcomes. No I/O.
 
-Each write is planned from the present rows, and changes nothing here until it is known to be
-committed. After a conflict or an unknown outcome, the worker simply plans another.
+A report changes nothing here until the worker has its result.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from itertools import filterfalse
+from itertools import chain, filterfalse
 from typing import NamedTuple
 
-from corfu.queues.change import QueueChange
-from corfu.queues.claims import Claim, Span, WorkerRow, worker_key
-from corfu.queues.ranges import NO_WORKER, UNSET
-from corfu.queues.state import Unfinished
-from corfu.queues.view import ALL_SLOTS, QueueView
-from corfu.stream_records import StreamRecord
+from msgspec.structs import replace
+
+from corfu.queues.change import JOBS_PER_CHANGE
+from corfu.queues.ranges import UNSET
+from corfu.queues.requests import Interval, JobReport, Release, WriteResult
 from corfu.types import Position
 
 
-class Release(NamedTuple):
-    """How a worker gives up an unfinished job.
+class HeldJob(NamedTuple):
+    """A job outside the worker's span, with the time and the counts of its claim."""
 
-    Attributes:
-        counts: Whether this delivery counts as a try.
-        is_crash: Whether the job was in progress when an error ended the worker.
-    """
-
-    due: float = 0.0
-    counts: bool = False
-    is_crash: bool = False
-
-
-class ClaimedJob(NamedTuple):
-    """A job with a claim row. Its record is None if it was parked before."""
-
-    position: Position
+    claimed_at: float
     deliveries: int = 0
     crashes: int = 0
-    record: StreamRecord | None = None
 
 
-class WorkerWrite:
-    """One write of a worker, and what it means once it is committed.
+class PlannedReport(NamedTuple):
+    """A report, with what only its worker needs to know about it.
 
     Attributes:
-        fence: The fence of its claims.
-        passed: The leading jobs of the worker's span that it removes from the span.
-        running: Those of `passed` that have no outcome yet, and get claim rows.
-        ended: The other jobs whose outcomes it stores or discards.
-        letters: The jobs whose dead letters must join its append.
-        claimed: The jobs that it claims with rows.
-        batch: The jobs that it claims as a span, whose records are `batch_records`.
-        is_complete: Whether no outcome is left for a later write.
-        loses_outcomes: Whether it discards the outcome of a job that remains unfinished.
+        passed: The number of leading jobs that it removes from the span.
+        is_complete: Whether nothing is left for a later report.
+        is_empty: Whether it changes nothing.
+        is_idle: Whether the worker holds no job afterwards.
     """
 
-    def __init__(self, view: QueueView, wall_time: float) -> None:
-        self.change = QueueChange(view, wall_time)
-        self.fence = view.fence
-        self.passed: list[Position] = []
-        self.running: list[Position] = []
-        self.ended: set[Position] = set()
-        self.letters: list[Position] = []
-        self.claimed: list[ClaimedJob] = []
-        self.batch: list[Position] = []
-        self.batch_records: list[StreamRecord] = []
-        self.is_complete = True
-        self.loses_outcomes = False
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether it changes neither the rows nor the worker."""
-        return self.change.is_empty and not (self.ended or self.batch)
+    report: JobReport
+    passed: int
+    is_complete: bool
+    is_empty: bool
+    is_idle: bool
 
 
 class HeldJobs:
     """The jobs that a worker has claimed, until their outcomes are stored.
 
     Attributes:
-        singles: The jobs outside its span, each with the time of its claim. They stay here even if
-            the worker was evicted.
+        version: The version of the worker's row, or 0 before its first write.
+        reset_fence: The fence of the last reset that it knows.
+        singles: The jobs outside its span. They stay here even if the worker was evicted.
+        unclaimed: Those of `singles` that have lost their claims, and should get them back.
+        span: Its span as it is stored.
         batch: The jobs of its span, in log order, which is the order of their delivery.
+        returned_from: The position from which it gives its span back.
         acks: The acknowledged jobs.
         drops: The jobs whose records were deleted.
         releases: The jobs that must be delivered again.
-        in_doubt: The writes whose outcome is unknown, by number. At most one can be committed.
     """
 
-    def __init__(self, worker: int) -> None:
-        self.worker = worker
-        self.singles: dict[Position, float] = {}
+    def __init__(self) -> None:
+        self.version = self.reset_fence = 0
+        self.singles: dict[Position, HeldJob] = {}
+        self.unclaimed: set[Position] = set()
+        self.span: Interval | None = None
         self.batch: list[Position] = []
+        self.returned_from = UNSET
         self.acks: set[Position] = set()
         self.drops: set[Position] = set()
         self.releases: dict[Position, Release] = {}
-        self.in_doubt: dict[int, WorkerWrite] = {}
-        self._returned_from = UNSET
-        self._writes = 0
 
     def __bool__(self) -> bool:
         return bool(self.singles or self.batch)
@@ -111,111 +81,84 @@ class HeldJobs:
         """Release jobs that were not delivered: some single ones, and the last of the span."""
         self.releases |= dict.fromkeys(singles, Release())
         if batch_count:
-            self._returned_from = self.batch[-batch_count]
+            self.returned_from = self.batch[-batch_count]
             del self.batch[-batch_count:]
 
-    def on_span_lost(self, now: float) -> None:
-        """Keep the delivered jobs of a span after an eviction, since their outcomes still count."""
-        self.singles |= dict.fromkeys(self.batch, now)
-        self.batch = []
-
-    def on_reset(self) -> None:
-        """Forget all jobs and outcomes."""
-        for each in (self.singles, self.batch, self.acks, self.drops, self.releases, self.in_doubt):
-            each.clear()
-
-    def plan(
-        self,
-        view: QueueView,
-        rejected: Sequence[Position],
-        undelivered: int,
-        wall_time: float = 0.0,
-    ) -> WorkerWrite:
-        """Return a write of the outcomes. The span's last `undelivered` jobs stay in it."""
-        write, letters = WorkerWrite(view, wall_time), dict.fromkeys(rejected)
-        if (span := view.span_of(self.worker)) is not None:
-            self._shorten_span(write, span, letters, len(self.batch) - undelivered)
+    def plan(self, rejected: Sequence[Position], undelivered: int) -> PlannedReport:
+        """Return a report of the outcomes. The span's last `undelivered` jobs stay in it."""
+        batch, passed = self.batch, len(self.batch) - undelivered
+        # The acknowledged jobs of a span need no rows, so they are not listed.
+        jobs = list(filterfalse(self.acks.__contains__, batch[:passed]))
+        if len(jobs) > JOBS_PER_CHANGE:
+            passed = batch.index(jobs[JOBS_PER_CHANGE])
         acks = sorted(self.singles.keys() & self.acks)
-        for position in (*letters, *self.drops, *self.releases, *acks):
-            if not write.change.room:
-                write.is_complete = False
-                break
-            if position in self.singles:
-                self._end(write, position, position in letters)
-        return write
+        changed = chain(rejected, self.drops, self.releases, acks, sorted(self.unclaimed))
+        jobs += dict.fromkeys(filter(self.singles.__contains__, changed))
+        kept = None
+        if self.span is not None:
+            end = min(self.span[1], self.returned_from)
+            kept = batch[passed] if passed < len(batch) else end, end
+        report = self._report(jobs[:JOBS_PER_CHANGE], set(rejected), kept)
+        has_rest = bool(report.running) or passed < len(batch)
+        return PlannedReport(
+            report,
+            passed,
+            is_complete=len(jobs) <= JOBS_PER_CHANGE,
+            is_empty=not jobs and kept == self.span,
+            is_idle=not has_rest and self.singles.keys() <= set(jobs),
+        )
 
-    def _shorten_span(
-        self, write: WorkerWrite, span: Span, letters: Collection[Position], delivered: int
-    ) -> None:
-        """Remove the delivered jobs from the span. Those that are acknowledged need no rows."""
-        change, view, batch = write.change, write.change.view, self.batch
-        others = list(filterfalse(self.acks.__contains__, batch[:delivered]))
-        if len(others) > change.room:
-            delivered, write.is_complete = batch.index(others[change.room]), False
-            del others[change.room :]
-        write.passed, end = batch[:delivered], min(span.end, self._returned_from)
-        start = batch[delivered] if delivered < len(batch) else end
-        change.replace_span(span, Span(start, end, self.worker), Span(end, span.end))
-        if view.shared != ALL_SLOTS:
-            acks = self.acks.intersection(write.passed)
-            write.loses_outcomes |= not all(map(view.is_shared, acks))
-        for position in others:
-            if position in letters or position in self.releases:
-                self._end(write, position, position in letters)
-                continue
-            write.running.append(position)
-            if view.worker_of(position) == self.worker:
-                change.park(position, Unfinished(), Claim(self.worker))
+    def _report(
+        self, jobs: list[Position], rejected: set[Position], kept: Interval | None
+    ) -> JobReport:
+        finished = self.acks, self.drops, rejected
+        acked, dropped, letters = (tuple(filter(each.__contains__, jobs)) for each in finished)
+        released = tuple((each, self.releases[each]) for each in jobs if each in self.releases)
+        ended = {*acked, *dropped, *letters, *dict(released)}
+        running = tuple(filterfalse(ended.__contains__, jobs))
+        return JobReport(
+            self.version, self.reset_fence, kept, running, acked, dropped, letters, released
+        )
 
-    def _end(self, write: WorkerWrite, position: Position, is_rejected: bool) -> None:
-        change, view = write.change, write.change.view
-        release = self.releases.get(position)
-        write.ended.add(position)
-        if not view.is_unfinished(position):
-            return
-        if not view.is_shared(position):
-            # An older worker owns the slot now, and would not notice a change of the parked row.
-            write.loses_outcomes |= release is None or release.counts
-            if view.claim(position).worker == self.worker:
-                change.set_claim(position, Claim())
-        elif release is None:
-            # Rule `queue-late-ack-counts`: it does not matter who holds the job.
-            change.finish(position)
-            change.dropped += position in self.drops
-            write.letters += [position] * is_rejected
-        elif view.worker_of(position) == self.worker:
-            old, crashes = view.parked.get(position, Unfinished()), view.claim(position).crashes
-            job = Unfinished(max(old.due, release.due), old.deliveries + release.counts)
-            crashes = crashes + 1 if release.is_crash else 0 if release.counts else crashes
-            change.park(position, job, Claim(NO_WORKER, crashes))
-        else:
-            write.loses_outcomes |= release.counts
-
-    def begin(self, write: WorkerWrite, *, has_slots: bool, is_last: bool = False) -> int:
-        """Number a write that is about to be appended (rule `queue-one-append`)."""
-        self._writes += 1
-        row = None if is_last else WorkerRow(self._writes, has_slots).encode()
-        write.change.rows[worker_key(self.worker)] = row
-        self.in_doubt[self._writes] = write
-        return self._writes
-
-    def find_committed(self, view: QueueView) -> WorkerWrite | None:
-        """Return the write in doubt that the rows show as committed, if any."""
-        row = view.workers.get(self.worker)
-        return None if row is None else self.in_doubt.get(row.write)
-
-    def on_committed(self, write: WorkerWrite, now: float) -> None:
-        """Forget the outcomes that a write has stored, and hold the jobs that it has claimed."""
-        self.in_doubt.clear()
-        del self.batch[: len(write.passed)]
-        later_acks = self.acks.intersection(write.running)
-        self.acks.difference_update(write.passed, write.ended)
+    def on_stored(self, planned: PlannedReport, now: float) -> None:
+        """Forget the outcomes of a report that was stored."""
+        running, ended = planned.report.running, planned.report.ended
+        later_acks = self.acks.intersection(running)
+        self.acks.difference_update(self.batch[: planned.passed], ended)
         self.acks |= later_acks
-        self.drops -= write.ended
-        for position in write.ended:
+        del self.batch[: planned.passed]
+        self.drops.difference_update(ended)
+        self.unclaimed.difference_update(running, ended)
+        for position in ended:
             self.singles.pop(position, None)
             self.releases.pop(position, None)
-        claimed = (each.position for each in write.claimed)
-        self.singles |= dict.fromkeys((*write.running, *claimed), now)
-        if write.batch:
-            self.batch, self._returned_from = list(write.batch), UNSET
+        for position in running:
+            self.singles.setdefault(position, HeldJob(now))
+
+    def on_registered(self, now: float) -> None:
+        """Keep the delivered jobs after an eviction, since their outcomes still count."""
+        self.singles |= dict.fromkeys(self.batch, HeldJob(now))
+        self.batch, self.unclaimed = [], set(self.singles)
+
+    def on_reset(self, fence: int) -> None:
+        """Forget all jobs and outcomes."""
+        self.reset_fence = fence
+        self.singles, self.batch, self.releases = {}, [], {}
+        self.unclaimed, self.acks, self.drops = set(), set(), set()
+
+    def hold(self, result: WriteResult, now: float) -> WriteResult:
+        """Hold the jobs of a result. Return it without those that must not be delivered."""
+        claimed = [each for each in result.claimed if each.position not in self.singles]
+        if self.singles and (running := self.singles.keys() & result.batch):
+            # These jobs have lost their rows while an older worker owned their slots.
+            self.unclaimed |= running
+            result = replace(result, batch=(), records=())
+        self.singles |= {job.position: HeldJob(now, job.deliveries, job.crashes) for job in claimed}
+        self.version = result.version
+        if result.batch:
+            self.batch, self.returned_from = list(result.batch), UNSET
+        elif result.span is not None and not self.batch:
+            self.returned_from = result.span[0]
+        # If the span has vanished, the next report names it, and the worker is registered again.
+        self.span = result.span or (self.span if self.batch else None)
+        return replace(result, claimed=claimed)

@@ -16,8 +16,9 @@ from corfu.queues.letter_rows import LetterRows
 from corfu.queues.read_planner import ReadPlanner
 from corfu.queues.table import QueueTable, until_available
 from corfu.runtime.loggers import warn_always
+from corfu.scans.positions import read_positions
 from corfu.stream_records import StreamBatch, StreamRecord
-from corfu.types import Offset, Position
+from corfu.types import Offset, Position, StreamId
 
 _SCANS_MAX = 16
 
@@ -70,8 +71,9 @@ class QueueReader:
 
     async def fetch_records(self, positions: Collection[Position]) -> dict[Position, StreamRecord]:
         """Return the streams' records at some positions, except those that no longer exist."""
-        spans = self._planner.group(positions)
-        found: dict[Position, StreamRecord] = {}
+        records = await until_available(self._log, self._name, partial(self._read, positions))
+        found = {each.position: each for each in records}
+        spans = self._planner.group(each for each in positions if each not in found)
 
         async def scan_spans() -> None:
             while spans:
@@ -87,11 +89,18 @@ class QueueReader:
             await asyncio.gather(*scans, return_exceptions=True)
         return found
 
+    async def _read(self, positions: Collection[Position]) -> list[StreamRecord]:
+        log, streams = self._log, await self._streams_by_id()
+        return await read_positions(log.scanner, streams, positions, log.deadline(None))
+
+    async def _streams_by_id(self) -> dict[StreamId, str]:
+        ids = await self._log.scanner.ids_of(self._streams, self._log.timeout_s, waits=False)
+        return dict(zip(ids, self._streams, strict=True))
+
     async def _scan(self, positions: list[Position], found: dict[Position, StreamRecord]) -> None:
         log, wanted, start = self._log, set(positions), positions[0]
         end = Position(positions[-1].offset, positions[-1].index + 1)
-        ids = await log.scanner.ids_of(self._streams, log.timeout_s, waits=False)
-        streams = dict(zip(ids, self._streams, strict=True))
+        streams = await self._streams_by_id()
         sizes: list[int] = []
         while start < end:
             offsets = start.offset, Offset(end.offset + 1)

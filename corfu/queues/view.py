@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from operator import attrgetter
 
@@ -42,7 +42,7 @@ ALL_SLOTS = (1 << GROUP_SLOTS) - 1
 
 _NEAR_RECORDS = 128
 
-_FIRST = attrgetter("first")
+_FIRST, _START = attrgetter("first"), attrgetter("start")
 
 
 class QueueView:
@@ -93,7 +93,7 @@ class QueueView:
         """Return True if a record's slot is shared."""
         return self.shared == ALL_SLOTS or bool(self.shared >> position_slot(position) & 1)
 
-    def is_passed(self, position: Position, spans: Iterable[Span]) -> bool:
+    def is_passed(self, position: Position, spans: Sequence[Span]) -> bool:
         """Return True if a record is finished unless it is parked, given these spans."""
         if (own := self.range_of(position)) is None or own.cursor == UNSET:
             return False
@@ -248,6 +248,7 @@ class QueueView:
         return None
 
 
-def span_at(spans: Iterable[Span], position: Position) -> Span | None:
-    """Return the span that contains a position, if any."""
-    return next((each for each in spans if each.start <= position < each.end), None)
+def span_at(spans: Sequence[Span], position: Position) -> Span | None:
+    """Return the span that contains a position, if any. The spans are in log order."""
+    index = bisect_right(spans, position, key=_START) - 1
+    return spans[index] if index >= 0 and position < spans[index].end else None

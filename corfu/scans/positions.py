@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import aclosing, suppress
 
-from corfu.backend import KEPT, Backend
-from corfu.errors import TrimmedError
+from corfu.backend import Backend
 from corfu.formats.large import is_main
 from corfu.formats.partial import STORED_RECORDS, ranges_of, reader_flags
 from corfu.messages import SlotMapping
@@ -46,7 +44,7 @@ async def read_positions(
 ) -> list[StreamRecord]:
     """Return the records of some streams at granted positions, in log order.
 
-    Records that are deleted, trimmed or lost are omitted. May raise UnavailableError.
+    The result omits what `read_stored_records` does, so the caller must scan for the rest.
     """
     log, asked = scanner.log, set(positions)
     mapping = scanner.mapping_for(list(wanted.values())) if mapping is None else mapping
@@ -61,13 +59,4 @@ async def read_positions(
                 is_done = selector.take(value)
                 records = selector.batch(log.reads, log.now()).records
                 found += [each for each in records if each.position in asked]
-            continue
-        batches = scanner.select_streams(
-            wanted, offset, Offset(offset + 1), mapping=mapping, on_lost="skip",
-            timeout_s=max(deadline - log.now(), 0.001), rules=KEPT,
-        )  # fmt: skip
-        with suppress(TrimmedError):
-            async with aclosing(batches):
-                async for batch in batches:
-                    found += [each for each in batch.records if each.position in asked]
     return found

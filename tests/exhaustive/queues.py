@@ -1,28 +1,42 @@
-"""Model of the workers of a queue, which claim jobs and store their outcomes.
+"""Model of the workers of a queue, and of the dispatchers that serve their requests.
 
-It runs the production code that plans their transactions. A transaction is planned in one step and
-committed in a later one, unless a row that it has read was written meanwhile. Its worker learns the
-outcome only from the rows, and may plan another first. Any worker may be evicted at any time, as if
-its lease had failed, and then continues. An older worker may take slots, and knows only the cursors
-and parked rows.
+It runs the production code that plans reports and transactions. A transaction is planned in one
+step and committed in a later one, unless a row that it has read was written meanwhile. Several
+dispatchers may serve the same request, even after its worker has sent the next one, and any reply
+may be lost. Any worker may be evicted at any time, as if its lease had failed, and then continues.
+An older worker may take slots, and knows only the cursors and parked rows.
 """
 
 from __future__ import annotations
 
 from functools import lru_cache, partial
-from itertools import count
+from itertools import count, permutations
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from corfu.formats.labels import new_record
 from corfu.messages import RangeCursor
-from corfu.queues import change, ranges
+from corfu.queues import ranges, write_batch
 from corfu.queues.change import QueueChange
-from corfu.queues.claims import Claim
-from corfu.queues.held_jobs import HeldJobs, Release
+from corfu.queues.claims import Claim, WorkerRow, worker_key
+from corfu.queues.held_jobs import HeldJob, HeldJobs, PlannedReport
 from corfu.queues.ranges import RANGE_KEYS, UNSET, position_slot
-from corfu.queues.selection import Demand, JobSelection
+from corfu.queues.requests import (
+    Demand,
+    QueueStatus,
+    Release,
+    SlotSharing,
+    WaitRequest,
+    WriteEffect,
+    WriteRequest,
+    row_version,
+)
+from corfu.queues.selection import JobSelection
 from corfu.queues.state import Unfinished
 from corfu.queues.view import QueueView
 from corfu.queues.window import RecordWindow
+from corfu.queues.write_batch import WriteBatch
 from corfu.types import Position
 from tests.planted.planting import ActivationCounter, _compile_edited, edit
 
@@ -54,14 +68,7 @@ class SmallSelection(JobSelection):
     BACKLOG_MIN, SPAN_JOBS_MIN = -100, 1
 
 
-class Write(NamedTuple):
-    """The fields of a `WorkerWrite` that its worker needs later."""
-
-    passed: tuple
-    running: tuple
-    ended: frozenset
-    claimed: tuple
-    batch: tuple
+LETTERS = {job: new_record("dead", str(job).encode(), None, (), None) for job in JOBS}
 
 
 class Pending(NamedTuple):
@@ -74,6 +81,7 @@ class Pending(NamedTuple):
     claims: tuple = ()
     actor: str = ""
     evicted: int = 0
+    results: tuple = ()
 
 
 class Worker(NamedTuple):
@@ -83,13 +91,21 @@ class Worker(NamedTuple):
     batch: tuple = ()
     acks: frozenset = frozenset()
     releases: tuple = ()
-    in_doubt: tuple = ()
+    unclaimed: frozenset = frozenset()
+    span: tuple | None = None
+    version: int = row_version(0, WriteEffect.REGISTERED)
     returned_from: Position = UNSET
     writes: int = 0
     buffer: tuple = ()
     running: frozenset = frozenset()
     rejected: frozenset = frozenset()
     reset_fence: int = 0
+    planned: PlannedReport | None = None
+    request: WriteRequest | None = None
+    delayed: WriteRequest | None = None
+    """Its first request, which a replaced dispatcher may still serve once."""
+    snapshot: int = 1
+    """Stands for the offset after the last write of its row."""
 
 
 class State(NamedTuple):
@@ -110,6 +126,8 @@ class Script(NamedTuple):
         writes: For each worker, how many jobs each write wants. More than one are prefetched.
         outcomes: What the program does with each job.
         events: The transactions of others, in order.
+        in_flight_max: The number of dispatchers.
+        has_delayed: Whether a dispatcher may serve a request after its worker has the result.
         crashes: How many crashes each job has seen at the start.
     """
 
@@ -117,6 +135,7 @@ class Script(NamedTuple):
     outcomes: tuple[str, ...] = (ACK, ACK)
     events: tuple[str, ...] = ()
     in_flight_max: int = 1
+    has_delayed: bool = False
     crashes: int = 0
 
     @property
@@ -137,27 +156,36 @@ def finished_in(view):
     return {each for each in JOBS if not view.is_unfinished(each)}
 
 
-def held_jobs(number, worker):
-    held = HeldJobs(number + 1)
-    held.singles, held.batch = dict.fromkeys(sorted(worker.singles), 0.0), list(worker.batch)
+def held_jobs(worker):
+    held = HeldJobs()
+    held.singles = dict.fromkeys(sorted(worker.singles), HeldJob(0.0))
+    held.batch, held.span, held.unclaimed = list(worker.batch), worker.span, set(worker.unclaimed)
     held.acks, held.releases = set(worker.acks), dict(worker.releases)
-    held.in_doubt = dict(worker.in_doubt)
-    held._returned_from, held._writes = worker.returned_from, worker.writes
+    held.version, held.reset_fence = worker.version, worker.reset_fence
+    held.returned_from = worker.returned_from
     return held
 
 
+def updated(state, number, **changes):
+    worker = state.workers[number]._replace(**changes)
+    return state._replace(workers=with_item(state.workers, number, worker))
+
+
 def with_worker(state, number, held, **changes):
-    worker = state.workers[number]._replace(
+    return updated(
+        state,
+        number,
         singles=frozenset(held.singles),
         batch=tuple(held.batch),
         acks=frozenset(held.acks),
         releases=tuple(sorted(held.releases.items())),
-        in_doubt=tuple(held.in_doubt.items()),
-        returned_from=held._returned_from,
-        writes=held._writes,
+        unclaimed=frozenset(held.unclaimed),
+        span=held.span,
+        returned_from=held.returned_from if held.span else UNSET,
+        version=held.version,
+        reset_fence=held.reset_fence,
         **changes,
     )
-    return state._replace(workers=with_item(state.workers, number, worker))
 
 
 def with_pending(state, built, actor, **more):
@@ -165,14 +193,13 @@ def with_pending(state, built, actor, **more):
     return state._replace(pending=tuple(sorted((*state.pending, new), key=lambda e: e.actor)))
 
 
-def select(script, write, held, wanted):
+def selection(script, edited):
     window = RecordWindow(START)
     window.add(list(map(Record, script.jobs)), START, 0.0)
-    waiting = wanted if script.crashes else min(wanted, 1)
-    SmallSelection(write, held, window, Demand(1.0, waiting, wanted - waiting, 9)).select()
+    return SmallSelection(edited, window, 1.0, {})
 
 
-def commit(index, state):
+def commit(index, is_answered, state):
     """Commit a transaction, drop those that conflict with it, and check its effect."""
     if index >= len(state.pending):
         return None
@@ -195,81 +222,98 @@ def commit(index, state):
         return f"the outcome of job {min(ignored)} does not count"
     if taken := [e for e in own.claims if e in was_finished or before.worker_of(e)]:
         return f"job {taken[0]} is claimed, although it is finished or held"
+    if len(set(own.claims)) < len(own.claims) or len(set(own.letters)) < len(own.letters):
+        return "one transaction claims or rejects a job twice"
     if twice := (state.letters | was_finished).intersection(own.letters):
         return f"job {min(twice)} gets a dead letter after it was finished"
     jobs = [each for each in JOBS if own.evicted and before.worker_of(each) == own.evicted]
     if jobs[1:] and any(before.parked.get(each) != after.parked.get(each) for each in jobs):
         return "a crash uses up a try of a job that was not alone"
-    return state._replace(letters=state.letters.union(own.letters))
+    return answer(
+        own.results, is_answered, state._replace(letters=state.letters.union(own.letters))
+    )
+
+
+def answer(results, is_answered, state):
+    for request, result in results:
+        number = request.worker - 1
+        if result.effect is not WriteEffect.REGISTERED and state.workers[number].request != request:
+            return "a request takes effect after its worker has got a result"
+        state = updated(state, number, snapshot=state.workers[number].snapshot + 1)
+        if is_answered and state.workers[number].request == request:
+            state = receive(number, result, state)
+    return state
 
 
 # The steps of a worker.
 
 
 def give_back(number, state):
-    worker = state.workers[number]
-    held = held_jobs(number, worker)
+    if (worker := state.workers[number]).request is not None:
+        return None
+    held = held_jobs(worker)
     singles = [each for each in worker.buffer if each in worker.singles]
     held.give_back(singles, len(worker.buffer) - len(singles))
     return with_worker(state, number, held, buffer=())
 
 
-def learn(number, state):
-    """Apply the present rows, as `QueueSession` and `JobDelivery.collect` do."""
-    worker, view = state.workers[number], view_of(state.rows)
-    held = held_jobs(number, worker)
-    if (done := held.find_committed(view)) is not None:
-        held.on_committed(done, 0.0)
-        buffer = (*worker.buffer, *(each.position for each in done.claimed), *done.batch)
-        state = with_worker(
-            state, number, held, buffer=buffer, rejected=worker.rejected - done.ended
-        )
-    if view.reset_fence > worker.reset_fence:
-        held.on_reset()
-        void = {"buffer": (), "running": frozenset(), "rejected": frozenset()}
-        return with_worker(state, number, held, reset_fence=view.reset_fence, **void)
-    if held.batch and view.span_of(held.worker) is None:
+def receive(number, result, state):
+    """Apply a result, as `JobDelivery.on_result` does."""
+    worker = state.workers[number]
+    state = updated(state, number, request=None, planned=None)
+    if result.effect is WriteEffect.REGISTERED:
         state = give_back(number, state)
-        (held := held_jobs(number, state.workers[number])).on_span_lost(0.0)
-    return with_worker(state, number, held)
+        (held := held_jobs(state.workers[number])).on_registered(0.0)
+    else:
+        (held := held_jobs(worker)).on_stored(worker.planned, 0.0)
+        state = updated(state, number, rejected=worker.rejected - {*worker.planned.report.rejected})
+    if result.reset_fence > held.reset_fence:
+        held.on_reset(result.reset_fence)
+        state = updated(state, number, buffer=(), running=frozenset(), rejected=frozenset())
+    new = held.hold(result, 0.0)
+    buffer = *state.workers[number].buffer, *(each.position for each in new.claimed), *new.batch
+    return with_worker(state, number, held, buffer=buffer)
 
 
-def write(script, number, state):
-    state, actor = learn(number, state), f"worker {number}"
-    worker, view = state.workers[number], view_of(state.rows)
-    in_flight = sum(each.actor == actor for each in state.pending)
-    if worker.writes == len(script.writes[number]) or in_flight == script.in_flight_max:
+def learn(number, state):
+    """Repeat the request, and get its result from a dispatcher that finds it in the rows."""
+    request = state.workers[number].request
+    result = request and write_batch.earlier_result(view_of(state.rows), request)
+    return receive(number, result, state) if result else state
+
+
+def send(script, number, state):
+    worker = state.workers[number]
+    if worker.request is not None or worker.writes == len(script.writes[number]):
         return None
-    held = held_jobs(number, worker)
-    new = held.plan(view, sorted(worker.rejected), len(set(worker.buffer) - worker.singles))
-    select(script, new, held, 0 if worker.buffer else script.writes[number][worker.writes])
-    new.change.delete_obsolete_rows()
-    if new.is_empty:
+    undelivered = len(set(worker.buffer) - worker.singles)
+    planned = held_jobs(worker).plan(sorted(worker.rejected), undelivered)
+    wanted = 0 if worker.buffer else script.writes[number][worker.writes]
+    if planned.is_empty and not wanted:
         return None
-    lists = map(tuple, (new.passed, new.running)), map(tuple, (new.claimed, new.batch))
-    claims = *(each.position for each in new.claimed), *new.batch
-    key = held.begin(new, has_slots=True)
-    held.in_doubt[key] = Write(*lists[0], frozenset(new.ended), *lists[1])
-    return with_pending(
-        *(with_worker(state, number, held), new.change.build(), actor),
-        letters=tuple(new.letters),
-        finishes=frozenset(filter(view.is_shared, worker.acks | worker.rejected)),
-        claims=tuple(each for each in claims if view.worker_of(each) != held.worker),
+    waiting = wanted if script.crashes else min(wanted, 1)
+    demand = Demand(waiting, wanted - waiting, 9, is_idle=planned.is_idle)
+    letters = tuple(map(LETTERS.get, planned.report.rejected))
+    request = WriteRequest(
+        number + 1, 0, demand, QueueStatus(), (), planned.report, letters=letters
     )
+    if script.has_delayed and not worker.writes:
+        state = updated(state, number, delayed=request)
+    return updated(state, number, planned=planned, request=request, writes=worker.writes + 1)
 
 
 def start(number, state):
     if not (worker := state.workers[number]).buffer:
         return None
     changes = {"buffer": worker.buffer[1:], "running": worker.running | {worker.buffer[0]}}
-    return with_worker(state, number, held_jobs(number, worker), **changes)
+    return with_worker(state, number, held_jobs(worker), **changes)
 
 
 def finish(script, number, index, state):
     worker, job, outcome = state.workers[number], JOBS[index], script.outcomes[index]
     if job not in worker.running:
         return None
-    held, rejected = held_jobs(number, worker), worker.rejected
+    held, rejected = held_jobs(worker), worker.rejected
     if outcome == RETRY:
         held.releases[job] = Release(counts=True)
     elif outcome == REJECT:
@@ -281,11 +325,59 @@ def finish(script, number, index, state):
     return with_worker(state, number, held, running=worker.running - {job}, rejected=rejected)
 
 
+# The steps of a dispatcher.
+
+
+def serve(script, requests, state):
+    view = view_of(state.rows)
+    in_flight = sum(each.actor == "dispatcher" for each in state.pending)
+    if in_flight == script.in_flight_max or None in requests:
+        return None
+    if any(write_batch.earlier_result(view, each) for each in requests):
+        return None
+    batch = WriteBatch(view, 0, 1.0)
+    for request in requests:
+        batch.add(request)
+    results, finishes, claims, given_up = [], set(), [], set()
+    for request, result in zip(
+        batch.requests, batch.finish(selection(script, batch.change)), strict=True
+    ):
+        # A count for each row orders its versions as offsets do, and gives fewer states.
+        version = row_version(state.workers[request.worker - 1].snapshot, result.effect)
+        batch.change.rows[worker_key(request.worker)] = WorkerRow(version, True).encode()
+        lists = {"claimed": tuple(result.claimed), "batch": tuple(result.batch), "records": ()}
+        results.append((request, replace(result, version=version, **lists)))
+        if result.effect is not WriteEffect.REGISTERED:
+            finishes.update(request.report.acked, request.report.rejected)
+            claims += *(each.position for each in result.claimed), *result.batch
+            if kept := request.report.span:
+                given_up.update(
+                    e for e in JOBS if e >= kept[1] and view.worker_of(e) == request.worker
+                )
+    return with_pending(
+        *(state, batch.change.build(), "dispatcher"),
+        letters=tuple(Position.parse(each.data) for each in batch.letters),
+        finishes=frozenset(filter(view.is_shared, finishes)),
+        claims=tuple(each for each in claims if each not in given_up),
+        results=tuple(results),
+    )
+
+
+def serve_current(script, numbers, state):
+    return serve(script, [state.workers[each].request for each in numbers], state)
+
+
+def serve_delayed(script, number, state):
+    return serve(script, [state.workers[number].delayed], updated(state, number, delayed=None))
+
+
 # The transactions of others.
 
 
-def shared(view, slots):
-    return change.share_slots(view, [RangeCursor(*slots, 0, START)], view.fence + 1)
+def shared(view, slots, leased_at_fence=None):
+    status = QueueStatus(sharing=SlotSharing(leased_at_fence or view.fence))
+    request = WaitRequest(1, 0, Demand(), status, (RangeCursor(*slots, 0, START),))
+    return write_batch.share_leased_slots(view, [request], view.fence + 1)
 
 
 def claim_of_old_worker(view):
@@ -318,8 +410,9 @@ def next_event(script, state):
 def violation(script, state):
     view = view_of(state.rows)
     jobs = [each for each in script.jobs if view.is_unfinished(each) and view.is_shared(each)]
-    idle = HeldJobs(IDLE_WORKER)
-    select(script, claim := idle.plan(view, [], 0), idle, 1)
+    if any(each.worker == OLD_WORKER for each in view.ranges) and shared(view, HIGH, 1):
+        return "a delayed request takes the slots of an older worker"
+    claim = selection(script, QueueChange(view)).select(IDLE_WORKER, Demand(1, tries=9))
     if not claim.claimed and not all(map(view.worker_of, jobs)):
         return "a job that no worker holds waits beside an idle worker"
     for number in range(len(state.workers)):
@@ -329,6 +422,7 @@ def violation(script, state):
         if forgotten := [each for each in own - known if each < worker.returned_from]:
             return f"job {forgotten[0]} is held by a worker that does not know it"
         is_live = number + 1 not in state.evicted and "old worker" not in script.events
+        is_live &= worker.reset_fence == view.reset_fence
         if is_live and (moved := worker.running.intersection(jobs) - own):
             return f"job {min(moved)} was taken from its live worker"
         if len(own) > 1 and any(view.claim(each).crashes > 1 for each in own) and is_live:
@@ -337,12 +431,18 @@ def violation(script, state):
 
 
 def _model(name, script):
-    commits = {f"commits {index}": partial(commit, index) for index in range(4)}
-    steps = {"cluster": {"begins an event": partial(next_event, script), **commits}}
-    for n in range(len(script.writes)):
+    numbers = range(len(script.writes))
+    steps = {"cluster": {"begins an event": partial(next_event, script)}, "dispatcher": {}}
+    for index in range(script.in_flight_max + 1):
+        steps["cluster"][f"commits {index}"] = partial(commit, index, True)
+        steps["cluster"][f"commits {index} without a reply"] = partial(commit, index, False)
+    for some in (*permutations(numbers, 1), *permutations(numbers, 2)):
+        steps["dispatcher"][f"serves {some}"] = partial(serve_current, script, some)
+    for n in numbers:
+        steps["dispatcher"][f"serves {n} again"] = partial(serve_delayed, script, n)
         steps[f"worker {n}"] = {
-            "writes": partial(write, script, n),
-            "reads": partial(learn, n),
+            "sends": partial(send, script, n),
+            "repeats": partial(learn, n),
             "starts a job": partial(start, n),
             "gives back": partial(give_back, n),
             **{f"finishes {j}": partial(finish, script, n, j) for j in range(len(script.jobs))},
@@ -351,6 +451,9 @@ def _model(name, script):
     suspects = QueueChange(view_of(rows))
     for job in script.jobs if script.crashes else ():
         suspects.park(job, Unfinished(), Claim(crashes=script.crashes))
+    suspects.rows |= {
+        worker_key(n + 1): WorkerRow(Worker().version, True).encode() for n in numbers
+    }
     workers, rows = (Worker(),) * len(script.writes), applied(rows, suspects.build().rows)
     first = State(workers, rows, evicted=frozenset({0}))
     return AtomicModel(name, first, steps, partial(violation, script))
@@ -359,10 +462,11 @@ def _model(name, script):
 def models():
     """Return the models by name."""
     scripts = {
-        "claims": Script(((1, 1), (1, 0)), (RETRY, ACK), ("evict",)),
-        "spans": Script(((2, 0), (1, 0)), (ACK, ACK, ACK), ("evict",)),
+        "claims": Script(((1, 1, 0), (1,)), (RETRY, ACK), ("evict",)),
+        "spans": Script(((2, 0, 0), (1,)), (ACK, ACK, ACK), ("evict",)),
         "dead-letters": Script(((1, 0, 0), (1, 0)), (REJECT,), ("evict",), in_flight_max=2),
         "unknown-outcomes": Script(((2, 1, 1),), (ACK, RETRY, ACK), in_flight_max=2),
+        "delayed-requests": Script(((2, 1, 1),), (RETRY, ACK), ("evict",), has_delayed=True),
         "crashes": Script(((2, 0), (2,)), events=("evict",), crashes=1),
         "cancel": Script(((2, 2, 0),), events=("cancel",)),
         "reset": Script(((2, 1, 1),), (RETRY, ACK), ("reset", "share")),
@@ -392,8 +496,8 @@ def no_fence():
 
 def late_ack_is_ignored():
     """Only the present holder of a job can finish it."""
-    is_late = "view.worker_of(position) != self.worker"
-    return _edited(HeldJobs, "_end", "not view.is_unfinished(position)", is_late)
+    is_held = "lambda job: view.worker_of(job) == worker"
+    return _edited(WriteBatch, "_store", "view.is_unfinished", is_held)
 
 
 def finished_job_has_no_mark():
@@ -403,22 +507,22 @@ def finished_job_has_no_mark():
 
 def late_retry_releases():
     """An evicted worker's retry releases the job, which another worker is running."""
-    return _edited(HeldJobs, "_end", "view.worker_of(position) == self.worker", "True")
+    return _edited(WriteBatch, "_store", "view.worker_of(position) == worker", "True")
 
 
 def letter_for_finished_job():
     """A rejection does not check that the job is still unfinished."""
-    return _edited(HeldJobs, "_end", "not view.is_unfinished(position)", "False")
+    return _edited(WriteBatch, "_store", "view.is_unfinished", "None")
 
 
 def running_job_leaves_span_without_row():
     """A span is shortened past a running job without parking it."""
-    return _edited(HeldJobs, "_shorten_span", "view.worker_of(position) == self.worker", "False")
+    return _edited(WriteBatch, "_claim_running", "(worker, NO_WORKER)", "(NO_WORKER,)")
 
 
 def returned_jobs_leave_no_span():
     """The prefetched jobs that a worker gives back count as finished."""
-    return _edited(HeldJobs, "_shorten_span", ", Span(end, span.end))", ")")
+    return _edited(WriteBatch, "_shorten_span", ", Span(end, span.end))", ")")
 
 
 def cursor_passes_spans():
@@ -428,17 +532,44 @@ def cursor_passes_spans():
 
 def only_last_span_is_claimed():
     """Idle workers ignore the spans that others have given up."""
-    return _edited(JobSelection, "select", "in self._spans:", "in self._spans[-1:]:")
+    return _edited(JobSelection, "__init__", "in change.spans if", "in change.spans[-1:] if")
 
 
-def released_job_is_kept():
-    """An evicted worker takes a job back as running in the write that gives it up."""
-    return _edited(JobSelection, "_is_running", " and position not in self._write.ended", "")
+def evicted_worker_takes_job_back():
+    """An evicted worker gets the claim of its running job, although another worker holds it."""
+    return _edited(WriteBatch, "_claim_running", "if is_free and", "if")
 
 
-def write_in_doubt_is_forgotten():
-    """A worker looks only for its latest write."""
-    return _edited(HeldJobs, "begin", "self._writes += 1", "self._writes += 1; self.in_doubt = {}")
+def repeated_request_omits_claims():
+    """The result of a request whose first reply was lost does not list the claims."""
+    return _edited(write_batch, "_stored_result", "view.held.get(worker, ())", "()")
+
+
+def unknown_span_is_passed():
+    """A worker that has missed the jobs of its span reports them as acknowledged."""
+    return _edited(HeldJobs, "hold", "result.span[0]", "UNSET")
+
+
+def request_is_served_without_row():
+    """A delayed request is served again after its worker was evicted."""
+    return _edited(
+        WriteBatch, "_must_register", "row is None or row.version != report.version or ", ""
+    )
+
+
+def report_outlasts_reset():
+    """A report from before a reset is stored after it."""
+    return _edited(WriteBatch, "_must_register", " or view.reset_fence > report.reset_fence", "")
+
+
+def batch_changes_job_twice():
+    """Two reports about one job share a transaction."""
+    return _edited(WriteBatch, "_fits", " or not self.change.jobs.isdisjoint(jobs)", "")
+
+
+def outdated_lease_shares_slots():
+    """Slots are shared for a lease from before an older worker took them."""
+    return _edited(write_batch, "share_leased_slots", ">= latest", ">= 0")
 
 
 def crash_blames_all():
@@ -458,7 +589,7 @@ def cancel_misses_span():
 
 def sharing_drops_spans():
     """Slots are shared while there are spans."""
-    return _edited(change, "share_slots", " or view.spans[1:]", "")
+    return _edited(write_batch, "share_slots", " or view.spans[1:]", "")
 
 
 def reset_under_old_fence():
@@ -469,7 +600,7 @@ def reset_under_old_fence():
 QUEUE_BUGS = {
     "queue-" + bug.__name__.replace("_", "-"): (f"queue-{model}", bug)
     for bug, model in (
-        (claim_reads_only_the_fence, "claims"),
+        (claim_reads_only_the_fence, "dead-letters"),
         (no_fence, "reset"),
         (late_ack_is_ignored, "dead-letters"),
         (finished_job_has_no_mark, "cancel"),
@@ -479,8 +610,13 @@ QUEUE_BUGS = {
         (returned_jobs_leave_no_span, "spans"),
         (cursor_passes_spans, "spans"),
         (only_last_span_is_claimed, "spans"),
-        (released_job_is_kept, "claims"),
-        (write_in_doubt_is_forgotten, "unknown-outcomes"),
+        (evicted_worker_takes_job_back, "claims"),
+        (repeated_request_omits_claims, "unknown-outcomes"),
+        (unknown_span_is_passed, "unknown-outcomes"),
+        (request_is_served_without_row, "delayed-requests"),
+        (report_outlasts_reset, "reset"),
+        (batch_changes_job_twice, "dead-letters"),
+        (outdated_lease_shares_slots, "old-worker"),
         (crash_blames_all, "crashes"),
         (suspects_run_together, "crashes"),
         (cancel_misses_span, "cancel"),

@@ -17,7 +17,10 @@ MODELS = queues.models()
 
 @pytest.mark.timeout(900)
 @pytest.mark.rule(
-    "queue-fence-first", "queue-cursor-is-lower-bound", "queue-merge-at-equal-cursors"
+    "queue-request-applies-once",
+    "queue-fence-first",
+    "queue-cursor-is-lower-bound",
+    "queue-merge-at-equal-cursors",
 )
 @pytest.mark.parametrize("name", MODELS)
 def test_no_schedule_loses_or_repeats_a_finished_record(name):

@@ -6,8 +6,8 @@ from corfu.queues import ranges
 from corfu.queues.change import QueueChange
 from corfu.queues.delivery import JobDelivery
 from corfu.queues.follower import QueueFollower
-from corfu.queues.held_jobs import HeldJobs
 from corfu.queues.liveness import WorkerLiveness
+from corfu.queues.write_batch import WriteBatch
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
@@ -38,12 +38,12 @@ BUGS = (
     _bug(
         "queue-late-ack-discarded",
         "Only the present holder of a job can finish it.",
-        *(HeldJobs, "_end"),
+        *(WriteBatch, "_store"),
         (
             "elif release is None:",
-            "elif release is None and planted.when(view.worker_of(position) != self.worker):\n"
-            "        write.loses_outcomes = True\n"
-            "    elif release is None:",
+            "elif release is None and planted.when(view.worker_of(position) != worker):\n"
+            "            is_whole = False\n"
+            "        elif release is None:",
         ),
         seconds=3.0,
     ),

@@ -64,6 +64,7 @@ ENDLESS = (
     "ArchivePart",
     "GetTokenIf",
     "LockRows",
+    "CallIs",
     "GetStreamTokenIf",
     "Write",
     "Forward",

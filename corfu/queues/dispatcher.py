@@ -1,0 +1,378 @@
+"""`QueueDispatcher`: follows a queue's table and streams, and serves the requests of its workers.
+
+A queue normally has one dispatcher, in one of its workers. That only saves work: every write is
+conditional, so dispatchers may run beside each other and beside workers of earlier releases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from itertools import chain
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from corfu.errors import ChangedError, CorfuError, UsageError
+from corfu.groups.group_connection import GroupConnection
+from corfu.groups.heartbeat import ThreadSafeEvent
+from corfu.groups.reader_state import ORIGIN
+from corfu.log_internals import LogInternals
+from corfu.queues.change import QueueChange
+from corfu.queues.context import WorkerContext, queue_group
+from corfu.queues.follower import QueueFollower
+from corfu.queues.liveness import WorkerLiveness
+from corfu.queues.ranges import NO_WORKER, UNSET, slot_bits
+from corfu.queues.reading import QueueReader
+from corfu.queues.requests import (
+    DispatcherReply,
+    QueueStatus,
+    Request,
+    SlotSharing,
+    WriteRequest,
+    WriteResult,
+    pack_slots,
+    streams_digest,
+)
+from corfu.queues.selection import JobSelection
+from corfu.queues.state import WRITE_INTERVAL_S
+from corfu.queues.table import until_available
+from corfu.queues.tasks import WorkerTasks
+from corfu.queues.waiting_workers import WaitingWorkers
+from corfu.queues.window import RecordWindow
+from corfu.queues.write_batch import WriteBatch, earlier_result, share_leased_slots
+from corfu.streams import Stream
+from corfu.types import Offset, Position
+
+T = TypeVar("T")
+
+Answer = Callable[[DispatcherReply | UsageError], None]
+"""Gets the reply to a request, or the error with which it was refused."""
+
+_CLOCK_CHECK_S = 1.0
+"""A wait for a due time lasts at most this long, since the wall clock may jump."""
+
+_WAKE_S_MIN, _WAKE_S_MAX, _WAKE_COMMITS = 0.1, 1.0, 3
+"""A woken worker must answer within the time of this many commits, within these bounds."""
+
+_STUCK_S = 2.0
+"""A dispatcher whose step or probe takes this long lets the leader replace it."""
+
+
+class QueueDispatcher:
+    """Serves requests with one transaction at a time.
+
+    Attributes:
+        status: The queue's latest status.
+        is_loaded: Set once `status` is valid.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        log: LogInternals,
+        connection: GroupConnection,
+        on_status: Callable[[QueueStatus], None],
+    ) -> None:
+        """`context` is that of the worker in which the dispatcher runs."""
+        options = context.options
+        self.status = QueueStatus()
+        self.is_loaded = asyncio.Event()
+        self._context = context
+        self._log = log
+        self._streams = streams_digest(options.streams)
+        self._group = queue_group(options.name)
+        self._connection = connection
+        self._on_status = on_status
+        self._changed, self._window_moved = ThreadSafeEvent(), ThreadSafeEvent()
+        self._heartbeat = ThreadSafeEvent()
+        self._tasks = WorkerTasks(context.buffer.fail)
+        self._table = QueueFollower(
+            log, options.name, options.on_lost, self._changed.set, options.streams
+        )
+        self._reader = QueueReader(log, options.name, options.streams, options.on_lost)
+        self._window = RecordWindow()
+        self._reading: asyncio.Task[None] | None = None
+        self._read_error: CorfuError | None = None
+        """Why the window ends. The program gets it after the jobs before that."""
+        self._liveness = WorkerLiveness(context.worker)
+        self._writes: dict[int, WriteRequest] = {}
+        self._waiting = WaitingWorkers()
+        self._answers: dict[int, tuple[Request, Answer]] = {}
+        self._isolating: dict[int, float] = {}
+        self._dead_streams: set[str] = set()
+        self._written_until = Offset(0)
+        self._written_at = -math.inf
+        self._busy_since = self._probing_since = math.inf
+        self._commit_s = 0.0
+        self._conflicts = 0
+        self._is_stopping = False
+
+    @property
+    def is_healthy(self) -> bool:
+        """False if another worker might serve the queue better."""
+        has_failed = self._read_error is not None or self._context.buffer.failure is not None
+        since = min(self._busy_since, self._probing_since)
+        return not has_failed and self._context.now() < since + _STUCK_S
+
+    def submit(self, request: Request, answer: Answer) -> None:
+        """Add a request. It replaces the worker's earlier one, which is then never answered."""
+        self._forget(request.worker)
+        if request.streams != self._streams:
+            answer(UsageError("the worker reads other streams than the dispatcher"))
+            return
+        self._answers[request.worker] = request, answer
+        if isinstance(request, WriteRequest):
+            self._writes[request.worker] = request
+        else:
+            self._waiting.add(request)
+        self._changed.set()
+
+    def on_heartbeat(self) -> None:
+        """Look for dead workers if that is necessary. Any thread may call this."""
+        self._heartbeat.notify()
+
+    def stop(self) -> None:
+        """End `run` once the dispatcher's own worker has no unanswered write."""
+        self._is_stopping = True
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Serve until `stop`. Raises the table's errors. The caller must call `aclose`."""
+        await self._retrying(self._table.load)
+        self._tasks.start(self._retrying(self._table.follow))
+        self._tasks.start(self._table.checkpointer.run())
+        self._tasks.start(self._watch_group())
+        while not self._is_stopping or self._context.worker in self._writes:
+            self._busy_since = self._context.now()
+            await self._retrying(self._step)
+
+    async def finish_checkpoint(self) -> None:
+        """See `QueueCheckpointer.finish`."""
+        await self._table.checkpointer.finish()
+
+    async def aclose(self) -> None:
+        """End the background tasks."""
+        await self._tasks.aclose()
+
+    async def _retrying(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        return await until_available(self._log, self._context.options.name, attempt)
+
+    def _forget(self, worker: int) -> None:
+        self._answers.pop(worker, None)
+        self._writes.pop(worker, None)
+        self._waiting.remove(worker)
+
+    def _answer(self, request: Request, reply: DispatcherReply | UsageError) -> None:
+        latest, answer = self._answers.get(request.worker, (None, None))
+        if answer is not None and latest == request:
+            del self._answers[request.worker]
+            self._writes.pop(request.worker, None)
+            answer(reply)
+
+    # Transactions.
+
+    async def _step(self) -> None:
+        """Make the next write, or wait until one may be necessary."""
+        await self._table.reach(self._written_until)
+        self._changed.clear()
+        self._update_status()
+        try:
+            if not await self._share_or_evict():
+                await self._write_or_wait()
+        except ChangedError:
+            # The view has the other write now. The pause spreads out the writers that have lost.
+            share = min(self._conflicts, len(self._table.view.workers)) / 4
+            self._conflicts += 1
+            await asyncio.sleep(share * self._log.backend.new_backoff()())
+        else:
+            self._conflicts = 0
+
+    async def _share_or_evict(self) -> bool:
+        """Share the slots of workers, or evict a dead one. Return False if neither is due."""
+        view = self._table.view
+        requests = chain(self._writes.values(), self._waiting.requests.values())
+        change = share_leased_slots(view, requests, self._table.offset + 1)
+        if change is None and (dead := self._liveness.next_dead(view)) is not None:
+            eviction = QueueChange(view)
+            eviction.evict(dead)
+            change = eviction.build()
+            self._isolating.pop(dead, None)
+            if (wait := self._waiting.requests.get(dead)) is not None:
+                self._waiting.remove(dead)
+                self._answer(wait, DispatcherReply(self.status))
+        if change is not None:
+            self._written_until = await self._table.commit(change)
+        return change is not None
+
+    async def _write_or_wait(self) -> None:
+        view, now = self._table.view, self._log.wall_time()
+        batch = WriteBatch(view, self._table.offset, now)
+        for request in list(self._writes.values()):
+            if (result := earlier_result(view, request)) is None:
+                batch.add(request)
+            else:
+                self._answer(request, DispatcherReply(self.status, result))
+        self._wake_workers(now)
+        due_in_s = self._written_at + WRITE_INTERVAL_S - self._context.now()
+        # Outcomes rarely conflict, so they do not wait for claims that keep failing.
+        has_only_rows = bool(batch.change.jobs) and batch.change.spans == view.spans
+        is_hurried = self._conflicts > 1 and due_in_s <= 0 and has_only_rows
+        results = batch.finish(None if is_hurried else self._selection(batch.change, now))
+        is_blocking = self._window.is_full and self._waiting.has_demand
+        if batch.change.is_empty:
+            self._report_read_error()
+            await self._wait(now, math.inf)
+        elif batch.requests or due_in_s <= 0 or not batch.change.room or is_blocking:
+            await self._commit(batch, results)
+        else:
+            await self._wait(now, due_in_s)
+
+    async def _commit(self, batch: WriteBatch, results: list[WriteResult]) -> None:
+        began, large = self._context.now(), self._connection.allows_large
+        try:
+            if batch.letters and batch.dead is not None and batch.dead not in self._dead_streams:
+                # The view may change meanwhile, so the next step plans the batch again.
+                await Stream(self._log, batch.dead).create()
+                self._dead_streams.add(batch.dead)
+                return
+            change = batch.change.build()
+            self._written_until = await self._table.commit(change, batch.letters, large=large)
+        except UsageError as refusal:
+            if not batch.letters:
+                raise
+            # Other workers then serve themselves, so that each learns only of its own errors.
+            senders = [each for each in batch.requests if each.letters]
+            others = [each for each in senders if each.worker != self._context.worker]
+            for request in others or senders:
+                self._answer(request, refusal)
+            return
+        self._written_at = began
+        await self._table.reach(self._written_until)
+        self._commit_s = self._context.now() - began
+        results = list(map(self._with_records, results))
+        self._update_status()
+        for request, result in zip(batch.requests, results, strict=True):
+            if request.is_last:
+                self._isolating.pop(request.worker, None)
+            self._answer(request, DispatcherReply(self.status, result))
+
+    def _with_records(self, result: WriteResult) -> WriteResult:
+        """Add the records of parked jobs that were read recently."""
+        recent = partial(self._window.recent, now=self._context.now())
+        claimed = [
+            job if job.record else job._replace(record=recent(job.position))
+            for job in result.claimed
+        ]
+        return replace(result, claimed=claimed)
+
+    def _selection(self, change: QueueChange, now: float) -> JobSelection:
+        return JobSelection(change, self._window, now, self._isolating)
+
+    async def _wait(self, planned_at: float, left_s: float) -> None:
+        if self._waiting.has_demand:
+            left_s = min(left_s, self._waiting.deadline - self._context.now())
+            if (due := self._table.view.next_due(planned_at)) < math.inf:
+                left_s = min(left_s, due - self._log.wall_time(), _CLOCK_CHECK_S)
+        self._busy_since = math.inf
+        await self._changed.wait_at_most(max(left_s, 0.001))
+
+    # Waiting workers.
+
+    def _wake_workers(self, now: float) -> None:
+        waiting = self._waiting
+        for request in waiting.take_outdated(self.status):
+            self._answer(request, DispatcherReply(self.status))
+        if waiting.has_demand:
+            trial = self._selection(QueueChange(self._table.view), now)
+            timeout_s = min(max(_WAKE_S_MIN, _WAKE_COMMITS * self._commit_s), _WAKE_S_MAX)
+            reply = DispatcherReply(replace(self.status, has_backlog=True))
+            writes = self._writes.values()
+            for request in waiting.take_woken(trial, writes, self._context.now(), timeout_s):
+                self._answer(request, reply)
+
+    def _report_read_error(self) -> None:
+        """End the loops of the dispatcher's own worker, once they wait in vain."""
+        own = self._waiting.requests.get(self._context.worker)
+        if self._read_error is not None and own is not None and own.demand.waiting:
+            self._context.buffer.fail(self._read_error)
+
+    # The streams and the group.
+
+    def _update_status(self) -> None:
+        view, cursor, has_unread = self._table.view, ORIGIN, False
+        has_spans = len(view.spans) > 1
+        if (start := view.first_unclaimed) != UNSET:
+            window = self._move_window()
+            has_unread = bool(window.indexes(start, UNSET))
+            is_pending = has_spans or has_unread
+            cursor = view.spans[0].start if is_pending else max(start, window.reached)
+        served = view.shared | slot_bits(each for each in view.ranges if each.worker != NO_WORKER)
+        unserved = b"" if has_spans else pack_slots(~served)
+        due, _ = next(view.claimable(), (math.inf, None))
+        self.status = QueueStatus(
+            self._table.offset,
+            view.reset_fence,
+            SlotSharing(view.fence, pack_slots(~view.shared), unserved),
+            min(cursor, view.first_parked),
+            has_backlog=has_unread or due <= self._log.wall_time(),
+        )
+        self.is_loaded.set()
+        self._on_status(self.status)
+
+    def _move_window(self) -> RecordWindow:
+        if not self._window.move_to(start := self._table.view.first_unclaimed):
+            if self._reading is not None:
+                self._reading.cancel()
+            self._window, self._read_error = RecordWindow(start), None
+            self._reading = self._tasks.start(self._read(self._window))
+        if not self._window.is_full:
+            self._window_moved.set()
+        return self._window
+
+    async def _read(self, window: RecordWindow) -> None:
+        batches = self._reader.follow(window.start, self._context.membership.cursor)
+        try:
+            async with aclosing(batches):
+                async for batch in batches:
+                    window.add(batch.records, batch.reached, self._context.now())
+                    self._changed.set()
+                    while window.is_full:
+                        await self._window_moved.wait_and_clear()
+        except CorfuError as error:
+            self._read_error = error
+            self._changed.set()
+
+    async def _watch_group(self) -> None:
+        """After each heartbeat, check the group's cursors and members."""
+        context, liveness, held = self._context, self._liveness, UNSET
+        while True:
+            # An older worker, or a replay that was interrupted, may have left a job without a hold.
+            first = self._table.view.first_parked
+            if first < context.membership.cursor and first != held:
+                await self._retrying(partial(self._hold_jobs, held := first))
+            if liveness.must_poll(self._table.view, context.now()):
+                rows = liveness.others(self._table.view)
+                expired = context.now() - context.membership.lease_s
+                members = await self._retrying(self._list_members) if rows else frozenset()
+                liveness.on_members(rows, members, context.now(), expired)
+            self._changed.set()
+            offset = self._table.offset
+            await self._heartbeat.wait_and_clear()
+            if offset == self._table.offset and self._waiting.requests.keys() - {context.worker}:
+                await self._probe_units()
+
+    async def _probe_units(self) -> None:
+        """Read up to the tail. To a follower, unreachable units look like an empty queue."""
+        self._probing_since = self._context.now()
+        await self._retrying(self._table.catch_up)
+        self._probing_since = math.inf
+
+    async def _hold_jobs(self, start: Position) -> None:
+        await self._log.backend.hold_jobs(self._group, start, self._log.deadline(None))
+
+    async def _list_members(self) -> frozenset[int]:
+        return await self._connection.list_members(self._group, self._log.deadline(None))
