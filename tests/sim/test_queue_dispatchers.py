@@ -12,7 +12,7 @@ from tests.sim.queues import ack_all, letters_of, with_jobs, worker
 
 pytestmark = pytest.mark.more
 
-cluster_test = archive_test(archivers=0)
+cluster_test = archive_test(archivers=0, unit_journal_bytes=4 << 20)
 
 
 @pytest.fixture

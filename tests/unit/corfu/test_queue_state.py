@@ -173,7 +173,7 @@ def test_stored_claims_keep_their_bytes():
     }
     view = QueueView({bytes.fromhex(key): bytes.fromhex(value) for key, value in stored.items()})
     assert [view.worker_of(Position(offset, 0)) for offset in range(1, 5)] == [0, 7, 7, 0]
-    assert (view.claim(Position(2, 0)), view.workers) == ((7, 1), {7: (9, True)})
+    assert (view.claim(Position(2, 0)), view.workers) == ((7, 1, 0.0), {7: (9, True)})
     assert claims.encode_spans(5, view.spans).hex() == stored["53"]
     for key in view.rows:
         with pytest.raises(WireError):
