@@ -117,7 +117,7 @@ class ClusterGroupConnection:
         return (await self._read_inputs(self._identity[0], deadline)).inputs
 
     async def _read_inputs(self, name: str, deadline: float) -> GroupInputsAre:
-        request = self._cluster.endpoint.new_request()
+        request = self.cluster.endpoint.new_request()
         if (reply := await group_inputs(self._directory, request, name, deadline)) is None:
             raise UsageError(
                 f"group {name!r} reads other streams, or has just been removed. To change its "
@@ -128,7 +128,7 @@ class ClusterGroupConnection:
     async def change_inputs(self, change: InputChange, deadline: float) -> bool:
         """See `GroupConnection`."""
         name, group, _ = self._identity
-        message = ChangeGroupInputs(self._cluster.endpoint.new_request(), name, group, change)
+        message = ChangeGroupInputs(self.cluster.endpoint.new_request(), name, group, change)
         try:
             answer = await self._run(self._directory.ask(message, deadline, f"group {name}"))
         except UnavailableError:

@@ -7,6 +7,7 @@ import pytest
 
 from corfu.gateway.pulsar.protocol.wire import SubType
 from corfu.queues.read_planner import ReadPlanner
+from corfu.queues.reading import QueueReader
 from corfu.queues.rows import due_header
 from tests.sim.archive import archive_test
 from tests.sim.pulsar_clients import TOPIC, gateway_test
@@ -16,9 +17,16 @@ pytestmark = pytest.mark.more
 
 
 def count_reread_offsets(monkeypatch):
-    """Return a list that gets the number of offsets of each scan for parked records."""
+    """Return a list that gets the number of offsets of each read of parked records."""
     scans, real = [], ReadPlanner.on_read
     monkeypatch.setattr(ReadPlanner, "on_read", lambda *a: scans.append(a[1]) or real(*a))
+    read = QueueReader._read
+
+    def counted(reader, positions):
+        scans.append(len({each.offset for each in positions}))
+        return read(reader, positions)
+
+    monkeypatch.setattr(QueueReader, "_read", counted)
     return scans
 
 

@@ -9,7 +9,8 @@ from corfu.client.reads import record_ranges
 from corfu.client.settings import ClientSettings
 from corfu.formats.entry import decode_entry
 from corfu.formats.labels import SLOTS
-from corfu.scans.positions import read_positions, read_stored_records
+from corfu.queues.reading import QueueReader
+from corfu.scans.positions import read_stored_records
 from corfu.storage_units import unit
 from corfu.storage_units.handlers import selection
 from corfu.storage_units.settings import UnitSettings
@@ -127,7 +128,8 @@ def test_listed_records_are_read_without_the_rest_of_their_entries(monkeypatch, 
         traffic, reader, deadline = Traffic(world), await world.log(), world.loop.time() + 20
         wanted, inner = every[::170] + every[-3:], reader.internals
         positions = [each.position for each in wanted]
-        assert await read_positions(inner.scanner, {stream: "s"}, positions, deadline) == wanted
+        found = await QueueReader(inner, "q", ["s"], "raise").fetch_records(positions)
+        assert found == dict(zip(positions, wanted, strict=True))
         edges = every[797].position, every[803].position
         assert [each async for each in reader.stream("s").scan(*edges)] == every[797:803]
         first = every[0].position.offset

@@ -79,7 +79,6 @@ async def run_backlog(scenario, costs, count, each, *, size=100, delay_s=0.0, **
     assert len({position for _, position in ended}) == len(ended)
     first, last = total * 4 // 10, total * 8 // 10
     share = (last - first) * 0.05 / count / (ended[last][0] - ended[first][0])
-    print("COST", count, size, delay_s, options, round(share, 3), per_job)
     return share, per_job
 
 
@@ -131,7 +130,6 @@ async def test_new_delayed_or_retried_job_wakes_one_idle_worker(scenario, costs,
             await jobs.append(data, key="hot", delay=delay)
             await asyncio.sleep(0.17)
         await asyncio.sleep(1)
-        print("COST", count, costs, max(lateness))
         assert len(lateness) == 20
         assert 0 <= min(lateness) <= max(lateness) < 0.05
         assert costs["records"] == 10
