@@ -7,7 +7,6 @@ import random
 import pytest
 
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.handlers import fetch as fetching
 from corfu.gateway.kafka.handlers import fetch_sessions
@@ -64,7 +63,7 @@ async def test_work_for_a_record_is_independent_of_idle_partitions(
     for owner, name in [
         (fetching, "find_led_partition"),
         (fetching.FetchHandler, "_offsets"),
-        (wire, "write_item"),
+        (fetching.IdlePartitions, "_encode"),
     ]:
         work = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *args, f=work: calls.append(f) or f(*args))

@@ -84,7 +84,10 @@ def lose(scenario, *offsets):
             async for values in scan:
                 yield list(map(told, values))
 
-    log.entry_at, log.heads = one, many
+    async def listed(ranges, *rest, read=log.internals.backend.read_ranges):
+        return await read([each for each in ranges if each[0] not in offsets], *rest)
+
+    log.entry_at, log.heads, log.internals.backend.read_ranges = one, many, listed
 
 
 # Produce.
@@ -277,16 +280,17 @@ async def test_records_behind_a_fetch_are_read_ahead(scenario):
     assert offsets_in(await fetch(scenario, 1)) == [1, 2, 3]
 
 
+@pytest.mark.parametrize("listed_bytes", [0, 1 << 20])
 @scenario_test(native_share=1.0)
-async def test_backlog_longer_than_the_cache_leaves_its_newest_entries(scenario, monkeypatch):
+async def test_backlog_longer_than_the_cache_leaves_its_newest_entries(
+    scenario, monkeypatch, listed_bytes
+):
+    monkeypatch.setattr(cache, "_LISTED_BATCH_BYTES_MAX", listed_bytes)
     monkeypatch.setattr(cache, "CACHE_BYTES", 500_000)
     await scenario.create("t")
     await produce(scenario, *[batch("x" * 20_000)] * 36)
-    log, reads = broker_of(scenario).log, []
-    entry_at = log.entry_at
-    monkeypatch.setattr(
-        log, "entry_at", lambda at, **more: reads.append(at) or entry_at(at, **more)
-    )
+    reads, put = [], cache.ReadCache._put
+    monkeypatch.setattr(cache.ReadCache, "_put", lambda *args: reads.append(args) or put(*args))
     assert len(await consume(scenario, room=1)) == 36
     assert 12 <= len(reads) <= 20
 
@@ -474,7 +478,7 @@ async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive
     await restart(scenario)
     log, first = broker_of(scenario).log, next(iter(extents_of(scenario)))
     handler, _ = scenario.gateways[0].gateway._routes[m.FetchRequest]
-    handler.__self__._cache._put_read(await log.entry_at(first.at), cache._LoadJob(iter(()), 0))
+    handler.__self__._cache._put_read(await log.entry_at(first.at), cache._LoadJob(0))
     scenario.units[0].pause()
     part = m.FetchRequest.Partition(0, partition_max_bytes=1 << 20)
     request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", [part])])

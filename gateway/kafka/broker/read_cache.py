@@ -1,7 +1,7 @@
 """The read cache, which supplies consumers with batches from memory or from the log.
 
-It keeps the most recently used entries and index pages. It also builds the batches that are not
-stored in Kafka's format: those of native records, and transaction markers.
+It keeps the most recently used entries, batches and index pages. It also builds the batches that
+are not stored in Kafka's format: those of native records, and transaction markers.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice
@@ -25,12 +25,14 @@ from corfu.formats.batches import BATCH_HEAD_BYTES, make_batch, make_marker
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.labels import Columns, decode_columns, summary_of
 from corfu.formats.large import is_main
+from corfu.formats.partial import INDEX_END, reader_flags
 from corfu.formats.value import Value
 from corfu.gateway.core.tasks import LOG, run_until_first
 from corfu.gateway.kafka.state.commands import AppliedEntry
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.partitions import (
     STORED_EXTENTS,
+    BatchExtent,
     Extent,
     GapExtent,
     IndexPage,
@@ -45,6 +47,7 @@ from corfu.gateway.kafka.state.partitions import (
 )
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.runtime.event_loop import shielded
+from corfu.scans.positions import read_stored_records
 from corfu.types import Offset, State
 
 from .archived_partitions import ArchivedPartitions, PageRequest
@@ -66,11 +69,20 @@ _LOAD_BYTES_MAX = 8 << 20
 _READS_IN_FLIGHT_MAX = 8
 """Limit on concurrent reads from the log."""
 
-_SMALL_BYTES, _NEAR_OFFSETS = 16 << 10, 16
-"""Extents smaller than this, and this close together in the log, are read in a single scan."""
+_LISTED_BATCH_BYTES_MAX = 128 << 10
+"""Batches up to this size are read by position, many in one request, and without their entries."""
 
-_EXTENT_BYTES, _LABEL_BYTES = 250, 150
-"""Estimated memory use of an extent, and of a native record's decoded label."""
+_LIST_BYTES_MAX = 1 << 20
+"""Limit on the memory of the batches in one read by position."""
+
+_LISTED_ENTRIES_MAX = 16
+"""Limit on the native entries in one read by position. Their sizes are not known in advance."""
+
+_SMALL_BYTES, _NEAR_OFFSETS = 16 << 10, 16
+"""Entries with extents smaller than this, and this close together, are read in a single scan."""
+
+_EXTENT_BYTES, _LABEL_BYTES, _BATCH_BYTES = 250, 150, 400
+"""Estimated memory use of an extent, of a native record's label, and of caching a batch."""
 
 _END, _AT = attrgetter("end"), attrgetter("at")
 
@@ -98,10 +110,15 @@ def find_led_partition(broker: Broker, name: str, number: int) -> LedPartition |
 CacheMiss = tuple[LedPartition, Extent]
 """An extent whose batch is not cached, or an index page whose extents are not cached."""
 
-_CacheKey = Offset | tuple[PartitionKey, int, int, Offset]
+_CacheKey = Offset | tuple[Offset, int] | tuple[PartitionKey, int, int, Offset]
+"""Identifies an entry, a batch or an index page."""
+
+_Misses = dict[_CacheKey, CacheMiss]
 
 
 def _cache_key(key: PartitionKey, extent: Extent) -> _CacheKey:
+    if isinstance(extent, BatchExtent) and extent.size <= _LISTED_BATCH_BYTES_MAX:
+        return extent.at, extent.index
     return (
         (key, extent.offset, extent.end, extent.at) if isinstance(extent, IndexPage) else extent.at
     )
@@ -129,17 +146,27 @@ class _CachedEntry(Struct, gc=False):
         return self.value.records[index]
 
 
+class _CachedBatch(Struct, gc=False):
+    cost: int
+    batch: bytes
+
+
 class _CachedPage(Struct):
     cost: int
     extents: Sequence[Extent]
 
 
-class _LoadJob(Struct):
-    """The reads of one `load` call that have not started, and its remaining byte budget."""
+_Item = _CachedEntry | _CachedBatch | _CachedPage
 
-    reads: Iterator[list[CacheMiss]]
+
+class _LoadJob(Struct):
+    """The remaining byte budget that the reads of one `load` call share."""
+
     bytes_left: int
 
+
+_Read = Callable[[_Misses, _LoadJob], Awaitable[_Misses]]
+"""A way to read. It returns the misses that need a read of whole entries instead."""
 
 PendingRead = asyncio.Future[bool]
 """Resolves when a read ends, to False if it failed. It is shared, so never cancel it."""
@@ -151,13 +178,13 @@ class ReadCache:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._codec = EntryCodec(broker.log.settings.compression)
-        self._items: OrderedDict[_CacheKey, _CachedEntry | _CachedPage] = OrderedDict()
+        self._items: OrderedDict[_CacheKey, _Item] = OrderedDict()
         self._bytes = 0
         self._served: OrderedDict[_CacheKey, int] = OrderedDict()
         """The costs of the entries that were read from the log and whose last batch was served."""
         self._served_bytes = 0
         self._pending_reads: dict[_CacheKey, PendingRead] = {}
-        self._jobs: asyncio.Queue[_LoadJob] = asyncio.Queue()
+        self._jobs: asyncio.Queue[tuple[_Read, _Misses, _LoadJob]] = asyncio.Queue()
         self._warned = ""
         self.archived = ArchivedPartitions(broker.log)
         broker.on_applied.append(self._on_applied)
@@ -173,7 +200,9 @@ class ReadCache:
 
     def has(self, extent: Extent) -> bool:
         """Return True if an extent's batch is available without reading the log."""
-        if isinstance(extent, STORED_EXTENTS):
+        if isinstance(extent, BatchExtent):
+            return extent.at in self._items or (extent.at, extent.index) in self._items
+        if isinstance(extent, NativeExtent):
             return extent.at in self._items
         return not isinstance(extent, IndexPage)
 
@@ -190,27 +219,39 @@ class ReadCache:
             return make_marker(extent.offset, *identity, extent.newest_ms, commits=extent.commits)
         if isinstance(extent, GapExtent):
             return None
+        if isinstance(extent, BatchExtent) and (stored := self.stored_batch(extent)) is not None:
+            return stored
         entry = self._items[extent.at]
         assert isinstance(entry, _CachedEntry)
         self._items.move_to_end(extent.at)
-        records = entry.value.records
         if missing := entry.value.missing:
             raise self.storage_error(
                 led, MissingCodecError(extent.at, missing.library, missing.dictionary)
             )
-        if isinstance(extent, NativeExtent):
-            if records:
-                # Replay has not validated the keys and headers of a large append.
-                with suppress(WireError):
-                    return entry.packed.get(led.key) or self._pack(led, entry)
-        elif records:
-            if entry.was_read and extent.index == len(records) - 1:
-                self._served_bytes += entry.cost - self._served.pop(extent.at, 0)
-                self._served[extent.at] = entry.cost
-            if len(batch := entry.record(extent.index)) >= BATCH_HEAD_BYTES:
-                return batch
+        if isinstance(extent, NativeExtent) and entry.value.records:
+            # Replay has not validated the keys and headers of a large append.
+            with suppress(WireError):
+                return entry.packed.get(led.key) or self._pack(led, entry)
         self._report_loss(led, extent)
         return None
+
+    def stored_batch(self, extent: BatchExtent) -> bytes | memoryview | None:
+        """Return a producer's batch, or None unless it is cached and intact."""
+        items = self._items
+        name: _CacheKey = extent.at, extent.index
+        batch: bytes | memoryview
+        if type(item := items.get(name) or items.get(name := extent.at)) is _CachedBatch:
+            batch, is_served = item.batch, True
+        elif type(item) is _CachedEntry and item.value.records and not item.value.missing:
+            batch = item.record(extent.index)
+            is_served = item.was_read and extent.index == len(item.value.records) - 1
+        else:
+            return None
+        items.move_to_end(name)
+        if is_served:
+            self._served_bytes += item.cost - self._served.pop(name, 0)
+            self._served[name] = item.cost
+        return batch if len(batch) >= BATCH_HEAD_BYTES else None
 
     async def read_batch(self, led: LedPartition, extent: LeafExtent) -> bytes | None:
         """Like `batch`, but read from the log if necessary. May raise RefusedError."""
@@ -263,21 +304,27 @@ class ReadCache:
             await self.read_page(led, page)
 
     def load(self, misses: Sequence[CacheMiss]) -> None:
-        """Start loading extents: always the first, and the others within a byte budget."""
-        new: dict[_CacheKey, CacheMiss] = {}
+        """Start loading extents: always at least one, and the others within a byte budget."""
+        batches: _Misses = {}
+        others: _Misses = {}
         for miss in misses:
-            name = _cache_key(miss[0].key, miss[1])
-            if name not in self._pending_reads:
-                new.setdefault(name, miss)
-        reads = _group_into_reads(list(new.values()))
-        for read in reads:
-            pending_read = asyncio.get_running_loop().create_future()
-            self._pending_reads.update(
-                {_cache_key(miss[0].key, miss[1]): pending_read for miss in read}
-            )
-        job = _LoadJob(iter(reads), _LOAD_BYTES_MAX)
-        for _ in reads:
-            self._jobs.put_nowait(job)
+            led, extent = miss
+            if (name := _cache_key(led.key, extent)) not in self._pending_reads:
+                is_listed = isinstance(extent, BatchExtent) and isinstance(name, tuple)
+                (batches if is_listed else others).setdefault(name, miss)
+        job = _LoadJob(_LOAD_BYTES_MAX)
+        scattered: list[tuple[_CacheKey, CacheMiss]] = []
+        for group in _group_by_size(batches):
+            self._queue_read(self._read_batches, group, job)
+        for group in _group_by_distance(others):
+            (_, extent), *near = group.values()
+            if not near and isinstance(extent, NativeExtent) and extent.size < _SMALL_BYTES:
+                scattered += group.items()
+            else:
+                self._queue_read(self._read_whole, group, job)
+        for start in range(0, len(scattered), _LISTED_ENTRIES_MAX):
+            group = dict(scattered[start : start + _LISTED_ENTRIES_MAX])
+            self._queue_read(self._read_native_entries, group, job)
 
     def put_page(self, key: PartitionKey, page: IndexPage, extents: Sequence[Extent]) -> None:
         """Add a page's extents to the cache."""
@@ -298,7 +345,7 @@ class ReadCache:
     def _walk(self, led: LedPartition, extents: Iterator[Extent], offset: int) -> Iterator[Extent]:
         for extent in extents:
             if (
-                isinstance(extent, IndexPage)
+                type(extent) is IndexPage
                 and (cached := self._cached_extents(led, extent)) is not None
             ):
                 later = islice(cached, bisect_right(cached, offset, key=_END), None)
@@ -333,7 +380,7 @@ class ReadCache:
         if value.records and not applied.commands and any(map(self._broker.leads, applied.grown)):
             self._put(value.offset, _CachedEntry(memory_cost(value), value))
 
-    def _put(self, name: _CacheKey, item: _CachedEntry | _CachedPage) -> None:
+    def _put(self, name: _CacheKey, item: _Item) -> None:
         if name not in self._items:
             self._items[name] = item
             self._charge(item.cost)
@@ -395,31 +442,67 @@ class ReadCache:
         if not await shielded(self._pending_reads[_cache_key(led.key, extent)]):
             raise RefusedError(Code.KAFKA_STORAGE_ERROR)
 
+    def _queue_read(self, read: _Read, misses: _Misses, job: _LoadJob) -> None:
+        self._pending_reads |= dict.fromkeys(misses, asyncio.get_running_loop().create_future())
+        self._jobs.put_nowait((read, misses, job))
+
     async def _read_loop(self) -> None:
         while True:
-            job = await self._jobs.get()
-            misses, is_valid = next(job.reads), True
+            read, misses, job = await self._jobs.get()
+            omitted: _Misses = {}
+            is_valid = True
             try:
                 if job.bytes_left > 0:
-                    await self._read(misses, job)
+                    omitted = await read(misses, job)
             except CorfuError as error:
-                self.storage_error(misses[0][0], error)
+                self.storage_error(next(iter(misses.values()))[0], error)
                 is_valid = False
-            loadings = [
-                self._pending_reads.pop(_cache_key(miss[0].key, miss[1])) for miss in misses
-            ]
-            loadings[0].set_result(is_valid)
+            pending_read, *_ = map(self._pending_reads.pop, misses)
+            if omitted:
+                # Old units, large appends, losses, trims and new layouts need the usual reads.
+                job = _LoadJob(_LOAD_BYTES_MAX)
+                for group in _group_by_distance(omitted):
+                    self._queue_read(self._read_whole, group, job)
+            pending_read.set_result(is_valid)
 
-    async def _read(self, misses: list[CacheMiss], job: _LoadJob) -> None:
-        (led, extent), log = misses[0], self._broker.log
+    async def _read_batches(self, misses: _Misses, job: _LoadJob) -> _Misses:
+        internals, omitted = self._broker.log.internals, misses.copy()
+        positions = [(e.at, e.index) for _, e in misses.values() if isinstance(e, BatchExtent)]
+        deadline = internals.deadline(READ_TIMEOUT_S)
+        found = await read_stored_records(internals.backend, positions, deadline)
+        for position, batch in found.items():
+            if len(batch) >= BATCH_HEAD_BYTES:
+                job.bytes_left -= (cost := len(batch) + _BATCH_BYTES)
+                self._put(position, _CachedBatch(cost, batch))
+                del omitted[position]
+        return omitted
+
+    async def _read_native_entries(self, misses: _Misses, job: _LoadJob) -> _Misses:
+        internals, omitted = self._broker.log.internals, misses.copy()
+        ranges = sorted((extent.at, 0, INDEX_END) for _, extent in misses.values())
+        flags, deadline = (
+            reader_flags(self._codec, by_key=False),
+            internals.deadline(READ_TIMEOUT_S),
+        )
+        found = await internals.backend.read_ranges(ranges, flags, deadline)
+        # The first entry is needed first, so the others must not evict it.
+        for _, extent in reversed(misses.values()):
+            if (value := found.get(extent.at)) and value.records and not is_main(value.headers):
+                self._put_read(value, job)
+                del omitted[extent.at]
+        return omitted
+
+    async def _read_whole(self, misses: _Misses, job: _LoadJob) -> _Misses:
+        """Read an index page, an entry, or entries that are close together."""
+        (led, extent), log = next(iter(misses.values())), self._broker.log
         if isinstance(extent, IndexPage):
             extents = await self._extents_of(led, extent)
             job.bytes_left -= _EXTENT_BYTES * len(extents)
             self.put_page(led.key, extent, extents)
-            return
-        left = {each.at for _, each in misses}
-        if len(misses) > 1:
-            streams = {each.topic.stream for each, _ in misses}
+            return {}
+        left = {each.at for _, each in misses.values()}
+        if len(left) > 1:
+            streams = {each.topic.stream for each, _ in misses.values()}
             streams.add(self._broker.state.streams.pending)
             scan = log.heads(
                 min(left), Offset(max(left) + 1), whole=streams, timeout=READ_TIMEOUT_S
@@ -434,6 +517,7 @@ class ReadCache:
                         break
         if extent.at in left:
             self._put_read(await self._read_entry(extent.at), job)
+        return {}
 
     async def _read_entry(self, offset: Offset) -> Value:
         """Read an entry. One whose records are malformed counts as lost, since it has offsets."""
@@ -460,16 +544,32 @@ def _slices(led: LedPartition, value: Value, columns: Columns) -> dict[int, Nati
     return native_slices(value, columns, led.topic.stream, led.topic.partitions_at(value.offset))
 
 
-def _group_into_reads(misses: list[CacheMiss]) -> list[list[CacheMiss]]:
-    """Group the misses that one read can serve, keeping their order within and among groups."""
-    small = [p.at for _, p in misses if isinstance(p, STORED_EXTENTS) and p.size < _SMALL_BYTES]
-    firsts: dict[_CacheKey, _CacheKey] = {}
+def _group_by_size(batches: _Misses) -> list[_Misses]:
+    """Divide batches into reads by position, keeping their order."""
+    groups: list[_Misses] = []
+    bytes_left = 0
+    for name, miss in batches.items():
+        assert isinstance(miss[1], BatchExtent)
+        if (cost := miss[1].size + _BATCH_BYTES) > bytes_left:
+            groups.append({})
+            bytes_left = min(_LIST_BYTES_MAX, _LOAD_BYTES_MAX)
+        groups[-1][name] = miss
+        bytes_left -= cost
+    return groups
+
+
+def _group_by_distance(misses: _Misses) -> list[_Misses]:
+    """Group the misses that one scan can serve, keeping their order within and among groups."""
+    small = [
+        e.at for _, e in misses.values() if isinstance(e, STORED_EXTENTS) and e.size < _SMALL_BYTES
+    ]
+    firsts: dict[Offset, Offset] = {}
     before = None
     for at in sorted(small):
         firsts[at] = firsts[before] if before is not None and at - before <= _NEAR_OFFSETS else at
         before = at
-    reads: dict[_CacheKey, list[CacheMiss]] = {}
-    for miss in misses:
-        name = _cache_key(miss[0].key, miss[1])
-        reads.setdefault(firsts.get(name, name), []).append(miss)
-    return list(reads.values())
+    groups: dict[_CacheKey, _Misses] = {}
+    for name, (led, extent) in misses.items():
+        first = name if isinstance(extent, IndexPage) else firsts.get(extent.at, extent.at)
+        groups.setdefault(first, {})[name] = led, extent
+    return list(groups.values())

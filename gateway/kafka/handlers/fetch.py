@@ -424,31 +424,29 @@ class FetchHandler:
         if part.offset < led.partition.start:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         end = led.partition.last_stable_offset if fetch.read_committed else led.partition.end
+        bytes_left = min(part.bytes_left, fetch.bytes_left)
         for extent in cache.walk(led, part.offset):
-            if extent.at < trim_mark and self._broker.has_evicted:
+            if extent.at < trim_mark:
                 self._add_archived_batches(fetch, part)
                 break
-            if extent.at < trim_mark:
-                raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
             if part.offset >= end or cost_us >= ALLOWANCE_US:
                 break
-            bytes_left = min(part.bytes_left, fetch.bytes_left)
-            if isinstance(extent, BatchExtent) and extent.size > bytes_left and not fetch.is_empty:
+            if type(extent) is BatchExtent and extent.size > bytes_left and not fetch.is_empty:
                 fetch.mark_full(part)
                 break
-            if isinstance(extent, IndexPage) or not cache.has(extent):
-                return cost_us, extent
-            cost_us += _EXTENT_US
-            if isinstance(extent, NativeExtent):
-                cost_us += _NATIVE_RECORD_US * (extent.end - extent.offset) + extent.size // 4096
-            batch, offset = cache.batch(led, extent), extent.offset
-            if batch is None:
-                # Send an empty batch, as after compaction: consumers skip it, and their lag reaches
-                # 0.
-                batch, offset = make_empty(), extent.end - 1
+            offset = extent.offset
+            if type(extent) is not BatchExtent or (batch := cache.stored_batch(extent)) is None:
+                if isinstance(extent, IndexPage) or not cache.has(extent):
+                    return cost_us, extent
+                cost_us += _encoding_cost_us(extent)
+                if (batch := cache.batch(led, extent)) is None:
+                    # Consumers skip an empty batch, as after compaction, and their lag reaches 0.
+                    batch, offset = make_empty(), extent.end - 1
             if (size := len(batch)) > bytes_left and not fetch.is_empty:
                 fetch.mark_full(part)
                 break
+            cost_us += _EXTENT_US
+            bytes_left -= size
             part.records += at_offset(batch, offset)
             if fetch.read_committed and is_transactional(batch):
                 part.has_transactions = fetch.has_transactions = True
@@ -461,6 +459,8 @@ class FetchHandler:
 
     def _add_archived_batches(self, fetch: _Fetch, part: _PartitionFetch) -> None:
         """Add one page of the archive, or start reading it. It is all that the partition gets."""
+        if not self._broker.has_evicted:
+            raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         led, cache, offset = part.led, self._cache, part.offset
         share = max(_ARCHIVE_BYTES_MIN, _AHEAD_BYTES // len(fetch.parts))
         bytes_max = max(1, min(share, part.cached.requested.partition_max_bytes))
@@ -498,17 +498,18 @@ class FetchHandler:
         requested_bytes = max(part.bytes_left, 0) + sum(map(len, part.records))
         bytes_left = min(_AHEAD_BYTES // partition_count, _AHEAD_REQUESTS * requested_bytes)
         extents, end = self._cache.walk(part.led, part.offset), part.offset
+        has_pages = False
         for extent in islice(extents, _AHEAD_EXTENTS // partition_count + 1):
             if not self._cache.has(extent):
                 misses.append((part.led, extent))
             if isinstance(extent, STORED_EXTENTS):
                 bytes_left, end = bytes_left - extent.size, extent.end
             elif isinstance(extent, IndexPage):
+                has_pages = True
                 bytes_left -= max(extent.size, _AHEAD_BYTES // _AHEAD_PAGES)
             if bytes_left <= 0:
                 break
         # The window is refilled when half of it is used, or a page has revealed further extents.
-        has_pages = any(isinstance(extent, IndexPage) for _, extent in misses)
         part.cached.read_ahead = range(part.offset, 0 if has_pages else (part.offset + end) // 2)
         return misses
 
@@ -559,6 +560,12 @@ def _new_fetch(
     bytes_min = min(request.min_bytes, bytes_max)
     read_committed = request.isolation_level == READ_COMMITTED
     return _Fetch(session, tenant, read_committed, bytes_max, bytes_min, current_topics)
+
+
+def _encoding_cost_us(extent: Extent) -> int:
+    if isinstance(extent, NativeExtent):
+        return _NATIVE_RECORD_US * (extent.end - extent.offset) + extent.size // 4096
+    return 0
 
 
 def _is_at_end(fetch: _Fetch) -> bool:

@@ -25,6 +25,7 @@ class IdlePartitions:
 
     def __init__(self, version: int) -> None:
         self._version = version
+        self._codec = wire.fetch_codec()
         self._requested: set[_Requested] = set()
         self._partitions: dict[TopicReference, dict[int, bytes]] = {}
         """The encoded responses, by topic and partition."""
@@ -44,7 +45,7 @@ class IdlePartitions:
     ) -> None:
         """Keep a partition's response, which must have no records."""
         self._requested.add((topic, requested))
-        encoded = wire.write_item(FetchRequest, response, self._version)
+        encoded = self._encode(response)
         self._partitions.setdefault(topic, {})[requested.partition] = encoded
         self._outdate(topic)
 
@@ -85,9 +86,7 @@ class IdlePartitions:
                 self._outdate(topic)
         for topic in [each for each in self._outdated if each not in active]:
             yield _TOPIC_US + len(self._partitions[topic]) // 64
-            self._topics[topic] = wire.write_item(
-                FetchRequest, self._topic(topic, []), self._version
-            )
+            self._topics[topic] = self._encode(self._topic(topic, []))
             del self._outdated[topic]
         return PartlyEncoded(topics, self._topics.values())
 
@@ -96,6 +95,11 @@ class IdlePartitions:
     ) -> FetchResponse.Topic:
         idle = self._partitions.get(topic, {})
         return FetchResponse.Topic.of(topic, PartlyEncoded(active, idle.values()))
+
+    def _encode(self, item: FetchResponse.Topic | FetchResponse.Partition) -> bytes:
+        is_topic = type(item) is FetchResponse.Topic
+        encoded = self._codec and self._codec.write_item(self._version, item, is_topic)
+        return encoded or wire.write_item(FetchRequest, item, self._version)
 
     def _outdate(self, topic: TopicReference) -> None:
         self._topics.pop(topic, None)

@@ -75,6 +75,7 @@ fn read_request(frame: &[u8]) -> Option<Request> {
 /// A response that is being encoded. A method that returns false leaves it to Python.
 struct Response<'py> {
     writer: Writer,
+    copied_bytes_max: usize,
     /// The buffers that are not copied, each with the number of written bytes that precede it.
     shared: Vec<(usize, Object<'py>)>,
     shared_bytes: usize,
@@ -82,9 +83,13 @@ struct Response<'py> {
 }
 
 impl<'py> Response<'py> {
+    fn new(writer: Writer, copied_bytes_max: usize) -> Self {
+        Self { writer, copied_bytes_max, shared: Vec::new(), shared_bytes: 0, items: 0 }
+    }
+
     fn buffer(&mut self, buffer: Object<'py>) -> PyResult<()> {
         let (size, out) = (buffer.len()?, &mut self.writer.out);
-        if size > COPIED_BYTES_MAX {
+        if size > self.copied_bytes_max {
             self.shared_bytes += size;
             self.shared.push((out.len(), buffer));
         } else if let Ok(bytes) = buffer.cast::<PyBytes>() {
@@ -217,6 +222,21 @@ impl FetchCodec {
         Ok(Some((header, self.request.bind(py).call1(fields)?, request.items)))
     }
 
+    /// Encodes a topic or a partition of a response, for a `PartlyEncoded` list.
+    fn write_item(
+        &self,
+        version: i16,
+        item: &Object<'_>,
+        is_topic: bool,
+    ) -> PyResult<Option<Vec<u8>>> {
+        let mut out = Response::new(Writer::new(version, FLEXIBLE_SINCE, 0), usize::MAX);
+        out.writer.out.clear();
+        let write = if is_topic { Response::topic } else { Response::partition };
+        let is_written = VERSIONS.contains(&version) && write(&mut out, item)?;
+        out.writer.no_tags();
+        Ok(is_written.then_some(out.writer.out))
+    }
+
     /// Encodes a response, with its size prefix, as buffers to send in order.
     fn write_response<'py>(
         &self,
@@ -232,7 +252,7 @@ impl FetchCodec {
         writer.field(4, response, intern!(py, "throttle_time_ms"))?;
         writer.field(2, response, intern!(py, "error_code"))?;
         writer.field(4, response, intern!(py, "session_id"))?;
-        let mut out = Response { writer, shared: Vec::new(), shared_bytes: 0, items: 0 };
+        let mut out = Response::new(writer, COPIED_BYTES_MAX);
         let is_written = out.list(&response.getattr(intern!(py, "responses"))?, Response::topic)?;
         Ok(is_written.then(|| out.finish(py)))
     }

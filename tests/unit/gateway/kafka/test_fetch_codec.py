@@ -56,5 +56,8 @@ def test_responses_are_encoded_as_in_python_without_copying_large_batches(versio
         expected = finish(wire.write_response(FetchRequest, header, response))
         assert b"".join(buffers) == b"".join(expected)
     assert buffers[1] is large
+    for item in *topics, *parts:
+        expected = wire.write_item(FetchRequest, item, version)
+        assert wire.fetch_codec().write_item(version, item, item in topics) == expected
     parts[0].aborted_transactions = [kind.Aborted(1, 2)]
     assert write(version, -8, response) is None

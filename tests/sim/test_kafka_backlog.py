@@ -1,0 +1,68 @@
+"""A backlog among other topics is read in few requests, which return only its own batches."""
+
+import pytest
+
+from corfu.client.reads.chain_reader import ChainReader
+from corfu.client.reads.filtered import FilteredReader
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker import read_cache
+from corfu.messages import FEATURE_PARTIAL
+from tests.sim.gateways import scenario_test
+from tests.sim.kafka_partitions import batch, consume, producing, restart
+
+COUNT = 40
+
+
+async def consume_after_restart(scenario, monkeypatch):
+    """Return the records of the topic, and the size of each reply with entries from a unit."""
+    monkeypatch.setattr(read_cache, "_NEAR_OFFSETS", 0)
+    await restart(scenario)
+    sizes, add = [], ChainReader._add_entries
+
+    def count(self, reply, *rest):
+        if reply.entries:
+            sizes.append(sum(len(each.entry) for each in reply.entries))
+        return add(self, reply, *rest)
+
+    monkeypatch.setattr(ChainReader, "_add_entries", count)
+    return await consume(scenario), sizes
+
+
+@pytest.mark.parametrize("has_old_units", [False, True])
+@scenario_test(chains=2)
+async def test_batches_that_share_entries_are_read_alone(scenario, monkeypatch, has_old_units):
+    await scenario.create("t")
+    await scenario.create("other")
+    other = m.ProduceRequest.Topic(
+        "other", producing(batch("x" * 2000)).topic_data[0].partition_data
+    )
+    for number in range(COUNT):
+        request = producing(batch(number))
+        request.topic_data.insert(number % 2, other)
+        await scenario.ask(request)
+    features = FilteredReader.features
+
+    async def old_features(self, span):
+        return await features(self, span) & ~FEATURE_PARTIAL
+
+    if has_old_units:
+        monkeypatch.setattr(FilteredReader, "features", old_features)
+    records, sizes = await consume_after_restart(scenario, monkeypatch)
+    assert [int(each.value) for each in records] == list(range(COUNT))
+    if has_old_units:
+        assert sum(sizes) > COUNT * 2000
+    else:
+        assert len(sizes) <= 4
+        assert COUNT * len(batch(0)) < sum(sizes) < 2 * COUNT * len(batch(0))
+
+
+@scenario_test(chains=1)
+async def test_scattered_native_entries_are_read_together(scenario, monkeypatch):
+    await scenario.create("t")
+    stream = (await scenario.log()).stream("t")
+    for number in range(COUNT):
+        await stream.append(b"%d" % number, key=b"k", headers={"h": b"v"})
+    records, sizes = await consume_after_restart(scenario, monkeypatch)
+    expected = [(b"%d" % n, b"k", [("h", b"v")]) for n in range(COUNT)]
+    assert [(each.value, each.key, each.headers) for each in records] == expected
+    assert 0 < len(sizes) <= 5
