@@ -459,7 +459,7 @@ class Cluster:
         raise UnavailableError("tail: no leader confirmed it in time")
 
     async def try_confirmed_tail(self) -> TailIs | None:
-        """Ask for a confirmed tail once, in the caller's task, which costs half as much CPU time.
+        """Ask for a confirmed tail once, in the caller's task, which saves two tasks.
 
         Returns:
             None if the caller must use `confirmed_tail`: the request has failed, no leader is
