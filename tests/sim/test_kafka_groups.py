@@ -13,7 +13,9 @@ from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.handlers import group_admin
 from corfu.gateway.kafka.rebalance import base
 from corfu.gateway.kafka.rebalance.classic_encoding import read_assignment, write_assignment
+from corfu.gateway.kafka.state.commands import UpdateGroup
 from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.groups import CommittedOffset, OffsetsCommitted
 
 from .gateways import scenario_test
 
@@ -527,3 +529,102 @@ async def test_running_group_moves_to_the_new_protocol_and_back(scenario):
         [("classic", "Stable")],
         {"t": [4]},
     )
+
+
+@scenario_test()
+async def test_unchanged_commit_writes_nothing_but_follows_an_unapplied_one(scenario):
+    await scenario.create("t")
+    a, b, log = Program(scenario), Program(scenario), await scenario.log()
+    await a.commit(5)
+    tail = await log.tail()
+    assert (await a.commit(5), await log.tail()) == (Code.NONE, tail)
+    assert not any(await asyncio.gather(a.commit(6), b.commit(5)))
+    assert await offsets(scenario) == {"t": [5]}
+    tail = await log.tail()
+    assert (await a.commit(5, metadata="new"), await log.tail()) == (Code.NONE, tail + 1)
+
+
+@scenario_test(2)
+async def test_commit_that_equals_only_a_stale_offset_is_not_acknowledged(scenario):
+    await scenario.create("t")
+    a, old = Program(scenario), await scenario.coordinator("g")
+    await a.commit(5)
+    scenario.network.block([scenario.units[0].address], [old.address])
+    broker = next(each for each in scenario.gateways if each is not old).gateway.broker
+    await broker.catch_up()
+    commit = CommittedOffset(broker.state.topic("t").generation, 0, 6)
+    await broker.write(UpdateGroup("g", (OffsetsCommitted((commit,)),)))
+    committing = await begun(a.commit(5))
+    scenario.network.heal()
+    assert await committing is Code.COORDINATOR_LOAD_IN_PROGRESS
+    assert (await a.commit(5), await offsets(scenario)) == (Code.NONE, {"t": [5]})
+
+
+@scenario_test()
+async def test_requests_of_lost_connections_do_not_accumulate_in_an_outage(scenario):
+    await scenario.create("t")
+    (a, _), host = await pair(scenario), scenario.gateways[0]
+    group = host.gateway._routes[m.JoinGroupRequest][0].__self__._open["g"]
+    scenario.network.block([host.address], [scenario.units[0].address])
+    for offset in range(6):
+        a.line = host.connect()
+        waiting = await begun(a.heartbeat() if offset % 2 else a.commit(offset))
+        a.line.close()
+        with pytest.raises(ConnectionResetError):
+            await waiting
+    await asyncio.sleep(0.1)
+    assert (group.requests, group.busy) == (0, True)
+    scenario.network.heal()
+    a.line = None
+    assert (await a.heartbeat(), await offsets(scenario)) == (Code.NONE, {"t": [4]})
+
+
+@pytest.mark.more
+@scenario_test(2, settings=BrokerSettings(offsets_retention_s=20))
+async def test_unused_group_expires_on_time_despite_a_failover(scenario):
+    await scenario.create("t")
+    await Program(scenario).commit(5)
+    await asyncio.sleep(15)
+    await fail_over(scenario, "stop")
+    assert await offsets(scenario) == {"t": [5]}
+    await asyncio.sleep(11)
+    assert await offsets(scenario) == {}
+    assert not scenario.awake()[0].gateway.broker.state.groups.configs
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("use", ["same commit", "member", "commit of an old gateway"])
+@scenario_test(settings=BrokerSettings(offsets_retention_s=10))
+async def test_use_of_a_group_restarts_its_expiry(scenario, use):
+    await scenario.create("t")
+    a, broker = Program(scenario), scenario.gateways[0].gateway.broker
+    await a.commit(5)
+    await asyncio.sleep(8)
+    if use == "same commit":
+        await a.commit(5)
+    elif use == "member":
+        await a.join()
+        await a.sync()
+        await a.stay(15)
+        await a.leave()
+    else:
+        commit = CommittedOffset(broker.state.topic("t").generation, 0, 6)
+        await broker.write(UpdateGroup("g", (OffsetsCommitted((commit,)),)))
+    await asyncio.sleep(9.5)
+    assert await offsets(scenario)
+    await asyncio.sleep(5)
+    assert not await offsets(scenario)
+
+
+@pytest.mark.more
+@scenario_test()
+async def test_session_does_not_expire_while_an_unchanged_commit_waits_for_the_log(scenario):
+    await scenario.create("t")
+    (a, _), stream = await pair(scenario), (await scenario.log()).stream("t")
+    await a.commit(5)
+    scenario.network.block([scenario.units[0].address], [scenario.gateways[0].address])
+    await stream.append(b"x")
+    committing = await begun(a.commit(5))
+    await asyncio.sleep(7)
+    scenario.network.heal()
+    assert (await committing, await a.heartbeat()) == (Code.NONE, Code.NONE)

@@ -14,6 +14,7 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_partitions import batch, producing, result
+from tests.sim.turns import calls_per_turn
 
 
 @pytest.mark.parametrize("codec", [Codec.GZIP, Codec.LZ4, Codec.ZSTD])
@@ -49,20 +50,6 @@ async def test_request_decoded_in_several_turns_is_not_overtaken(scenario):
     assert result(await line.ask(producing(batch("last")))) == 1500
     offsets = [each.base_offset for each in (await wide).responses[0].partition_responses]
     assert offsets == list(range(1500))
-
-
-def calls_per_turn(scenario, monkeypatch, owner, name):
-    """Return a list that collects how often a function is called in each turn that calls it."""
-    function, counts = getattr(owner, name), [0]
-
-    def counting(*arguments):
-        if not counts[-1]:
-            scenario.loop.call_soon(counts.append, 0)
-        counts[-1] += 1
-        return function(*arguments)
-
-    monkeypatch.setattr(owner, name, counting)
-    return counts
 
 
 @pytest.mark.more

@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 
 from corfu.errors import UnavailableError
@@ -78,7 +78,9 @@ class ActiveKafkaGroup:
         self._writer: asyncio.Task[None] | None = None
         self._has_failed = self._is_changing = False
         self._awaiting_change: deque[asyncio.Event] = deque()
-        self._writing_since, self._paused_s = math.inf, 0.0
+        self._log_waits: dict[object, float] = {}
+        """The start of each wait for the log that is in progress, oldest first."""
+        self._paused_s = 0.0
         self.rebalancer = GroupRebalancer(broker.state.groups.roster(name), self.now())
 
     @property
@@ -113,7 +115,17 @@ class ActiveKafkaGroup:
     @property
     def stalled(self) -> bool:
         """Whether the log is unavailable, so that members cannot be served and must not expire."""
-        return self._broker.is_disconnected or self._broker.now() - self._writing_since > _STALLED_S
+        since = next(iter(self._log_waits.values()), math.inf)
+        return self._broker.is_disconnected or self._broker.now() - since > _STALLED_S
+
+    @contextmanager
+    def awaiting_log(self) -> Iterator[None]:
+        """Mark a wait that delays heartbeats. If it lasts, the group is `stalled`."""
+        self._log_waits[wait := object()] = self._broker.now()
+        try:
+            yield
+        finally:
+            del self._log_waits[wait]
 
     def tick(self, elapsed_s: float) -> None:
         """Advance the timers. If writing the result fails, the next coordinator repeats it."""
@@ -217,15 +229,15 @@ class ActiveKafkaGroup:
     async def _write_queued(self) -> None:
         while self._has_queued and not self.closed:
             update, self._queued = self._queued, _PendingUpdate()
-            self._in_flight, self._writing_since = update, self._broker.now()
+            self._in_flight = update
             command, is_applied = UpdateGroup(self.name, update.changes(self.rebalancer)), False
             try:
                 # The waiters answer NOT_COORDINATOR, after which clients retry.
-                with suppress(UnavailableError):
+                with suppress(UnavailableError), self.awaiting_log():
                     await self._broker.write(command, self.slot)
                     is_applied = True
             finally:
-                self._in_flight, self._writing_since = None, math.inf
+                self._in_flight = None
                 update.finish(is_applied=is_applied)
                 if not is_applied:
                     self._has_failed = True

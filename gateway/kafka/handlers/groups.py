@@ -318,7 +318,8 @@ class KafkaGroupHandler:
             group.commit(commits)
         else:
             # Replay may not have reached the commit of a transaction or of a new coordinator.
-            await self.catch_up(context, [group.name])
+            with group.awaiting_log():
+                await self.catch_up(context, [group.name])
             if group.closed or not self._broker.state.groups.has_commits(group.name, commits):
                 # The client retries. Writing now could overwrite a commit that arrived later.
                 raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS)

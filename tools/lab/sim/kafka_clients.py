@@ -109,6 +109,7 @@ class Client:
         self.ends = False
         """Set to make the client finish its work in progress and stop."""
         self._hosts = {host.name: host for host in hosts}
+        self._repeatable: dict[tuple[str, int, int], str] = {}
         self._connections: dict[Target, SimConnection] = {}
         self._numbers = itertools.count()
 
@@ -238,6 +239,9 @@ class Client:
     ) -> Code:
         """Commit as `member` (generation, id). Return NONE, or the reason why it must rejoin."""
         kind, observed, metadata = m.OffsetCommitRequest, self.observed, self._new_name().decode()
+        # Like an idle consumer, repeat an acknowledged commit, which the gateway need not write.
+        metadata = self._repeatable.pop((group, partition, offset), metadata)
+        earlier = observed.commits.get(metadata)
         asked = kind.Partition(partition, offset, committed_metadata=metadata)
         began, newest = observed.world.loop.now, observed.generation
         observed.commits[metadata] = _Commit(began)
@@ -247,9 +251,13 @@ class Client:
             lambda r: r.topics[0].partitions[0],
             allowed=_REJOIN if group == GROUP else [Code.UNKNOWN_TOPIC_OR_PARTITION],
         )
-        if found.error_code:
+        if found.error_code and earlier is not None:
+            observed.commits[metadata] = earlier
+        elif found.error_code:
             del observed.commits[metadata]
         elif group == GROUP:
+            if earlier is None:
+                self._repeatable[group, partition, offset] = metadata
             observed.expect(member[0] >= newest, f"commit: {member} commits in generation {newest}")
             observed.commits[metadata] = _Commit(began, observed.world.loop.now)
             observed.committed_at[partition] = max(began, observed.committed_at.get(partition, 0))

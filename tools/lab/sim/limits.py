@@ -150,6 +150,8 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "archiver.partition_reads.BATCHES_MAX": (1, 4),
     "archiver.queries.READS_MAX": (1, 2),
     "archiver.queries.RESULTS_MAX": (4, 16),
+    # All gateways.
+    "gateway.core.turn_budget.ADMITTED_US_MAX": (100, 300),
     # Kafka gateways.
     "gateway.kafka.broker.archived_partitions.READS_IN_FLIGHT_MAX": (1,),
     "gateway.kafka.broker.broker.COMMANDS_PER_ENTRY_MAX": (1, 2),
@@ -164,6 +166,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "gateway.kafka.broker.replay.REREAD_MAX": (1, 4),
     "gateway.kafka.handlers.fetch.RESPONSE_BYTES_MAX": (500, 5000),
     "gateway.kafka.handlers.fetch_sessions.SESSIONS_BYTES_MAX": (4000, 12_000),
+    "gateway.kafka.broker.scheduler.TURN_US": (120, 400),
     "gateway.kafka.handlers.produce.ENTRIES_IN_FLIGHT_MAX": (1, 2),
     "gateway.kafka.handlers.produce.SHARED_BYTES": (100, 1000),
     "gateway.kafka.state.deferred.OPEN_OFFSETS_MAX": (1, 4),
@@ -205,7 +208,8 @@ def draw_limits(options: Options, seed: int) -> tuple[str, ...]:
     servers = {
         "archiver.": options.archivers,
         "gateway.kafka.": options.gateways,
-        "gateway.core.": options.pulsar_gateways,
+        "gateway.core.": options.gateways + options.pulsar_gateways,
+        "gateway.core.chunks.": options.pulsar_gateways,
         "gateway.pulsar.": options.pulsar_gateways,
     }
     absent = tuple(prefix for prefix, count in servers.items() if not count)
