@@ -120,6 +120,8 @@ class ScanRules(NamedTuple):
     """Whether a follow may share a scan with others, and then rarely reports its progress."""
     joins_keys: bool = False
     """Whether a read by key may omit the parts of a large append that have only other keys."""
+    omits_other_streams: bool = False
+    """Whether units should remove the records of other streams, even if all slots are wanted."""
 
     def continued(self) -> ScanRules:
         """Return the rules for a new scan that continues after this one has delivered entries."""

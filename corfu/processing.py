@@ -8,7 +8,7 @@ leases say (rule `done-decides`). The group's cursors follow later, as lower bou
 from __future__ import annotations
 
 import struct
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import closing
 from contextvars import copy_context
 from typing import NamedTuple, TypeVar
@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 from corfu.contention import TransactionLock
 from corfu.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
 from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
-from corfu.formats.labels import NewRecord
+from corfu.formats.labels import SLOTS, NewRecord
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.handler_calls import start_in_context
 from corfu.log_internals import LogInternals
@@ -100,6 +100,18 @@ class _Progress(NamedTuple):
 
 class _BatchReturnedError(Exception):
     """The member has stopped, or lost the batch's slots, while it waited for a retry."""
+
+
+def _keys_to_validate(records: Sequence[StreamRecord]) -> Collection[bytes]:
+    """Return the keys of a batch, under which handlers usually keep their state.
+
+    Their write marks save a scan of the table, which would return the rows of all other members
+    too. A member with most of the slots has little to save.
+    """
+    slots = [each.slot for each in records]
+    if max(slots) - min(slots) >= SLOTS // 2:
+        return ()
+    return dict.fromkeys([each.key for each in records if each.key is not None])
 
 
 class Processor:
@@ -202,6 +214,7 @@ class Processor:
         progress = _Progress(0)
         try:
             processed = await self._caller.in_loop(self._read_done(tx, records))
+            tx._expect_keys(_keys_to_validate(records))
             with tx._running():
                 progress = await self._handle(tx, records, processed)
             await self._caller.in_loop(tx._commit())

@@ -87,6 +87,8 @@ class TableReader:
             tombstones=tombstones,
             waits_for_files=waits_for_files,
             may_share=may_share,
+            # A transaction's entry also has its appends, which may be much larger than its rows.
+            omits_other_streams=True,
         )
         self._on_lost: OnLost = on_lost
         self._keys = keys

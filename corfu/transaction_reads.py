@@ -50,6 +50,8 @@ class TransactionReads:
 
     def __init__(self, log: LogInternals, scans: ScanPolicy) -> None:
         self.scans = scans
+        self.likely_keys: Collection[bytes] = ()
+        """Keys that are validated together, if the first read of a table is for one of them."""
         self.is_optimistic = False
         """Whether the caller ends the attempt with a commit of writes, or else with `confirm`."""
         self.is_unconfirmed = False
@@ -203,7 +205,9 @@ class TransactionReads:
             await self._add_table(table, keys, deadline)
 
     def _expected_keys(self, table: Table, key: bytes) -> Collection[bytes]:
-        """Return a key, and those that the last transaction has read together with it."""
+        """Return a key, and those that are likely to be read together with it."""
+        if key in self.likely_keys:
+            return dict.fromkeys((key, *self.likely_keys))
         cached = self._log.row_cache.cached(table._name, table._on_lost)
         if cached is None or key not in (last := cached.last_keys):
             return (key,)

@@ -185,6 +185,10 @@ class Transaction:
         """See `TransactionReads.prepare`."""
         await self._read(self._reads.prepare(table, keys, self._deadline()))
 
+    def _expect_keys(self, keys: Collection[bytes]) -> None:
+        """See `TransactionReads.likely_keys`."""
+        self._reads.likely_keys = keys
+
     async def _confirm(self) -> None:
         """See `TransactionReads.confirm`."""
         await self._read(self._reads.confirm(self._deadline()))

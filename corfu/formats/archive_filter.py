@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from corfu.formats.partial import RecordChoice
+from corfu.formats.partial import EVERY_SLOT, RecordChoice
 from corfu.types import StreamId
 
 KEY_HASH_MASK = 2**32 - 1
@@ -32,7 +32,7 @@ class ArchiveFilter(NamedTuple):
         streams: The ids of the streams.
         keys: The hashes of the record keys; empty for any key.
         finds_last: Whether the result is only the highest offset that may match.
-        choice: An encoded `RecordChoice`. It is sent only if it has slots, and without its ranges.
+        choice: An encoded `RecordChoice`. It is sent without ranges, and only if it omits slots.
     """
 
     streams: Collection[StreamId]
@@ -45,7 +45,7 @@ class ArchiveFilter(NamedTuple):
         numbers = {*self.streams, *(_KEY | key & KEY_HASH_MASK for key in self._limited().keys)}
         if self.finds_last:
             numbers.add(_FINDS_LAST)
-        if (choice := RecordChoice.decode(self.choice)) and choice.slots is not None:
+        if (choice := RecordChoice.decode(self.choice)) and choice.slots not in (None, EVERY_SLOT):
             for at in range(0, _CHOICE_BYTES, _PIECE_BYTES):
                 numbers.add(
                     _CHOICE | at << 24 | int.from_bytes(self.choice[at : at + _PIECE_BYTES])

@@ -50,6 +50,9 @@ ONLY_RANGES = 8
 STORED_RECORDS = 16
 """A flag of a choice: no labels are wanted, and a Kafka batch counts as one record."""
 
+EVERY_SLOT = (1 << SLOTS) - 1
+"""The slots of a choice that removes only the records of other streams."""
+
 RANGES_MAX = 1024
 INDEX_END = 2**32 - 1
 """The end of a range that reaches the end of its entry."""
@@ -63,7 +66,7 @@ class RecordChoice(NamedTuple):
 
     Attributes:
         flags: The flags above.
-        slots: One bit for each wanted hash slot, or None for all.
+        slots: One bit for each wanted hash slot. With None, entries without a range stay whole.
         ranges: Ascending, disjoint ranges. An offset without a range is wanted at all indexes.
     """
 
@@ -129,7 +132,7 @@ def partial_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
     """Like `data_value`, for a reader that has asked for partial entries. May raise WireError."""
     if len(entry) < len(_UNCOMPRESSED) or not entry.startswith(MARKER):
         return data_value(offset, entry, codec)
-    value: Value | None = codec.native and codec.native.partial_value(offset, entry)
+    value: Value | None = codec.native.partial_value(offset, entry) if codec.native else None
     if value is not None:
         return value
     if entry.startswith(_UNCOMPRESSED):

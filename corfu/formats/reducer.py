@@ -27,6 +27,7 @@ from corfu.formats.compression import (
     dictionary_of,
 )
 from corfu.formats.entry import CODEC_NONE, decode_entry, headers_of, record_count_of
+from corfu.formats.filters import streams_in
 from corfu.formats.labels import (
     HEADERS_BYTES_MAX,
     BatchLabel,
@@ -42,6 +43,7 @@ from corfu.formats.large import is_main
 from corfu.formats.partial import (
     ACCEPTS_ZSTD,
     BY_KEY,
+    EVERY_SLOT,
     MARKER,
     NO_RECORDS,
     STORED_RECORDS,
@@ -64,6 +66,9 @@ _DICTIONARY_CLIENTS_MAX = 16384
 
 _COMPRESSED_PERCENT_MAX = 40
 """A reader of a larger share of a compressed entry gets all of it, which saves compressing it."""
+
+_MIXED_BYTES_MIN = 4096
+"""A reader of all slots gets a smaller entry whole, even if it has records of other streams."""
 
 _RECORD_US = 3
 _EXPANDING_US_MAX = 30_000
@@ -114,6 +119,14 @@ class _Dictionary(NamedTuple):
 def _cached_bytes(expanded: _Expanded | None) -> int:
     own = 0 if expanded is None else expanded.size + _ROW_BYTES * len(expanded.rows)
     return _CACHED_OVERHEAD_BYTES + own
+
+
+def _is_mixed(entry: bytes, streams: Sequence[StreamId]) -> bool:
+    """Return True if removing the records of other streams from an entry may be worthwhile."""
+    if len(entry) < _MIXED_BYTES_MIN:
+        return False
+    own = streams_in(entry).streams
+    return not (own and own.issubset(streams))
 
 
 def _has_index(ranges: Sequence[IndexRange], index: int) -> bool:
@@ -185,7 +198,9 @@ class EntryReducer:
             return MARKER
         flags, slots, ranges = decoded
         ranges = ranges[bisect_left(ranges, (offset,)) : bisect_left(ranges, (offset + 1,))]
-        if slots is None and not ranges:
+        if not ranges and (
+            slots is None or (slots == EVERY_SLOT and not _is_mixed(entry, streams))
+        ):
             return None
         self.spent_us += 10 + len(entry) // 8192
         if xxh3_64_intdigest(entry) != digest:

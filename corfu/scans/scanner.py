@@ -26,7 +26,7 @@ from corfu.errors import (
 from corfu.formats.filters import ALL_SLOTS, Filter, key_filter, slot_bits
 from corfu.formats.labels import SLOTS
 from corfu.formats.large import is_main
-from corfu.formats.partial import INDEX_END, IndexRange, RecordChoice, reader_flags
+from corfu.formats.partial import EVERY_SLOT, INDEX_END, IndexRange, RecordChoice, reader_flags
 from corfu.formats.value import Value
 from corfu.log_context import LogContext
 from corfu.messages import SlotMapping
@@ -236,10 +236,10 @@ class Scanner:
         # The summary of an entry has only the stored slots.
         by_stored_slot = slots is not None and mapping is SlotMapping.STORED
         only = key_filter(wanted, keys, slot_bits(slots or ()) if by_stored_slot else ALL_SLOTS)
-        ranges = [] if stop is None else _edge_ranges(start, end)
-        needs_whole = on_entry is not None or keys is not None
-        only = only if needs_whole else self._with_choice(only, slots, ranges, mapping)
         rules = rules or ScanOptions(start, end).rules
+        choice = _choice_of(slots, None if stop is None else (start, end), rules)
+        needs_whole = on_entry is not None or keys is not None
+        only = only if needs_whole else self._with_choice(only, choice, mapping)
         # A stream can get a shape at any time, and a member must not depend on hearing of it.
         may_be_shaped = slots is not None or self._backend.has_shape(names)
         selector = RecordSelector(
@@ -270,20 +270,13 @@ class Scanner:
                 if found:
                     yield selector.batch(self.log.reads, self.log.now())
 
-    def _with_choice(
-        self,
-        only: Filter,
-        slots: Collection[int] | None,
-        ranges: list[IndexRange],
-        mapping: SlotMapping,
-    ) -> Filter:
+    def _with_choice(self, only: Filter, choice: RecordChoice, mapping: SlotMapping) -> Filter:
         """Return a filter that asks for partial entries, unless all records are wanted."""
-        bits = None if slots is None or len(slots) == SLOTS else sum({1 << each for each in slots})
-        if bits is None and not ranges:
+        if choice.slots is None and not choice.ranges:
             return only
         flags = reader_flags(self._backend.codec, by_key=mapping is SlotMapping.KEY)
-        choice = RecordChoice(flags, bits, ranges).encode()
-        return only._replace(strips_slots=only.slots != ALL_SLOTS, choice=choice)
+        encoded = choice._replace(flags=flags).encode()
+        return only._replace(strips_slots=only.slots != ALL_SLOTS, choice=encoded)
 
     async def ids_of(
         self, names: Sequence[str], timeout_s: float, *, waits: bool
@@ -696,6 +689,18 @@ class Scanner:
                         yield kept
                         self.require_data(value)
                 yield kept
+
+
+def _choice_of(
+    slots: Collection[int] | None,
+    edges: tuple[Place | Edge, Place | Edge | None] | None,
+    rules: ScanRules,
+) -> RecordChoice:
+    """Return the slots and ranges that a scan chooses. A follow has no `edges`."""
+    ranges = [] if edges is None else _edge_ranges(*edges)
+    if slots is not None and len(slots) < SLOTS:
+        return RecordChoice(0, sum({1 << each for each in slots}), ranges)
+    return RecordChoice(0, EVERY_SLOT if edges and rules.omits_other_streams else None, ranges)
 
 
 def _edge_ranges(start: Place | Edge, end: Place | Edge | None) -> list[IndexRange]:

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import aclosing
+from functools import partial
 
 import pytest
 
@@ -141,3 +142,45 @@ def test_listed_records_are_read_without_the_rest_of_their_entries(monkeypatch, 
             assert not stored
 
     scenario(where, is_fast=is_fast, chains=2).play(steps)
+
+
+def test_sixteen_members_that_process_do_not_receive_each_others_commits():
+    sizes = []
+
+    async def steps(world, members):
+        log, seen = await world.log(), set()
+        stream, traffic = await new_stream(log), Traffic(world)
+
+        async def count_by_key():
+            own = await world.log()
+            table, out = own.table("counts"), own.stream("out")
+
+            async def handle(tx, record):
+                tx.append(out, record.data, key=record.key)
+                if record.key:
+                    tx.put(table, record.key, b"%d" % (int(await tx.get(table, record.key, 0)) + 1))
+                seen.add(record.position)
+
+            async with own.group("g", streams=["s"]) as member:
+                await member.process(handle)
+
+        async with asyncio.TaskGroup() as group, asyncio.timeout(20):
+            tasks = [group.create_task(count_by_key()) for _ in range(members)]
+            await asyncio.sleep(3)
+            traffic.bytes = 0
+            for seed in range(8):
+                await log.append_entry(entry("plain", 520, (stream,), seed))
+                await asyncio.sleep(0.05)
+            sizes.append(traffic.bytes)
+            assert len(seen) == 8 * 520
+            assert sum([int(value) for _, value in await log.table("counts").items()]) == 8 * 480
+            for task in tasks:
+                task.cancel()
+        # A scan of the table omits the appends that share its entries.
+        traffic = Traffic(world)
+        await (await world.log()).table("counts").items()
+        assert traffic.bytes < sizes[0] / 2
+
+    for members in (1, 16):
+        scenario("live", chains=1).play(partial(steps, members=members))
+    assert sizes[1] <= 3 * sizes[0]

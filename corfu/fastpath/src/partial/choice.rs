@@ -57,6 +57,11 @@ impl<'a> RecordChoice<'a> {
         (count > 0 || self.has(HAS_SLOTS)).then_some(Self { ranges, ..*self })
     }
 
+    /// Returns true if a result of `at` wants all records of the reader's streams.
+    pub fn has_everything(&self) -> bool {
+        self.ranges.is_empty() && self.slots == [u8::MAX; SLOTS as usize / 8]
+    }
+
     /// Returns true if the records of a hash slot are wanted.
     pub fn has_slot(&self, slot: u16) -> bool {
         self.slots.get(usize::from(slot / 8)).is_none_or(|bits| bits >> (slot % 8) & 1 == 1)

@@ -84,6 +84,11 @@ impl<'a> Sections<'a> {
         self.columns.0 == CODEC_LARGE
     }
 
+    /// Returns true if the summary shows that the entry has no other than these streams.
+    pub fn has_only(&self, streams: &[u32]) -> bool {
+        !self.runs.is_empty() && self.runs.iter().all(|run| streams.contains(&run.0))
+    }
+
     /// Returns the id of the dictionary that the entry needs, if any.
     pub fn dictionary_id(&self) -> Option<u64> {
         [self.records, self.columns].into_iter().find_map(|each| dictionary_id(each.0, each.1))

@@ -17,6 +17,7 @@ const CACHED_OVERHEAD_BYTES: usize = 512;
 const DICTIONARIES_MAX: usize = 16;
 const DICTIONARY_CLIENTS_MAX: usize = 16384;
 const COMPRESSED_PERCENT_MAX: usize = 40;
+const MIXED_BYTES_MIN: usize = 4096;
 const FAILURE_US: usize = 1000;
 
 /// The id of a client, or None for the server itself.
@@ -92,6 +93,11 @@ impl EntryReducer {
             return Some(vec![MARKER]);
         }
         let choice = reader.choice.at(offset)?;
+        if choice.has_everything()
+            && (entry.len() < MIXED_BYTES_MIN || Sections::of(entry)?.has_only(reader.streams))
+        {
+            return None;
+        }
         self.spent_us += 1;
         if Sections::of(entry).is_some_and(|sections| sections.is_large()) {
             return None;

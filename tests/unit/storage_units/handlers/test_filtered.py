@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import pytest
 import xxhash
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from corfu import codec
 from corfu.effects import Fetch, Send
+from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import encode_entry, head_of
 from corfu.formats.filters import ALL_SLOTS, only_records_of_slots, slot_bits
 from corfu.formats.labels import BatchLabel, Label, encode_batch_headers, encode_headers
+from corfu.formats.partial import NO_RECORDS, RecordChoice, encode_partial
 from corfu.messages import (
     READ_HEADS,
     READ_PUSH,
@@ -20,6 +22,7 @@ from corfu.messages import (
     Forward,
     ReadDelayed,
     ReadFiltered,
+    ReadPartial,
     Reason,
     TokenRange,
     TokenStreamsAre,
@@ -317,6 +320,38 @@ def test_malformed_entries_are_stripped_as_by_the_python_fallback():
     sent = sent_for_first_slots(unit_with(*entries))
     assert len(sent) > 0.9 * len(entries)
     assert sent == {offset: only_records_of_slots(entries[offset], 1) for offset in sent}
+
+
+def partial_read(choice=RecordChoice(0, 1 | 1 << 15), **changes):  # noqa: B008 - it is immutable
+    encoded = choice if isinstance(choice, bytes) else choice.encode()
+    return ReadPartial(*astuple(filtered_read(**changes)), encoded)
+
+
+@WHERE
+def test_reply_omits_entries_without_a_chosen_record_but_reports_progress(where):
+    other = encode_entry([b"x"], 7, encode_headers([Label(1, 1)]))
+    bench = unit_with(other, encode_entry(SHARED_RECORDS, 7, SHARED), other, other, where=where)
+    labels = encode_headers([Label(1, slot, key=b"k") for slot in (0, 15)])
+    own = encode_partial(7, labels, [0, 2], SHARED_RECORDS[::2])
+    for start, expected in ((0, (1, own)), (2, (3, NO_RECORDS))):
+        reply = bench.reply(partial_read(start=start, end=4))
+        assert ([(each.offset, each.entry) for each in reply.entries], reply.end) == ([expected], 4)
+
+
+@WHERE
+def test_reply_ends_after_bounded_decompression(where):
+    labels = [Label(1, slot) for slot in range(4)]
+    entry = EntryCodec(Compression("zstd")).encode_labelled([bytes(200_000)] * 4, 7, labels)
+    reply = unit_with(*[entry] * 20, where=where).give(partial_read())[0].message
+    assert 0 < len(reply.entries) == reply.end <= 3
+
+
+def test_malformed_choices_are_refused():
+    ranges = [(0, 1, 1)], [(1, 0, 1), (0, 0, 1)], [(0, 0, 2), (0, 1, 3)]
+    choices = b"", b"\1", b"\x20", b"\0\0", *[RecordChoice(ranges=each) for each in ranges]
+    bench = unit_with(MINE)
+    for message in (*map(partial_read, choices), partial_read(flags=READ_HEADS)):
+        assert bench.reply(message).reason is Reason.MALFORMED
 
 
 def test_unknown_flags_and_too_many_streams_are_refused():
