@@ -321,7 +321,8 @@ class GroupCoordinator:
             member = group.members[heartbeat.member] = MemberSession(group, heartbeat.member)
             self._by_silence[member] = None
         if member.last is None and not heartbeat.leaving:
-            self.request_heartbeat(group.members.get(group.join(heartbeat)))
+            for donor in group.join(heartbeat):
+                self.request_heartbeat(group.members.get(donor))
             self._unsettled[group.id] = None
         number = -1 if member.last is None else member.last[0].number
         if heartbeat.number < number:

@@ -63,7 +63,7 @@ class GroupSessions:
         self._since_reset = RangeTable.unpack(row)
         """The ranges after the last reset or change of mapping, or at the start of the term."""
         self.read(row, mapping)
-        self.targets = TargetAssignment(self.table.ranges)
+        self.targets = TargetAssignment(self.table.ranges, is_even=of_gateways)
         self._unheard = set(filter(None, self.owned))
         """Owners that have sent no heartbeat in this term, so that their version is unknown."""
         self._legacy: dict[MemberId, None] = {}
@@ -146,15 +146,15 @@ class GroupSessions:
             return NO_MEMBER
         return self.targets.first_member if self.mapping.is_leaving_stored else None
 
-    def join(self, heartbeat: GroupHeartbeat) -> MemberId:
-        """Handle a member's first heartbeat of this term. Return the member that gives it slots."""
+    def join(self, heartbeat: GroupHeartbeat) -> list[MemberId]:
+        """Handle a member's first heartbeat of this term. Return the members that lose slots."""
         self._unheard.discard(heartbeat.member)
         if heartbeat.number < EXTENDED_NUMBER_MIN:
             self._legacy[heartbeat.member] = None
             if self.mapping != GroupMapping():
-                return NO_MEMBER
+                return []
         if self.targets.of(heartbeat.member) != NO_SLOTS:
-            return NO_MEMBER
+            return []
         return self.targets.join(heartbeat.member)
 
     def leave(self, member: MemberId) -> list[MemberId]:

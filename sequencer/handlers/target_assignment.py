@@ -22,21 +22,24 @@ _TOLERANCE = 0.25
 class TargetAssignment:
     """The target assignment of a group: one contiguous range of hash slots per member.
 
-    Together the ranges cover all slots, unless the group has no members.
+    Together the ranges cover all slots, unless the group has no members. A consumer group's
+    assignment moves few slots. With `is_even`, the ranges instead differ by at most one slot, which
+    suits gateways: the busiest one limits their capacity.
     """
 
-    def __init__(self, ranges: Iterable[OwnedRange]) -> None:
+    def __init__(self, ranges: Iterable[OwnedRange], *, is_even: bool = False) -> None:
         """Give each owner its longest current range, and split the gaps between neighbours."""
         longest: dict[MemberId, SlotRange] = {}
         for member, neighbours in groupby(ranges, lambda slots: slots.member):
             own, known = list(neighbours), longest.get(member, NO_SLOTS)
             if member != NO_MEMBER and own[-1].end - own[0].first > known.end - known.first:
                 longest[member] = SlotRange(own[0].first, own[-1].end)
+        self._is_even = is_even
         self._of = longest
         self._order = sorted(longest, key=longest.__getitem__)
         self._close_gaps()
         # Joins alone leave ranges of up to twice the average, which a failover must not move.
-        if self._order and max(map(self._size, self._order)) * len(self) > 2 * GROUP_SLOTS:
+        if is_even or max(map(self._size, self._order), default=0) * len(self) > 2 * GROUP_SLOTS:
             self._rebalance()
 
     def __len__(self) -> int:
@@ -56,17 +59,26 @@ class TargetAssignment:
         """Return a member's target range; `NO_SLOTS` if it has none."""
         return self._of.get(member, NO_SLOTS)
 
-    def join(self, member: MemberId) -> MemberId:
-        """Give a new member half of the largest range; return the member that gives it up."""
+    def join(self, member: MemberId) -> list[MemberId]:
+        """Give a new member half of the largest range, or an even share.
+
+        Returns the members that must give up slots.
+        """
         if not self._order:
             self._order, self._of = [member], {member: SlotRange(0, GROUP_SLOTS)}
-            return NO_MEMBER
+            return []
+        if self._is_even:
+            before = dict(self._of)
+            # A range in the middle shifts the others least.
+            self._order.insert((len(self) + 1) // 2, member)
+            self._rebalance()
+            return self._donors(before)
         donor = max(self._order, key=self._size)
         first, end = self._of[donor]
         middle = (first + end) // 2
         self._of[donor], self._of[member] = SlotRange(first, middle), SlotRange(middle, end)
         self._order.insert(self._order.index(donor) + 1, member)
-        return donor
+        return [donor]
 
     def leave(self, member: MemberId) -> list[MemberId]:
         """Give a member's range, if it has one, to its neighbours, and even out the ranges.
@@ -79,10 +91,14 @@ class TargetAssignment:
         before = dict(self._of)
         self._close_gaps()
         self._rebalance()
+        return self._donors(before)
+
+    def _donors(self, before: dict[MemberId, SlotRange]) -> list[MemberId]:
+        """Return the members that have lost a part of these earlier ranges."""
         return [
             each
-            for each, (first, end) in self._of.items()
-            if first > before[each].first or end < before[each].end
+            for each, (first, end) in before.items()
+            if self._of[each].first > first or self._of[each].end < end
         ]
 
     def split_by_owner(self, slots: RangeCursor) -> Iterator[tuple[MemberId, RangeCursor]]:
@@ -117,6 +133,9 @@ class TargetAssignment:
         """
         order = self._order
         if not order:
+            return
+        if self._is_even:
+            self._split_evenly(order, GROUP_SLOTS)
             return
         average = GROUP_SLOTS / len(order)
         least = max(1, math.floor(average * (1 - _TOLERANCE)))

@@ -298,13 +298,31 @@ def test_lag_is_reported_with_and_without_members(bench):
 
 def test_assignment_halves_the_largest_range_and_evens_out_neighbours():
     targets = TargetAssignment([])
-    assert [targets.join(member) for member in (1, 2, 3, 4)] == [0, 1, 1, 2]
+    assert [targets.join(member) for member in (1, 2, 3, 4)] == [[], [1], [1], [2]]
     targets.leave(3)
     assert [targets.of(n) for n in (1, 2, 4)] == [(0, 384), (384, 768), (768, 1024)]
     new_owners = [
         (new_owner, piece[:2]) for new_owner, piece in targets.split_by_owner(run(256, 512, 1, 0))
     ]
     assert new_owners == [(1, (256, 384)), (2, (384, 512))]
+
+
+def test_even_assignment_stays_within_one_slot_after_joins_leaves_and_failovers():
+    targets, members, rng = TargetAssignment([], is_even=True), [], random.Random(1)
+    for new in range(1, 60):
+        before = {member: set(range(*targets.of(member))) for member in members}
+        if len(members) > 1 and rng.random() < 0.3:
+            donors = targets.leave(members.pop(rng.randrange(len(members))))
+        else:
+            donors, before[new] = targets.join(new), set()
+            members.append(new)
+        members.sort(key=targets.of)
+        ranges = list(map(targets.of, members))
+        assert all(a[1] == b[0] for a, b in pairwise([(0, 0), *ranges, (1024, 1024)]))
+        assert all(abs(end - first - 1024 / len(members)) < 1 for first, end in ranges)
+        assert set(donors) == {m for m in members if before[m] - set(range(*targets.of(m)))}
+        owned = [OwnedRange(*targets.of(m), m, 1, Position(0, 0)) for m in members]
+        assert list(map(TargetAssignment(owned, is_even=True).of, members)) == ranges
 
 
 def test_assignment_of_a_new_leader_finishes_a_hand_over():
