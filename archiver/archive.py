@@ -42,7 +42,6 @@ from .file_tree import FileTree
 from .follower import StateFollower, request_deadline
 from .handover import FileHandover
 from .inventory import Inventory
-from .kafka_offsets import CheckpointReader
 from .key_indexer import KeyIndexer
 from .key_indexes import KeyIndexCache, KeyIndexReader
 from .maintenance import Maintenance, pending_run
@@ -119,7 +118,6 @@ class Archive:
         self._own = own
         self._rebuilds = ManifestRebuildHandler(log, follower, copies)
         self.is_worker = False
-        self._usage_checkpoints = CheckpointReader(log, codec, problems.warn)
         self.handover = FileHandover(copies, log.endpoint.now, problems.warn)
         self.complete_until: Offset | None = None
         """See `ArchiverReport`. It is None until the files are compared with a new placement."""
@@ -217,7 +215,7 @@ class Archive:
         inventory = await Inventory.of(self.indexer, self._codec, view, {})
         consumers = await read_consumer_cursors(self._log, view)
         cutoffs = await inventory.cutoffs(
-            ages, view.status.archived, self._usage_checkpoints, consumers
+            ages, view.status.archived, self.tasks.checkpoints, consumers
         )
         if trial is not None and trial.stream in cutoffs.streams:
             cutoffs.streams[trial.stream] = max(cutoffs.streams[trial.stream], trial.start)
@@ -347,7 +345,7 @@ class Archive:
     async def maintain(self, is_disk_full: Callable[[], bool]) -> None:
         """Apply the policies whenever the archive has changed, until cancelled."""
         log, settings, warn = self._log, self._settings, self._problems.warn
-        checkpoints = CheckpointReader(log, self._codec, warn)
+        checkpoints = self.tasks.checkpoints
         maintenance = Maintenance(
             log, self._codec, self._follower, self.indexer, self.publisher, checkpoints, settings,
             tasks=MaintenanceTasks(self._scheduler, self._holders, warn),

@@ -15,7 +15,7 @@ from corfu.errors import WireError
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import headers_of
-from corfu.formats.labels import BatchLabel, batch_labels
+from corfu.formats.labels import BatchLabel, batch_headers_bytes, batch_labels
 from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value
 from corfu.gateway.kafka.state.model import GatewayState
@@ -39,6 +39,9 @@ from .view import ArchiveView
 
 ROW_COST_BYTES = 150
 """The memory of a buffered row, beyond its entry. It counts towards the size of a file."""
+
+_BATCH_COST_BYTES = 800
+"""The memory of each further Kafka batch of a row: its span, and its ranges in the footer."""
 
 _OVERSIZE = 1.25
 """A cut may exceed the size of a file by this factor, because units report lower bounds."""
@@ -87,7 +90,7 @@ class Cutter:
                 for value in values:
                     if value.state is not State.JUNK and (row := await self._row_of(value)):
                         self._rows.append(row)
-                        room -= len(row.entry) + ROW_COST_BYTES
+                        room -= _memory_bytes(row)
                     self._end = Offset(value.offset + 1)
                     if room <= 0:
                         return
@@ -218,6 +221,16 @@ class Cutter:
             if pacer.is_due(len(row.entry), len(sizes)):
                 await asyncio.sleep(0)
         return await general.finish() + await compacted.finish(), deleted_bytes
+
+
+def _memory_bytes(row: Row) -> int:
+    """Estimate the memory that a cut needs for a row."""
+    size = len(row.entry) + ROW_COST_BYTES
+    if len(headers := headers_of(row.entry)) > batch_headers_bytes(1):
+        # An entry with malformed labels gets no spans.
+        with suppress(WireError):
+            size += _BATCH_COST_BYTES * len(batch_labels(headers)[1:])
+    return size
 
 
 def _with_offsets(row: Row, offsets: KafkaOffsets) -> Row | None:

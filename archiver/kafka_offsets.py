@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
@@ -22,6 +22,7 @@ from corfu.gateway.kafka.broker.index_pages import read_index_page
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import (
     NEVER,
+    STORED_EXTENTS,
     BatchExtent,
     Extent,
     GapExtent,
@@ -79,7 +80,7 @@ class CheckpointReader:
     """Reads the gateways' newest checkpoint. Every call may raise UnavailableError.
 
     Attributes:
-        state: The newest checkpoint that was read, if any.
+        state: The newest checkpoint that was read, if any. Its partitions have no producers.
     """
 
     def __init__(self, log: LogClient, codec: EntryCodec, warn: Callable[[str], None]) -> None:
@@ -89,6 +90,7 @@ class CheckpointReader:
         self._checkpoints = CheckpointStore(log)
         self._last_part = CheckpointPointer().last_part
         self.state: GatewayState | None = None
+        self._reading = asyncio.Lock()
         self._is_released = False
         self._requested_at = math.inf
         """When a checkpoint after the newest one was first requested during a release."""
@@ -97,10 +99,12 @@ class CheckpointReader:
         """Return the newest checkpoint; None if there is none, or it was lost."""
         limit = (await self._checkpoints.refresh_cells()).get(LIMIT_CELL)
         self._is_released = is_released(limit)
-        pointer = self._checkpoints.pointer
-        if pointer.last_part != self._last_part:
-            self.state = await self._checkpoints.read(pointer.last_part)
-            self._last_part, self._requested_at = pointer.last_part, math.inf
+        async with self._reading:
+            if (last_part := self._checkpoints.pointer.last_part) != self._last_part:
+                # Two large states must not be in memory at once.
+                self.state = None
+                self.state = await self._checkpoints.read(last_part, with_producers=False)
+                self._last_part, self._requested_at = last_part, math.inf
         return self.state
 
     async def may_be_skipped(self) -> bool:
@@ -127,7 +131,8 @@ class CheckpointReader:
             if not count % _PARTITIONS_PER_TURN:
                 await asyncio.sleep(0)
             partition, key = topic.partitions[number], (topic.generation, number)
-            extents = await self._leaves(state, topic, number, partition.extents(), (start, end))
+            later = partition.extents_from_entry(start)
+            extents = await self._leaves(state, topic, number, later, (start, end))
             found.first_offsets[key] = extents[0].offset if extents else partition.end
             for extent in extents:
                 _add_extent(found, topic, number, extent, end)
@@ -138,13 +143,15 @@ class CheckpointReader:
         state: GatewayState,
         topic: Topic,
         number: int,
-        extents: Sequence[Extent],
+        extents: Iterable[Extent],
         wanted: tuple[Offset, Offset],
     ) -> list[Extent]:
-        """Return the extents from a range's start on. Later pages without an abort are not read."""
+        """Return the extents of a range, and later markers. Pages without either are not read."""
         leaves: list[Extent] = []
         for extent in extents:
             if extent.at < wanted[0]:
+                continue
+            if leaves and extent.at >= wanted[1] and isinstance(extent, STORED_EXTENTS):
                 continue
             if not isinstance(extent, IndexPage) or (
                 extent.first_at >= wanted[1] and extent.aborted_from == NEVER

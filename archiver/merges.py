@@ -10,6 +10,9 @@ from .file_tree import DataFile, FileTree
 _SEPARATE_CHANGES_MAX = 500
 """More changes are searched as one range."""
 
+_FOOTER_BYTES_MAX = 4 << 20
+"""A file with such a footer counts as full. A merge needs about 30 times its footers in memory."""
+
 
 class MergePlanner:
     """Finds small neighbouring files. Files for compaction are merged only with each other.
@@ -56,7 +59,9 @@ class MergePlanner:
         for first in range(len(files)):
             total = largest = best = 0
             for count, file in enumerate(files[first : first + self._count_max], 1):
-                total, largest = total + file.stored.size, max(largest, file.stored.size)
+                footer_bytes = file.stored.size - file.footer_at
+                size = max(file.stored.size, self._file_bytes * footer_bytes // _FOOTER_BYTES_MAX)
+                total, largest = total + size, max(largest, size)
                 if total > self._file_bytes or file.name in skipped:
                     break
                 is_enough = count >= self._count_min or 2 * total >= self._file_bytes

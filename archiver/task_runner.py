@@ -85,7 +85,7 @@ class TaskRunner:
         self._catalog = catalog
         self._publisher = publisher
         self._settings = settings
-        self._checkpoints = CheckpointReader(log, codec, warn)
+        self.checkpoints = CheckpointReader(log, codec, warn)
         self._rewriter = Rewriter(catalog, codec, settings)
         self._tasks: dict[int, _Task] = {}
         self._worker: Incarnation | None = None
@@ -169,7 +169,7 @@ class TaskRunner:
     async def _run_step(self, task: _Task, step: Step) -> TaskResult:
         match step:
             case ReadRange():
-                task.cutter = Cutter(self._log, self._codec, self._checkpoints, self._settings)
+                task.cutter = Cutter(self._log, self._codec, self.checkpoints, self._settings)
                 return await task.cutter.read(await self._follower.current(), step)
             case BuildCut():
                 built = await self._build_cut(task, step)
