@@ -45,6 +45,7 @@ from corfu.client.reads.follow import follow
 from corfu.client.reads.internal_streams import InternalEntryFilter
 from corfu.client.reads.interrupts import FollowerInterrupter
 from corfu.client.reads.last_match import read_last
+from corfu.client.reads.poll import HeadPoller
 from corfu.client.reads.read import Reader
 from corfu.client.reads.record_ranges import read_ranges
 from corfu.client.reads.shared_follows import SharedFollows
@@ -149,6 +150,7 @@ class ClusterBackend(Backend):
         self._filtered = FilteredReader(cluster, self.reader, wall_us)
         heads = Reader(cluster, self._spawn, ValueCache(0), decode=head_value)
         self._heads = FilteredReader(cluster, heads, wall_us)
+        self.head_poller = HeadPoller(cluster, heads.chains)
         self._stored = Reader(cluster, self._spawn, ValueCache(0), decode=stored_value)
         self._shared_follows = SharedFollows(cluster, self._scan_units, self._spawn)
         self._commits = CommitWindow(cluster.endpoint.now)

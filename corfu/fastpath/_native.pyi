@@ -780,6 +780,7 @@ class ProduceCodec(Generic[_Header, _Request]):
         self, version: int, correlation_id: int, response: object
     ) -> bytes | None: ...
 
+def decode_batches(headers: bytes, count: int, label: type) -> tuple[int, list[object]] | None: ...
 def accept_batches(
     state: object,
     labels: Sequence[object],

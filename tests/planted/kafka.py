@@ -49,12 +49,12 @@ BUGS = (
                 Broker,
                 "_send",
                 (
-                    "await self._replayer.wait_for_entry(offset)",
+                    "await self._replayer.apply_when_next(value, sent.batches)",
                     "own = sent.batches\n"
                     "            if planted.when(sent.results is None and len(own) == 1):\n"
                     "                partitions = state.topics[own[0].generation].partitions\n"
                     "                sent.results = [partitions[own[0].partition].end]\n"
-                    "            await self._replayer.wait_for_entry(offset)",
+                    "            await self._replayer.apply_when_next(value, sent.batches)",
                 ),
             ),
         ),

@@ -111,11 +111,14 @@ _STOP_TIMEOUT_S = 3.0
 
 _LEASE_POLL_S = 0.02
 
-_NO_THROTTLE_S = 5.0
-"""Replay is not throttled for this long after another writer appends to a partition led here."""
+_FOLLOW_S = 5.0
+"""Replay does not poll for this long after another writer appends to a partition led here."""
 
-_THROTTLE_LAG_MS = 100
-"""Replay is not throttled while the last applied entry is older than this."""
+_OTHER_WRITERS_S = 0.03
+"""For this long after another writer's entry, further ones are expected."""
+
+_POLL_LAG_MS = 100
+"""Replay does not poll while the last applied entry is older than this."""
 
 _DISCONNECTED_AFTER_S = 1.0
 """This long after a gateway's lease has expired, the others consider it dead."""
@@ -162,7 +165,7 @@ class Broker:
         shape_requests: Limits concurrent directory requests about topics.
         on_slots: Callbacks that receive the gained and the lost slots. One of the sets is empty.
         on_applied: Callbacks that run after each entry that belongs to a stream, and again after
-            each of its deferred operations.
+            each of its deferred operations. `grown` omits the partitions of other gateways.
         applied_count: How often those callbacks have run. It shows whether the state has changed.
         is_loaded: See `LoadingReplayer.is_loaded`.
         on_loaded: See `LoadingReplayer`.
@@ -218,10 +221,10 @@ class Broker:
         self.on_rollback = self._replayer.on_rollback
         self._replayer.on_applied.append(self._on_applied)
         self._replayer.on_replaying_changed = self._replaying_changed
-        self._replayer.may_throttle = self._may_throttle
+        self._replayer.may_poll = self._may_poll
         self._trim_limit = TrimLimitPublisher(self._replayer, self.settings.checkpoint_poll_s)
         self._full_disk = FullDiskDetector()
-        self._unthrottled_until = 0.0
+        self._follows_until = self._others_at = 0.0
         self._applied_us = 0
         self._membership = GatewayMembership(
             log,
@@ -570,6 +573,9 @@ class Broker:
         on a full disk raises AppendUnknownError: it stays unknown until there is space.
         """
         state, value = self._replayer.state, sent.value
+        if self.now() - self._others_at < _OTHER_WRITERS_S:
+            # The result depends on all earlier entries, so read them during the append.
+            self._replayer.poll_soon()
         try:
             if sent.entry is None:
                 offset = await self.log.append_large(
@@ -583,8 +589,10 @@ class Broker:
             await retry_until_available(self.log, self.catch_up)
         else:
             value = replace(value, offset=offset)
-            if sent.entry is None or not self._replayer.apply_if_next(value, sent.batches):
+            if sent.entry is None:
                 await self._replayer.wait_for_entry(offset)
+            elif not self._replayer.apply_if_next(value, sent.batches):
+                await self._replayer.apply_when_next(value, sent.batches)
         if sent.results is None and self.state is not state:
             sent.results = []
 
@@ -603,13 +611,18 @@ class Broker:
     def _on_applied(self, applied: AppliedEntry) -> None:
         value = applied.value
         self.applied_count += 1
+        if applied.grown and len(self._leading) < SLOTS:
+            topics, leading = self._replayer.state.topics, self._leading
+            applied.grown = [key for key in applied.grown if topics[key[0]].slot(key[1]) in leading]
         sent = self._in_flight.get(value.timestamp_us)
         if sent is not None and sent.value.headers == value.headers:
             if value.records is not sent.value.records:
                 applied.value = replace(sent.value, offset=value.offset)
             sent.results = sent.results or applied.results
-        elif any(map(self.leads, applied.grown)):
-            self._unthrottled_until = self.now() + _NO_THROTTLE_S
+        else:
+            self._others_at = self.now()
+            if applied.grown:
+                self._follows_until = self._others_at + _FOLLOW_S
         self._applied_us = value.timestamp_us
         if applied.commands and any(
             isinstance(
@@ -623,9 +636,9 @@ class Broker:
         for callback in self.on_applied:
             callback(applied)
 
-    def _may_throttle(self) -> bool:
-        is_behind = abs(self.wall_ms() - self._applied_us // 1000) > _THROTTLE_LAG_MS
-        return not is_behind and self.now() >= self._unthrottled_until
+    def _may_poll(self) -> bool:
+        is_behind = abs(self.wall_ms() - self._applied_us // 1000) > _POLL_LAG_MS
+        return not is_behind and self.now() >= self._follows_until
 
     # Slot leadership.
 

@@ -377,7 +377,7 @@ class ReadCache:
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         value = applied.value
-        if value.records and not applied.commands and any(map(self._broker.leads, applied.grown)):
+        if applied.grown and value.records and not applied.commands:
             self._put(value.offset, _CachedEntry(memory_cost(value), value))
 
     def _put(self, name: _CacheKey, item: _Item) -> None:

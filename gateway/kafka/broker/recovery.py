@@ -162,6 +162,12 @@ class RecoveringReplayer(StateReplayer):
             return self._apply(ParsedEntry(value, sum([each.count for each in batches]), batches))
         return self._apply(self.state.parse_entry(value, self._codec))
 
+    async def apply_when_next(self, value: Value, batches: Sequence[BatchLabel]) -> None:
+        """Like `apply_if_next`, but wait for the earlier entries. Replay may apply it first."""
+        await self._wait_until_read(value.offset)
+        if not self.apply_if_next(value, batches):
+            await self.wait_for_entry(value.offset)
+
     # The offset floor.
 
     def _is_below_floor(self, parsed: ParsedEntry) -> bool:

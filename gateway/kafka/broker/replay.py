@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
+import math
+from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import aclosing
 
@@ -39,17 +41,17 @@ _YIELD_EVERY_ENTRIES = 256
 _RECORDS_PER_ENTRY = 16
 """For that purpose, an entry counts once more for each this many records."""
 
-_THROTTLE_S = 0.01
-"""The pause between reads that nobody waits for. A read costs far more than an entry in it."""
+_POLL_S = 0.05
+"""The pause between polls that nobody waits for. A read costs far more than an entry in it."""
 
-_THROTTLE_S_MAX = 1.0
+_POLL_S_MAX = 1.0
 """Limit on a pause that the gateway's own entries prolong. Reads also report the trim mark."""
 
-_REREAD_MAX = 16
-"""A read that is further behind the state than this many offsets is restarted."""
+_BUSY_READS, _BUSY_S = 16, 0.16
+"""Replay polls instead of following the log after this many reads within this time."""
 
-_EAGER_S = 0.05
-"""Throttling is suspended for this long after a wait, because another wait usually follows."""
+_BACKLOG_ENTRIES = 64
+"""A poll with this many entries may have left others, so the next one follows at once."""
 
 
 class StateReplayer:
@@ -64,7 +66,7 @@ class StateReplayer:
         on_rollback: Callbacks that run when the state has been replaced by an older one.
         on_applied: Callbacks that run after each entry that belongs to a stream, and again after
             each of its deferred operations.
-        may_throttle: Returns True if replay may pause briefly while nobody waits for it.
+        may_poll: Returns True if replay may pause briefly while nobody waits for it.
     """
 
     def __init__(self, log: LogClient) -> None:
@@ -79,11 +81,11 @@ class StateReplayer:
         self.on_replaying_changed: Callable[[], None] = lambda: None
         self.on_rollback: list[Callable[[], None]] = []
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
-        self.may_throttle: Callable[[], bool] = lambda: False
-        self._throttled: asyncio.Future[None] | None = None
-        self._eager_until = 0.0
+        self.may_poll: Callable[[], bool] = lambda: False
+        self._pause: asyncio.Future[None] | None = None
+        self._polled_at = 0.0
         self._current_at = 0.0
-        """When an own entry was last applied without being read: the state was current then."""
+        """When a poll last found an entry, or an own entry was applied without being read."""
         self.checkpoints = CheckpointStore(log)
         self._codec = EntryCodec(log.settings.compression)
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
@@ -156,6 +158,11 @@ class StateReplayer:
         self._target = max(self._target, tail)
         self._has_target.set()
 
+    def poll_soon(self) -> None:
+        """End the pause between polls, because new entries are about to be needed."""
+        if self._pause is not None and not self._pause.done():
+            self._pause.set_result(None)
+
     async def wait_until(self, end: int) -> None:
         """Wait until all entries below the log offset `end` have been applied."""
         await self._wait_while(end, lambda: self.deferred.applied_until < end)
@@ -174,8 +181,7 @@ class StateReplayer:
         if not self.is_replaying or self.state.at < end:
             future = asyncio.get_running_loop().create_future()
             heapq.heappush(self._waiting, (end, next(self._numbers), future))
-            self._eager_until = self.log.endpoint.now() + _EAGER_S
-            self._end_throttle()
+            self.poll_soon()
             await future
 
     async def _load_state(self) -> None:
@@ -228,33 +234,51 @@ class StateReplayer:
         """Apply all entries below `end`, or until replay stops. Calls may run concurrently."""
         state = self.state
         while self.is_replaying and (end is None or state.at < end):
-            heads = self.log.heads(state.at, end, whole=[state.streams.notes], lists_open=True)
-            async with aclosing(heads):
-                async for values in heads:
-                    if not await self._apply_all(values):
-                        break
-                    if end is None and not self._waiting and self.may_throttle():
-                        await self._throttle()
-                        if values and state.at - values[-1].offset > _REREAD_MAX:
-                            break
+            if await self._scan(end):
+                await run_until_first(self._poll_while_busy(), self._limit_pauses())
 
-    async def _throttle(self) -> None:
-        """Pause until `_THROTTLE_S` after the state was last current, or until somebody waits."""
-        loop, began = asyncio.get_running_loop(), self.log.endpoint.now()
-        now, until = began, began + _THROTTLE_S
-        while self._eager_until <= now < until and self.is_replaying and not self._waiting:
-            self._throttled = loop.create_future()
-            timer = loop.call_later(max(until - now, _THROTTLE_S / 10), self._end_throttle)
-            try:
-                await self._throttled
-            finally:
-                timer.cancel()
-            now = self.log.endpoint.now()
-            until = min(self._current_at + _THROTTLE_S, began + _THROTTLE_S_MAX)
+    async def _scan(self, end: Offset | None) -> bool:
+        """Apply the entries of one scan. Return True if a follow should be replaced by polls."""
+        state, now = self.state, self.log.endpoint.now
+        read_at = deque([-math.inf], _BUSY_READS)
+        heads = self.log.heads(state.at, end, whole=[state.streams.notes], lists_open=True)
+        async with aclosing(heads):
+            async for values in heads:
+                if not await self._apply_all(values):
+                    break
+                read_at.append(now())
+                if end is None and read_at[-1] - read_at[0] < _BUSY_S and self.may_poll():
+                    return True
+        return False
 
-    def _end_throttle(self) -> None:
-        if self._throttled is not None and not self._throttled.done():
-            self._throttled.set_result(None)
+    async def _poll_while_busy(self) -> None:
+        """Read only when entries are needed, or after a pause, until that makes no progress."""
+        state, now = self.state, self.log.endpoint.now
+        poll = self.log.internals.backend.head_poller.poll
+        values: list[Value] = []
+        self._current_at = self._polled_at = now()
+        while self.is_replaying and self.may_poll():
+            if not self._waiting and len(values) < _BACKLOG_ENTRIES:
+                self._pause = asyncio.get_running_loop().create_future()
+                await self._pause
+            start = state.at
+            is_awaited = bool(self._waiting)
+            values = await poll(start, state.streams.notes)
+            self._polled_at = now()
+            await self._apply_all(values)
+            if state.at > start:
+                self._current_at = self._polled_at
+            elif is_awaited or self._polled_at - self._current_at >= _POLL_S:
+                return
+
+    async def _limit_pauses(self) -> None:
+        """End each pause `_POLL_S` after the state was last current, until cancelled."""
+        endpoint = self.log.endpoint
+        while True:
+            left_s = min(self._current_at + _POLL_S, self._polled_at + _POLL_S_MAX) - endpoint.now()
+            if left_s <= 0:
+                self.poll_soon()
+            await endpoint.sleep(max(left_s, _POLL_S / 10) if left_s > 0 else _POLL_S)
 
     async def _apply_all(self, values: list[Value]) -> bool:
         """Apply the entries that are new. Return False if the current read must be restarted."""

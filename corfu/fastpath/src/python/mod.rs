@@ -2,6 +2,7 @@
 
 mod address;
 mod batch_iterator;
+mod batch_labels;
 mod batch_search;
 mod batches;
 mod cipher;
@@ -135,6 +136,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;
+    module.add_function(wrap_pyfunction!(batch_labels::decode_batches, module)?)?;
     module.add_function(wrap_pyfunction!(partitions::accept_batches, module)?)?;
     module.add_class::<fetch::FetchCodec>()?;
     module.add_class::<produce::ProduceCodec>()?;
