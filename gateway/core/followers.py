@@ -9,6 +9,7 @@ reports an error. Instead, the affected streams continue with their own scans fr
 from __future__ import annotations
 
 import asyncio
+import enum
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable
@@ -45,8 +46,30 @@ A report may make a subscription store its cursor. That work must not grow with 
 """
 
 
+class _Phase(enum.Enum):
+    """Where a follower's next values come from."""
+
+    OWN = enum.auto()
+    """It has its own scan, or starts one when the reader asks for more."""
+    WAITING = enum.auto()
+    """The reader waits for its own scan. Only then can it move to a shared one."""
+    SHARED = enum.auto()
+    RETURNING = enum.auto()
+    """It has left a shared scan, whose last progress the reader does not have yet."""
+
+
+_TRANSITIONS = {
+    _Phase.OWN: (_Phase.WAITING,),
+    _Phase.WAITING: (_Phase.OWN, _Phase.SHARED),
+    _Phase.SHARED: (_Phase.RETURNING,),
+    _Phase.RETURNING: (_Phase.OWN,),
+}
+
+
 class Follower:
     """One reader's position in a stream. `FollowerPool.follow` yields its values.
+
+    Only the pool calls its methods.
 
     Attributes:
         stream: The stream.
@@ -55,25 +78,102 @@ class Follower:
     """
 
     def __init__(self, stream: StreamId, start: Offset, companion: StreamId | None = None) -> None:
-        self.stream, self.companion = stream, companion
+        self.stream = stream
+        self.companion = companion
         self.has_companion = False
+        self._phase = _Phase.OWN
         self._yielded = start
         """The reader has the values below this offset."""
         self._scanned = start
         """The stream has no entry in `[_yielded, _scanned)`, except for `_found`."""
         self._found: Value | None = None
         self._shared: _SharedScan | None = None
-        self._changed = asyncio.Event()
         self._own_wait: asyncio.Timeout | None = None
-        """Interrupts the wait for its own scan. None while the reader does not wait for that."""
+        self._changed = asyncio.Event()
         self._active_until, self._active_below = -math.inf, start
         """It keeps its own scan until this time, and until it has reached this offset."""
 
-    def _advance(self) -> Offset:
-        """Add the progress of its shared scan to `_scanned`, and return that."""
+    def advance(self) -> Offset:
+        """Take over the progress of its shared scan, and return the first unscanned offset."""
         if self._shared is not None:
             self._scanned = max(self._scanned, self._shared.reached)
         return self._scanned
+
+    def stay_active(self, *, until: float = -math.inf, below: int = 0) -> None:
+        """Keep the own scan until a time, and until it has read the offsets below `below`."""
+        self._active_until = max(self._active_until, until)
+        self._active_below = Offset(max(self._active_below, below))
+
+    async def next_own(self, scan: AsyncGenerator[list[Value], None]) -> list[Value] | None:
+        """Return the next values of its own scan, or None if it has moved to a shared one."""
+        wait = self._own_wait = asyncio.timeout(None)
+        self._enter(_Phase.WAITING)
+        try:
+            async with wait:
+                values = await anext(scan)
+        except TimeoutError:
+            if not wait.expired():
+                raise
+            return None
+        finally:
+            if self._phase is _Phase.WAITING:
+                self._own_wait = None
+                self._enter(_Phase.OWN)
+        if self._phase is not _Phase.OWN:
+            # These arrived between the move and the interruption. The next scan finds them again.
+            return None
+        self._yielded = self._scanned = Offset(values[-1].offset + 1)
+        self.has_companion = True
+        return values
+
+    def can_share(self, now: float, recent_tail: Offset) -> bool:
+        """Return True if the follower is idle, and can move to a shared scan now."""
+        # A shared scan starts at its lowest follower, so one that lags would delay the others.
+        is_current = self._scanned >= max(self._active_below, recent_tail)
+        return self._phase is _Phase.WAITING and is_current and now >= self._active_until
+
+    def join_shared(self, scan: _SharedScan) -> None:
+        """Interrupt its own scan, and follow a shared one."""
+        assert self._own_wait is not None
+        self._own_wait.reschedule(asyncio.get_running_loop().time())
+        self._own_wait = None
+        self._shared = scan
+        self._enter(_Phase.SHARED)
+
+    def report_progress(self) -> None:
+        """Make `next_shared` return, if the shared scan has advanced."""
+        self._changed.set()
+
+    def leave_shared(self, found: Value | None) -> None:
+        """Leave the shared scan where it is, or after the stream's entry that it has found."""
+        self.advance()
+        self._shared = None
+        if found is not None:
+            self._found = found
+            self._scanned = Offset(found.offset + 1)
+        self._enter(_Phase.RETURNING)
+        self._changed.set()
+
+    async def next_shared(self) -> Value | None:
+        """Return the next value from the shared scan, or None when its own scan must continue."""
+        self.has_companion = False
+        while self._phase is _Phase.SHARED or self._yielded < self._scanned:
+            await self._changed.wait()
+            self._changed.clear()
+            if self._yielded < (end := self.advance()):
+                value = self._found or Value(Offset(end - 1), State.JUNK)
+                self._yielded = end
+                self._found = None
+                return value
+        self._enter(_Phase.OWN)
+        return None
+
+    def _enter(self, phase: _Phase) -> None:
+        assert phase in _TRANSITIONS[self._phase]
+        assert (self._own_wait is not None) == (phase is _Phase.WAITING)
+        assert (self._shared is not None) == (phase is _Phase.SHARED)
+        assert phase is _Phase.RETURNING or (self._found, self._yielded) == (None, self._scanned)
+        self._phase = phase
 
 
 class _SharedScan:
@@ -94,7 +194,7 @@ class _SharedScan:
         if self.task is not None:
             self.task.cancel()
             for follower in self.members():
-                follower._advance()
+                follower.advance()
             self.task, self.reached = None, Offset(0)
 
 
@@ -106,14 +206,14 @@ class FollowerPool:
         self._known = log.internals.backend.known
         self._by_stream: dict[StreamId, list[Follower]] = {}
         self._active: dict[Follower, None] = {}
-        self._idle: dict[Follower, None] = {}
-        """In the order of their next progress reports."""
+        self._idle: dict[Follower, _SharedScan] = {}
+        """The followers with a shared scan, in the order of their next progress reports."""
         self._scans: list[_SharedScan] = []
         self._tails = deque([self._known.tail], _LAG_ROUNDS)
 
     async def follow(self, follower: Follower) -> AsyncGenerator[list[Value], None]:
         """Like `scan_kept` without an end, but an idle stream seldom reports its progress."""
-        follower._active_below = self._known.tail
+        follower.stay_active(below=self._known.tail)
         self._active[follower] = None
         self._by_stream.setdefault(follower.stream, []).append(follower)
         try:
@@ -121,14 +221,8 @@ class FollowerPool:
                 async with aclosing(self._read_own(follower)) as lists:
                     async for values in lists:
                         yield values
-                follower.has_companion = False
-                while follower._shared is not None or follower._yielded < follower._scanned:
-                    await follower._changed.wait()
-                    follower._changed.clear()
-                    if follower._yielded < (end := follower._advance()):
-                        value = follower._found or Value(Offset(end - 1), State.JUNK)
-                        follower._yielded, follower._found = end, None
-                        yield [value]
+                while (value := await follower.next_shared()) is not None:
+                    yield [value]
         finally:
             self._leave_shared(follower)
             self._active.pop(follower, None)
@@ -136,7 +230,7 @@ class FollowerPool:
 
     def idle_until(self, follower: Follower) -> Offset | None:
         """Return a recent tail below which an idle follower has nothing more to yield, or None."""
-        if follower._shared is None or (reached := follower._advance()) < self._tails[0]:
+        if follower not in self._idle or (reached := follower.advance()) < self._tails[0]:
             return None
         return reached
 
@@ -154,33 +248,29 @@ class FollowerPool:
             self._tails.append(tail)
             for follower in list(islice(self._idle, max(0, min(reports, _REPORTS_MAX)))):
                 self._idle[follower] = self._idle.pop(follower)
-                follower._changed.set()
+                follower.report_progress()
             self._share_scans()
 
     async def _read_own(self, follower: Follower) -> AsyncGenerator[list[Value], None]:
         """Yield the values of a follower's own scan, until it moves to a shared one."""
         own, companion = frozenset([follower.stream]), follower.companion
         streams = own if companion is None else own | {companion}
-        async with aclosing(scan_kept(self._log, streams, follower._yielded, None)) as scan:
-            while (values := await _next_unless_moved(follower, scan)) is not None:
+        async with aclosing(scan_kept(self._log, streams, follower.advance(), None)) as scan:
+            while (values := await follower.next_own(scan)) is not None:
                 if any(self._affected(value, own) for value in values):
-                    follower._active_until = self._log.internals.now() + IDLE_S
-                follower._yielded = follower._scanned = Offset(values[-1].offset + 1)
-                follower.has_companion = True
+                    follower.stay_active(until=self._log.internals.now() + IDLE_S)
                 yield values
 
     def _share_scans(self) -> None:
         now, loop = self._log.internals.now(), asyncio.get_running_loop()
         for follower in list(self._active):
-            # A shared scan starts at its lowest follower, so one that lags would delay the others.
-            is_current = follower._scanned >= max(follower._active_below, self._tails[0])
-            if follower._own_wait is not None and is_current and now >= follower._active_until:
-                follower._own_wait.reschedule(loop.time())
+            if follower.can_share(now, self._tails[0]):
                 scan = self._scan_for(follower.stream)
                 scan.stop()
                 scan.followers.setdefault(follower.stream, []).append(follower)
-                follower._shared, follower._own_wait = scan, None
-                self._idle[follower] = self._active.pop(follower)
+                follower.join_shared(scan)
+                del self._active[follower]
+                self._idle[follower] = scan
         for scan in self._scans:
             scan.task = scan.task or background_task(loop, self._run_shared(scan))
 
@@ -206,7 +296,7 @@ class FollowerPool:
     async def _read_shared(self, scan: _SharedScan) -> None:
         """Follow the present streams of a scan. Return when its filter should be renewed."""
         internals, only = self._log.internals, Filter(frozenset(scan.followers), lists_open=True)
-        start = min(follower._advance() for follower in scan.members())
+        start = min(follower.advance() for follower in scan.members())
         lists = internals.backend.scan(start, None, internals.timeout_s, only, KEPT)
         async with aclosing(lists):
             async for values in lists:
@@ -228,47 +318,23 @@ class FollowerPool:
 
     def _hand_over(self, follower: Follower, value: Value) -> None:
         """Let a follower continue on its own at a value, or after it if the value is complete."""
-        if value.offset >= follower._scanned:
-            end = Offset(value.offset + 1)
-            self._activate(follower, end)
-            if value.state is State.DATA and not is_main(value.headers):
-                follower._found, follower._scanned = value, end
+        if value.offset >= follower.advance():
+            is_complete = value.state is State.DATA and not is_main(value.headers)
+            self._activate(follower, Offset(value.offset + 1), value if is_complete else None)
 
-    def _activate(self, follower: Follower, end: Offset) -> None:
+    def _activate(self, follower: Follower, end: Offset, found: Value | None = None) -> None:
         """Give a follower its own scan, at least until it has read the offsets below `end`."""
-        self._leave_shared(follower)
+        self._leave_shared(follower, found)
         self._active[follower] = None
-        follower._active_until = self._log.internals.now() + IDLE_S
-        follower._active_below = max(follower._active_below, end)
+        follower.stay_active(until=self._log.internals.now() + IDLE_S, below=end)
 
-    def _leave_shared(self, follower: Follower) -> None:
-        if (scan := follower._shared) is not None:
-            follower._advance()
-            follower._shared = None
-            follower._changed.set()
-            del self._idle[follower]
+    def _leave_shared(self, follower: Follower, found: Value | None = None) -> None:
+        if (scan := self._idle.pop(follower, None)) is not None:
+            follower.leave_shared(found)
             _remove(scan.followers, follower)
             if not scan.followers:
                 scan.stop()
                 self._scans.remove(scan)
-
-
-async def _next_unless_moved(
-    follower: Follower, scan: AsyncGenerator[list[Value], None]
-) -> list[Value] | None:
-    """Return the next values of a follower's own scan, or None if it has moved to a shared one."""
-    wait = follower._own_wait = asyncio.timeout(None)
-    try:
-        async with wait:
-            values = await anext(scan)
-    except TimeoutError:
-        if not wait.expired():
-            raise
-        return None
-    finally:
-        follower._own_wait = None
-    # Values may arrive between the move and the interruption. The shared scan finds them again.
-    return values if wait.when() is None else None
 
 
 def _streams_at(value: Value, codec: EntryCodec) -> Iterable[StreamId] | None:

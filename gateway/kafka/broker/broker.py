@@ -114,7 +114,7 @@ _LEASE_POLL_S = 0.02
 _FOLLOW_S = 5.0
 """Replay does not poll for this long after another writer appends to a partition led here."""
 
-_OTHER_WRITERS_S = 0.03
+_OTHER_WRITERS_S = 0.05
 """For this long after another writer's entry, further ones are expected."""
 
 _POLL_LAG_MS = 100
@@ -169,6 +169,7 @@ class Broker:
         applied_count: How often those callbacks have run. It shows whether the state has changed.
         is_loaded: See `LoadingReplayer.is_loaded`.
         on_loaded: See `LoadingReplayer`.
+        check_invariants: See `LoadingReplayer`. The simulator calls it.
         on_rollback: See `StateReplayer`.
     """
 
@@ -218,6 +219,7 @@ class Broker:
         self.settings = settings or BrokerSettings()
         self._replayer = LoadingReplayer(log, self.member, wall_ms, self.settings)
         self.is_loaded, self.on_loaded = self._replayer.is_loaded, self._replayer.on_loaded
+        self.check_invariants = self._replayer.check_invariants
         self.on_rollback = self._replayer.on_rollback
         self._replayer.on_applied.append(self._on_applied)
         self._replayer.on_replaying_changed = self._replaying_changed

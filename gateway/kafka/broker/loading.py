@@ -63,6 +63,18 @@ class LoadingReplayer(RecoveringReplayer):
         """Return True unless replay has skipped records of a stream; by default, of any stream."""
         return self._skipped is None or self._skipped.is_loaded(stream)
 
+    def check_invariants(self) -> None:
+        """Assert that replay is in exactly one of its modes, and that this mode is consistent.
+
+        It runs in log order, or with deferred operations, or with a skipped range.
+        """
+        self.state.check_invariants()
+        self.deferred.check_invariants()
+        assert (self._skipped is None) == (self._prefix is None)
+        if self._skipped is not None:
+            assert not self.deferred.by_offset
+            self._skipped.check_invariants()
+
     async def load(self, streams: Iterable[StreamId]) -> None:
         """Wait until some streams are loaded. After UnavailableError, their loads continue."""
         state = self.state
@@ -159,8 +171,8 @@ class LoadingReplayer(RecoveringReplayer):
         if skipped.needed_by(parsed) or not self._is_below_floor(parsed):
             return False
         self._announce(skipped.apply(parsed))
-        if skipped.problem:
-            self._stop(parsed.value.offset, skipped.problem)
+        if skipped.divergence:
+            self._stop(parsed.value.offset, skipped.divergence.value)
         return True
 
     async def _wait_to_apply(self, parsed: ParsedEntry) -> None:
@@ -233,11 +245,13 @@ class LoadingReplayer(RecoveringReplayer):
                 await self._raise_floor_for(parsed)
             if not self.is_replaying or skipped.is_loaded(stream):
                 return False
-            if value.state is State.DATA:
-                skipped.load(stream, parsed)
-                self._log_problem(parsed)
-            if value.state is not State.DATA or skipped.problem:
-                self._stop(value.offset, skipped.problem or value.state.name)
+            if value.state is not State.DATA:
+                self._stop(value.offset, value.state.name)
+                return False
+            skipped.load(stream, parsed)
+            self._log_problem(parsed)
+            if skipped.divergence:
+                self._stop(value.offset, skipped.divergence.value)
                 return False
         self._progress.set()
         self._progress.clear()

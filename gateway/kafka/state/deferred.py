@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from itertools import pairwise
 
 from msgspec import Struct
 
@@ -108,6 +109,21 @@ class DeferredEntries:
     def applied_until(self) -> Offset:
         """All entries below this log offset have been applied completely."""
         return next(iter(self.by_offset), self._state.at)
+
+    def check_invariants(self) -> None:
+        """Assert that the queues, `open` and `ready` follow from the unapplied operations."""
+        unapplied = self.unapplied()
+        assert all(first < second for first, second in pairwise([*self.by_offset, self._state.at]))
+        assert self.open == {e.offset: e for e in unapplied if isinstance(e, PassedOffset)}
+        queues: dict[Resource, deque[Unapplied]] = {}
+        for each in unapplied:
+            for resource in each.resources:
+                queues.setdefault(resource, deque()).append(each)
+        assert self._queues == queues
+        operations = [each for each in unapplied if isinstance(each, DeferredOperation)]
+        first = {e for e in operations if all(queues[used][0] is e for used in e.resources)}
+        assert self.ready.keys() == first
+        assert self._bytes == sum({e.offset: _memory_bytes(e.parsed) for e in operations}.values())
 
     def unapplied(self) -> list[Unapplied]:
         """Return the open offsets and deferred operations, in log order."""

@@ -199,6 +199,15 @@ class GatewayState(Struct, kw_only=True, dict=True):
             self.level += 1
             self.level_offsets[self.level] = offset
 
+    def check_invariants(self) -> None:
+        """Assert that the topics and their partitions are consistent. It decodes all of them."""
+        assert self.names == {topic.name: generation for generation, topic in self.topics.items()}
+        assert self.partition_count == sum(len(each.partitions) for each in self.topics.values())
+        for topic in (*self.topics.values(), *self.unnamed.values()):
+            for partition in topic.partitions:
+                partition.check_invariants()
+                assert partition.end <= self.highest
+
     # Queries.
 
     def level_at(self, offset: int) -> int:
@@ -271,6 +280,8 @@ class GatewayState(Struct, kw_only=True, dict=True):
             MissingCodecError: This gateway lacks a codec or dictionary that other gateways have.
         """
         headers, count = value.headers, value.record_count
+        if (module := native()) and (found := module.decode_batches(headers, count, BatchLabel)):
+            return ParsedEntry(value, *found)
         if not headers or is_part(headers):
             # A value without a size only marks the progress of a filtered read.
             is_unreadable = value.size > 0 and not count

@@ -234,6 +234,12 @@ class Partition(Struct, gc=False):
             raise DecodeError(f"a partition has a value that is out of range: {error}") from error
         return Partition(stored.start, stored.end, producers, stored.forgotten, stored.open, levels)
 
+    def check_invariants(self) -> None:
+        """Assert that the extents cover all offsets, and that the packed forms are canonical."""
+        extents = self.extents()
+        assert [0, *[each.end for each in extents]] == [*[e.offset for e in extents], self.end]
+        assert Partition.unpack(self.pack()) == self
+
     @property
     def last_stable_offset(self) -> int:
         """The offset below which no transaction is open."""

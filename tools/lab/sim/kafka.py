@@ -77,6 +77,9 @@ S = TypeVar("S", bound=Struct)
 
 _STALLS_PER_CLIENT = 2
 
+_INVARIANTS_EVERY = 8
+"""The invariants of replay are checked after this many entries, since that decodes the state."""
+
 _DESTRUCTIVE_FAULTS = "lost chain", "gateway_state_trimmed", "gateways_released"
 
 
@@ -236,6 +239,8 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
             if violation := self._find_violation(broker, applied):
                 where = f"at offset {applied.value.offset} of {broker.host}"
                 self._world.fail(RuleBroken(f"{violation}, {where}"))
+            elif not broker.applied_count % _INVARIANTS_EVERY or not broker.is_loaded():
+                broker.check_invariants()
 
         def detect_jump(*_slots: object) -> None:
             topic = broker.state.topic(TOPIC)

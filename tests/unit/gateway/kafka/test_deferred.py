@@ -87,6 +87,8 @@ def check_seed(seed):
         while entries.by_offset and rng.random() < eagerness:
             advance()
         if not entries.by_offset or rng.random() < 0.2:
+            entries.check_invariants()
+            state.check_invariants()
             copies.append((state.pack(), entries.unapplied()))
             check_unaffected(state, entries, GatewayState.unpack(states[state.at]))
     while entries.by_offset:

@@ -12,7 +12,7 @@ from corfu.formats.value import Value, data_value
 from corfu.gateway.kafka.state import commands as c
 from corfu.gateway.kafka.state import model, skipped
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.gateway.kafka.state.skipped import ALL_STREAMS, SkippedEntries
+from corfu.gateway.kafka.state.skipped import ALL_STREAMS, Divergence, SkippedEntries
 from corfu.tools.lab.sim.kafka import canonical_bytes
 from corfu.types import State
 from tests.planted.planting import edit, plant
@@ -59,6 +59,7 @@ def check_seed(seed):
         while needed := entries.needed_by(parsed := state.parse_entry(expected.value, CODEC)):
             load_next(rng.choice(needed))
         assert repr(entries.apply(parsed).results) == repr(expected.results), f"seed {seed}"
+        entries.check_invariants()
         early += not entries.is_loaded(ALL_STREAMS)
         assert (state.names, state.groups) == (ordered.names, ordered.groups), f"seed {seed}"
         assert not expected.commands or state.transactions == ordered.transactions, f"seed {seed}"
@@ -67,7 +68,7 @@ def check_seed(seed):
     while not entries.is_loaded(ALL_STREAMS):
         load_next(ALL_STREAMS)
     is_equal = canonical_bytes(state) == canonical_bytes(ordered)
-    assert (is_equal, entries.problem) == (True, ""), f"seed {seed}"
+    assert (is_equal, entries.divergence) == (True, None), f"seed {seed}"
     return early
 
 
@@ -79,10 +80,10 @@ def test_skipping_replay_has_the_states_and_results_of_ordered_replay():
 
 BUGS = {
     "batch-overtakes": (SkippedEntries, "needed_by", "not parsed.batches and ", ""),
-    "copies-are-not-loaded": (SkippedEntries, "needed_by", " | self._uncopied", ""),
-    "record-loaded-twice": (SkippedEntries, "load", "start <= offset", "offset"),
-    "applied-record-loaded": (SkippedEntries, "load", "offset < end", "offset"),
-    "later-fence": (SkippedEntries, "_load_batch", "self._fences", "self._state.fences"),
+    "copies-are-not-loaded": (SkippedEntries, "needed_by", "self._before.uncopied", "set()"),
+    "record-loaded-twice": (SkippedEntries, "_is_due", "start <= offset", "offset"),
+    "applied-record-loaded": (SkippedEntries, "_is_due", "offset < end", "offset"),
+    "later-fence": (SkippedEntries, "_load_batches", "self._before.fences", "self._state.fences"),
     "topic-change-overtakes": (skipped, "_streams_of_commands", "affected.changed", "set()"),
     "any-partition-count": (skipped, "_named_by", "default - other", "default | other"),
 }
@@ -121,13 +122,13 @@ def test_batch_outside_the_stream_of_its_topic_is_a_problem():
     entries = SkippedEntries(state := first_state(), state.at + 1)
     label = BatchLabel(20, 0, 20, TOPIC, 0, state.fences[0], 1, 1, 0, -1, 0, 0, 0, 0)
     entries.load(ALL_STREAMS, parse(state, state.at - 1, b"x", encode_batch_headers([label])))
-    assert entries.problem
+    assert entries.divergence is Divergence.FAULTY_ENTRY
 
 
 def test_stream_beyond_the_limit_on_unnamed_topics_is_a_problem(monkeypatch):
     monkeypatch.setattr(model, "STREAMS_MAX", 1)
     entries = SkippedEntries(state := first_state(), state.at + 2)
     entries.load(21, parse(state, state.at - 1, b"x", encode_headers([Label(21)])))
-    assert not entries.problem
+    assert entries.divergence is None
     entries.load(20, parse(state, state.at - 2, b"x", encode_headers([Label(20)])))
-    assert entries.problem
+    assert entries.divergence is Divergence.UNNAMED_LIMIT
