@@ -41,13 +41,16 @@ _YIELD_EVERY_ENTRIES = 256
 _RECORDS_PER_ENTRY = 16
 """For that purpose, an entry counts once more for each this many records."""
 
-_POLL_S = 0.05
+_POLL_S = 0.02
 """The pause between polls that nobody waits for. A read costs far more than an entry in it."""
+
+_NEEDED_POLL_S = 0.05
+"""The pause after a poll that a request needed, because the next request usually ends it."""
 
 _POLL_S_MAX = 1.0
 """Limit on a pause that the gateway's own entries prolong. Reads also report the trim mark."""
 
-_BUSY_READS, _BUSY_S = 16, 0.16
+_BUSY_READS, _BUSY_S = 8, 0.06
 """Replay polls instead of following the log after this many reads within this time."""
 
 _BACKLOG_ENTRIES = 64
@@ -83,6 +86,7 @@ class StateReplayer:
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
         self.may_poll: Callable[[], bool] = lambda: False
         self._pause: asyncio.Future[None] | None = None
+        self._pause_s = _POLL_S
         self._polled_at = 0.0
         self._current_at = 0.0
         """When a poll last found an entry, or an own entry was applied without being read."""
@@ -160,6 +164,10 @@ class StateReplayer:
 
     def poll_soon(self) -> None:
         """End the pause between polls, because new entries are about to be needed."""
+        self._end_pause(_NEEDED_POLL_S)
+
+    def _end_pause(self, next_pause_s: float) -> None:
+        self._pause_s = next_pause_s
         if self._pause is not None and not self._pause.done():
             self._pause.set_result(None)
 
@@ -257,6 +265,7 @@ class StateReplayer:
         poll = self.log.internals.backend.head_poller.poll
         values: list[Value] = []
         self._current_at = self._polled_at = now()
+        self._pause_s = _POLL_S
         while self.is_replaying and self.may_poll():
             if not self._waiting and len(values) < _BACKLOG_ENTRIES:
                 self._pause = asyncio.get_running_loop().create_future()
@@ -272,13 +281,14 @@ class StateReplayer:
                 return
 
     async def _limit_pauses(self) -> None:
-        """End each pause `_POLL_S` after the state was last current, until cancelled."""
+        """End each pause `_pause_s` after the state was last current, until cancelled."""
         endpoint = self.log.endpoint
         while True:
-            left_s = min(self._current_at + _POLL_S, self._polled_at + _POLL_S_MAX) - endpoint.now()
-            if left_s <= 0:
-                self.poll_soon()
-            await endpoint.sleep(max(left_s, _POLL_S / 10) if left_s > 0 else _POLL_S)
+            until = min(self._current_at + self._pause_s, self._polled_at + _POLL_S_MAX)
+            if (left_s := until - endpoint.now()) < _POLL_S / 10:
+                self._end_pause(_POLL_S)
+                left_s = _POLL_S
+            await endpoint.sleep(left_s)
 
     async def _apply_all(self, values: list[Value]) -> bool:
         """Apply the entries that are new. Return False if the current read must be restarted."""
