@@ -521,6 +521,18 @@ class Driver:
             raise OtherClusterError(to, reply.cluster)
         raise DeniedError(reply.text, certain=reply.certain)
 
+    async def ask_once(self, to: Address, message: Message, wait_s: float) -> Message | None:
+        """See `Network.ask_once`."""
+        future = self._asks[message.request] = self._loop.create_future()
+        self.send(to, message)
+        timer = self._loop.call_later(wait_s, lambda: future.done() or future.set_result(None))
+        try:
+            reply = await future
+        finally:
+            timer.cancel()
+            self._asks.pop(message.request, None)
+        return reply if isinstance(reply, Message) else None
+
     async def _wait_resolved(self, to: Address, budget_s: float) -> Address:
         """Wait until the host name is resolved, and return the numeric address.
 

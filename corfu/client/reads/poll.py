@@ -15,9 +15,12 @@ from corfu.config import PART_BYTES_MAX
 from corfu.formats.filters import ALL_SLOTS
 from corfu.formats.value import Value
 from corfu.layout import Layout
-from corfu.messages import FEATURE_HEADS, READ_HEADS, Entries, ReadFiltered
+from corfu.messages import FEATURE_HEADS, READ_HEADS, Entries, Message, ReadFiltered
 from corfu.ports import UnansweredError
-from corfu.types import OFFSET_MAX, Offset, State, StreamId
+from corfu.types import OFFSET_MAX, Address, Offset, State, StreamId
+
+_NEAR_S = 0.01
+"""While units reply well within this time, retransmissions are set up only after it."""
 
 _ChainResult = tuple[dict[Offset, Value], Offset]
 """A chain's entries in offset order, and its first offset that has not been scanned."""
@@ -29,6 +32,7 @@ class HeadPoller:
     def __init__(self, cluster: Cluster, chains: ChainReader) -> None:
         self._cluster = cluster
         self._chains = chains
+        self._is_near = False
         self._layout: Layout | None = None
         self._spans: list[ChainSpan] = []
         """The chains of that layout's open segment, all of whose tail units support the Read."""
@@ -80,9 +84,7 @@ class HeadPoller:
             READ_HEADS, ALL_SLOTS, (whole,),
         )  # fmt: skip
         try:
-            reply = await cluster.endpoint.ask(
-                unit.address, message, cluster.settings.unit_budget_s
-            )
+            reply = await self._ask(unit.address, message)
         except UnansweredError:
             chains.timed_out(span, unit)
             return {}, start
@@ -91,6 +93,15 @@ class HeadPoller:
         if decoded := chains.decode_intact(reply):
             return decoded[0], span.first_from(reply.end)
         return self._decode_prefix(span, reply)
+
+    async def _ask(self, unit: Address, message: ReadFiltered) -> Message:
+        endpoint = self._cluster.endpoint
+        if self._is_near and (reply := await endpoint.ask_once(unit, message, _NEAR_S)):
+            return reply
+        asked_at = endpoint.now()
+        reply = await endpoint.ask(unit, message, self._cluster.settings.unit_budget_s)
+        self._is_near = endpoint.now() - asked_at < _NEAR_S / 2
+        return reply
 
     def _decode_prefix(self, span: ChainSpan, reply: Entries) -> _ChainResult:
         """Decode a reply up to its first offset that is damaged, lost, trimmed or evicted."""

@@ -85,9 +85,7 @@ class StateReplayer:
         self.on_rollback: list[Callable[[], None]] = []
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
         self.may_poll: Callable[[], bool] = lambda: False
-        self._pause: asyncio.Future[None] | None = None
-        self._pause_s = _POLL_S
-        self._polled_at = 0.0
+        self._pause: asyncio.Future[bool] | None = None
         self._current_at = 0.0
         """When a poll last found an entry, or an own entry was applied without being read."""
         self.checkpoints = CheckpointStore(log)
@@ -164,12 +162,11 @@ class StateReplayer:
 
     def poll_soon(self) -> None:
         """End the pause between polls, because new entries are about to be needed."""
-        self._end_pause(_NEEDED_POLL_S)
+        self._end_pause(is_needed=True)
 
-    def _end_pause(self, next_pause_s: float) -> None:
-        self._pause_s = next_pause_s
+    def _end_pause(self, *, is_needed: bool = False) -> None:
         if self._pause is not None and not self._pause.done():
-            self._pause.set_result(None)
+            self._pause.set_result(is_needed)
 
     async def wait_until(self, end: int) -> None:
         """Wait until all entries below the log offset `end` have been applied."""
@@ -243,7 +240,7 @@ class StateReplayer:
         state = self.state
         while self.is_replaying and (end is None or state.at < end):
             if await self._scan(end):
-                await run_until_first(self._poll_while_busy(), self._limit_pauses())
+                await self._poll_while_busy()
 
     async def _scan(self, end: Offset | None) -> bool:
         """Apply the entries of one scan. Return True if a follow should be replaced by polls."""
@@ -264,31 +261,37 @@ class StateReplayer:
         state, now = self.state, self.log.endpoint.now
         poll = self.log.internals.backend.head_poller.poll
         values: list[Value] = []
-        self._current_at = self._polled_at = now()
-        self._pause_s = _POLL_S
+        is_needed = False
+        self._current_at = now()
         while self.is_replaying and self.may_poll():
-            if not self._waiting and len(values) < _BACKLOG_ENTRIES:
-                self._pause = asyncio.get_running_loop().create_future()
-                await self._pause
+            if len(values) < _BACKLOG_ENTRIES:
+                is_needed = await self._pause_polls(_NEEDED_POLL_S if is_needed else _POLL_S)
             start = state.at
             is_awaited = bool(self._waiting)
             values = await poll(start, state.streams.notes)
-            self._polled_at = now()
             await self._apply_all(values)
             if state.at > start:
-                self._current_at = self._polled_at
-            elif is_awaited or self._polled_at - self._current_at >= _POLL_S:
+                self._current_at = now()
+            elif is_awaited or (not is_needed and now() - self._current_at > _POLL_S / 2):
+                # The log is idle, or has an open offset, or a unit has failed.
                 return
 
-    async def _limit_pauses(self) -> None:
-        """End each pause `_pause_s` after the state was last current, until cancelled."""
-        endpoint = self.log.endpoint
-        while True:
-            until = min(self._current_at + self._pause_s, self._polled_at + _POLL_S_MAX)
-            if (left_s := until - endpoint.now()) < _POLL_S / 10:
-                self._end_pause(_POLL_S)
-                left_s = _POLL_S
-            await endpoint.sleep(left_s)
+    async def _pause_polls(self, pause_s: float) -> bool:
+        """Wait until `pause_s` after the state was last current, or return True if it is needed."""
+        loop, now = asyncio.get_running_loop(), self.log.endpoint.now
+        latest = now() + _POLL_S_MAX
+        while not self._waiting:
+            left_s = min(self._current_at + pause_s, latest) - now()
+            if left_s < _POLL_S / 10 or not self.is_replaying:
+                return False
+            self._pause = loop.create_future()
+            timer = loop.call_later(left_s, self._end_pause)
+            try:
+                if await self._pause:
+                    break
+            finally:
+                timer.cancel()
+        return True
 
     async def _apply_all(self, values: list[Value]) -> bool:
         """Apply the entries that are new. Return False if the current read must be restarted."""
