@@ -230,7 +230,7 @@ async def test_slots_of_a_gateway_move_at_once_when_it_leaves_and_in_three_secon
     bench = Bench(world)
     first, second, third = [await bench.join() for _ in range(3)]
     await asyncio.sleep(0.5)
-    assert sorted(bench.counts(first, second, third)) == [256, 256, 512]
+    assert sorted(bench.counts(first, second, third)) == [341, 341, 342]
     first.leave()
     await asyncio.wait_for(bench.tasks[first], 0.3)
     await asyncio.sleep(0.1)

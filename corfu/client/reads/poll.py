@@ -90,7 +90,7 @@ class HeadPoller:
             return {}, start
         if type(reply) is not Entries or reply.epoch != epoch or reply.offset != start:
             return {}, start
-        if decoded := chains.decode_intact(reply):
+        if decoded := chains.decode_intact(reply, accepts_partial=False):
             return decoded[0], span.first_from(reply.end)
         return self._decode_prefix(span, reply)
 

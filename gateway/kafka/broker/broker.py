@@ -164,9 +164,10 @@ class Broker:
         scheduler: Limits the work that clients cause in one turn of the event loop.
         shape_requests: Limits concurrent directory requests about topics.
         on_slots: Callbacks that receive the gained and the lost slots. One of the sets is empty.
-        on_applied: Callbacks that run after each entry that belongs to a stream, and again after
-            each of its deferred operations. `grown` omits the partitions of other gateways.
-        applied_count: How often those callbacks have run. It shows whether the state has changed.
+        on_applied: Callbacks that run after each entry or deferred operation that has commands, or
+            changes a partition of this gateway. `grown` omits the partitions of other gateways.
+        on_replayed: See `StateReplayer.on_applied`, which also runs for all other entries.
+        applied_count: How often the latter have run. It shows whether the state has changed.
         is_loaded: See `LoadingReplayer.is_loaded`.
         on_loaded: See `LoadingReplayer`.
         check_invariants: See `LoadingReplayer`. The simulator calls it.
@@ -221,7 +222,8 @@ class Broker:
         self.is_loaded, self.on_loaded = self._replayer.is_loaded, self._replayer.on_loaded
         self.check_invariants = self._replayer.check_invariants
         self.on_rollback = self._replayer.on_rollback
-        self._replayer.on_applied.append(self._on_applied)
+        self.on_replayed = self._replayer.on_applied
+        self.on_replayed.append(self._on_applied)
         self._replayer.on_replaying_changed = self._replaying_changed
         self._replayer.may_poll = self._may_poll
         self._trim_limit = TrimLimitPublisher(self._replayer, self.settings.checkpoint_poll_s)
@@ -635,8 +637,9 @@ class Broker:
             self._slots_changed()
         if applied.commands and CreateReadOnlyTopic in map(type, applied.commands):
             self.discovery.reset()
-        for callback in self.on_applied:
-            callback(applied)
+        if applied.grown or applied.commands:
+            for callback in self.on_applied:
+                callback(applied)
 
     def _may_poll(self) -> bool:
         is_behind = abs(self.wall_ms() - self._applied_us // 1000) > _POLL_LAG_MS

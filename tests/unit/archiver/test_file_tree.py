@@ -240,3 +240,16 @@ def test_merge_is_found_whenever_a_search_of_all_files_finds_one():
             tree, merges = tree.edited((), files), merges + 1
         assert not MergePlanner(100, 3).next_merge(tree, skipped)
     assert merges > 5
+
+
+def test_merge_takes_fewer_files_if_their_footers_are_large():
+    def merged(footer_bytes):
+        data, outline = bytes(2 << 20), Contents().outline(0)
+        footer_at = len(data) - footer_bytes
+        files = [
+            DataFile(stored_file(CLUSTER, n, DATA, data), n, n + 1, footer_at, 0, False, outline)
+            for n in range(10)
+        ]
+        return len(MergePlanner(64 << 20, 8).next_merge(FileTree(files), ()))
+
+    assert (merged(1000), merged(1 << 20)) == (10, 4)

@@ -248,7 +248,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
                 topic and topic.partitions[0].forgotten == ALL_PRODUCERS
             )
 
-        broker.on_applied.append(audit)
+        broker.on_replayed.append(audit)
         broker.on_slots.append(detect_jump)
 
     def _has_diverged(self, broker: Broker) -> bool:
