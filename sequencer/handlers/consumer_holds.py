@@ -78,12 +78,12 @@ class ConsumerHolds:
     def check_lag(self, name: str) -> None:
         """Record whether a group lags in a stream that deletes finished records."""
         group, end = self._sessions(name), self._core.ages.older_than(_LAGGING_S)
-        if group is not None and group.frontier.offset < end:
+        if name not in self._held and group is not None and group.frontier.offset < end:
             for stream in sorted(group.streams):
                 if state_of(self._core.directory, stream).policy.deletes_finished:
                     self._limit(name, group, stream, end)
 
-    def current(self) -> list[tuple[str, GroupSessions, StreamId]]:
+    def refresh(self) -> list[tuple[str, GroupSessions, StreamId]]:
         """Return each group that still holds back a stream or the log, and forget the others."""
         found = []
         for name, (stream, end, settings) in list(self._held.items()):

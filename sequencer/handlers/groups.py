@@ -440,7 +440,7 @@ class ConsumerGroupHandler:
             self._directory_handler.send(sender, GroupMappingIs(message.request, mapping))
 
     def _show_holds(self, message: GetConsumerHolds, sender: Address) -> None:
-        held, holds = self.holds.current(), []
+        held, holds = self.holds.refresh(), []
         for name, group, id_ in nsmallest(_HOLDS_LISTED_MAX, held, key=lambda e: e[1].frontier):
             offset, stream = group.frontier.offset, self._names([id_])[0] if id_ else ""
             age_s = int(self._core.ages.age_s(offset))

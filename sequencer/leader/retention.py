@@ -129,10 +129,10 @@ class RetentionManager:
     async def _update_holds(self) -> None:
         """Find the groups that hold back the deletion of finished records."""
         core = self._context.core
+        core.group_handler.holds.refresh()
         for name in consumer_groups(core.directory) if core.directory.has_archive else ():
             core.group_handler.holds.check_lag(name)
             await self._context.driver.sleep(0)
-        core.group_handler.holds.current()
 
     async def _record_tail(self) -> None:
         context = self._context

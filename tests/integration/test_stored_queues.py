@@ -14,8 +14,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 @pytest.fixture(params=["cluster", "embedded"])
-def log(request, tmp_path):
-    folder = unpacked("a1758bc", tmp_path) / request.param
+def log(request, tmp_path, commit):
+    folder = unpacked(commit, tmp_path) / request.param
     if request.param == "embedded":
         with corfu.sync.local(folder) as opened:
             yield opened
@@ -24,6 +24,7 @@ def log(request, tmp_path):
             yield opened
 
 
+@pytest.mark.parametrize("commit", ["a1758bc"])
 def test_stored_drops_claims_and_replays_still_apply(log):
     assert log.table("users").items() == [(b"new", b"2")]
     assert "gone" not in log.streams()
@@ -38,3 +39,19 @@ def test_stored_drops_claims_and_replays_still_apply(log):
     assert sorted(found) == sorted(expected)
     stats = log.queue_stats("work")
     assert (stats.waiting, stats.running, stats.dead) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("commit", ["a75ce2e6"])
+def test_stored_progress_in_a_removed_stream_still_applies(log):
+    """Stream b was removed after the queue had retried b1, and the group had processed it."""
+
+    def copy(tx, record):
+        tx.append(log.stream("out"), record.data)
+        member.stop()
+
+    with log.queue("q", streams=["a", "b"], idle_timeout=DEADLINE_S) as queue:
+        jobs = [next(iter(queue)) for _ in range(2)]
+        assert {job.data: job.deliveries for job in jobs} == {b"b1": 2, b"b2": 1}
+    with log.group("g", streams=["a", "b"], idle_timeout=DEADLINE_S) as member:
+        member.process(copy)
+    assert [each.data for each in log.stream("out").scan()] == [b"a1", b"b1", b"a2", b"b2"]

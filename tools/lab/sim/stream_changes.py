@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -14,6 +15,7 @@ from corfu.errors import AppendError, ChangedError, UnavailableError
 from corfu.groups.heartbeat import StreamsChangedError
 from corfu.queues.context import queue_group
 from corfu.queues.table import until_available
+from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.transactions import Transaction
 from corfu.types import Position
@@ -34,6 +36,9 @@ RULES = {
 _NAME, _OUTPUT = "changing", "changing.out"
 _STREAMS = ("changing.a", "changing.b", "changing.c")
 """Every consumer reads the first."""
+
+_SILENT = logging.NullHandler()
+"""With a handler, clients do not print their warning about each change."""
 
 
 class StreamChangeWorkload:
@@ -57,6 +62,7 @@ class StreamChangeWorkload:
     def begin(self) -> None:
         """Start the clients."""
         options = self._world.options
+        LOG.addHandler(_SILENT)
         self._producers.start(self._produce)
         for consume in (self._work, self._process) * 2:
             self._consumers.start(partial(self._rejoin, consume))
@@ -78,6 +84,7 @@ class StreamChangeWorkload:
     async def finish(self) -> None:
         """After `end_work`, stop the consumers."""
         self._consumers.kill()
+        LOG.removeHandler(_SILENT)
 
     def _unfinished(self, records: list[StreamRecord]) -> str:
         outputs = Counter(each.data for each in records if each.stream == _OUTPUT)
