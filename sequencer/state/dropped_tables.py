@@ -22,7 +22,7 @@ from corfu.types import Offset, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenFeature
 from .guarded_rows import find_guarded
-from .policies import expire_stream, streams_of_groups
+from .policies import expire_stream, reader_refusal, streams_of_groups
 
 DROPPED_MAX = GUARDED_MAX
 """The number of dropped tables that are remembered."""
@@ -76,7 +76,7 @@ class RemoveTable(DirectoryCommand, frozen=True):
         if not is_droppable(table):
             return f"{self.name!r} cannot be dropped: it is not the table of a program or a queue"
         if group := streams_of_groups(directory).get(self.id):
-            return f"the group {group} reads the table: remove it first (corfu group rm {group})"
+            return reader_refusal(group, "table")
         return None
 
     def apply(self, directory: Directory) -> str | None:

@@ -261,6 +261,14 @@ def streams_of_groups(directory: Directory) -> dict[StreamId, str]:
     }
 
 
+def reader_refusal(group: str, kind: str) -> str:
+    """Return why a stream or table that a group reads cannot be deleted."""
+    return (
+        f"the group {group} reads the {kind}: restart its members without this {kind}, or remove "
+        f"the group if it is no longer needed (corfu group rm {group})"
+    )
+
+
 def _is_table(directory: Directory, stream: StreamId) -> bool:
     found = guarded_by_id(directory, stream)
     return found is not None and found.kind is GuardedKind.TABLE
@@ -303,7 +311,7 @@ class ChangeStream(DirectoryCommand, frozen=True):
             is_done &= old.start >= change.start and old.is_hidden >= change.hides
             return None if is_done else STREAM_HAS_CHANGED
         if change.hides and (group := streams_of_groups(directory).get(change.stream)):
-            return f"the group {group} reads the stream: remove it first (corfu group rm {group})"
+            return reader_refusal(group, "stream")
         # The version rises even if the policy stays, so that a duplicate cannot hide the stream
         # again (rule `name-keeps-id`).
         new = replace(old, version=old.version + 1, owner=change.owner, policy=change.policy)

@@ -36,6 +36,12 @@ async def deletion_warnings(log: LogClient, name: str, start: Offset, *, hides: 
     for group in (each for each in listing.native if name in each.streams):
         queue = await queue_of_group(log, group.name)
         reader, own = ("group", group.name) if queue is None else ("queue", queue)
+        if hides and len(group.streams) > 1:
+            raise CommandError(
+                f"the {reader} {own} reads stream {name}: first restart its "
+                f"{'members' if queue is None else 'workers'} with only its other streams",
+                Status.USAGE,
+            )
         if hides:
             raise CommandError(
                 f"the {reader} {own} reads stream {name}: remove it first "
