@@ -121,7 +121,9 @@ BUGS = (
     Bug(
         name="other-streams-admitted",
         broken="A member is admitted although its streams differ from those of its group.",
-        edits=(edit(ConsumerGroupHandler, "_open", ("!= names:", "!= names and planted(False):")),),
+        edits=(
+            edit(ConsumerGroupHandler, "_open", ("!= names or", "!= names and planted(False) or")),
+        ),
         options=group_options("other_streams", seconds=0.5),
     ),
     Bug(

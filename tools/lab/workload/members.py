@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from corfu.client.log_client import LogClient
-from corfu.errors import AccessError, UnavailableError, UsageError
+from corfu.errors import AccessError, UnavailableError
 from corfu.member import Member
 from corfu.messages import (
     GROUP_SLOTS,
@@ -21,6 +21,7 @@ from corfu.messages import (
     GroupIs,
     KeyHash,
     Message,
+    OpenGroup,
     RangeCursor,
     ResetGroup,
     Shape,
@@ -261,13 +262,13 @@ class GroupAdminClient:
             )
 
     async def join_with_other_streams(self, group: str, rng: random.Random) -> None:
-        """Try to join an existing group with too few or too many streams."""
+        """Open a group with too few or too many streams, as a member that cannot change them."""
         if await self.describe(group) is None:
             return
         streams, invoked = rng.choice((GROUPS[group][:1], STREAMS)), self._recorder.now()
-        with suppress(UsageError):
-            async with self._log.group(group, streams=streams):
-                self._recorder.save(Join(invoked, self._recorder.now(), self.NAME, group, streams))
+        message = OpenGroup(self._log.endpoint.new_request(), group, streams, None)
+        if isinstance(await self._ask(message), GroupDone):
+            self._recorder.save(Join(invoked, self._recorder.now(), self.NAME, group, streams))
 
     async def _ask(self, message: Message) -> Message:
         deadline = self._log.endpoint.now() + _REQUEST_TIMEOUT_S
