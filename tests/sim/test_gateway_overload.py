@@ -9,7 +9,7 @@ from corfu.gateway.core.turn_budget import TurnBudget
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.scheduler import ALLOWANCE_US, TURN_US, SliceScheduler, WorkBudget
 from corfu.gateway.kafka.connection import ClientConnection
-from corfu.gateway.kafka.handlers import topic_metadata
+from corfu.gateway.kafka.handlers import metadata, topic_metadata
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kinesis.handlers import subscriptions
 from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
@@ -113,6 +113,7 @@ async def test_metadata_encodes_a_topic_again_only_after_a_change(scenario, monk
     scans = calls_per_turn(scenario, monkeypatch, GatewayState, "live_nodes")
     assert await leaders() == {"t": [1, 2], "u": [1, 2]}
     await scenario.ask(m.CreatePartitionsRequest([m.CreatePartitionsRequest.Topic("t", 3)]))
+    monkeypatch.setattr(metadata, "_DIRECTORY_VALID_S", 60)
     await (await scenario.log()).stream("native").append(b"x")
     assert [len(each) for each in (await leaders()).values()] == [3, 2, 4]
     assert (sum(encoded), sum(scans)) == (2, 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import math
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
@@ -55,6 +56,7 @@ from corfu.gateway.kafka.messages import (
     PartlyEncoded,
     RequestContext,
 )
+from corfu.gateway.kafka.state.conflicts import UNNAMED_TOPICS
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.model import GatewayNode, slot_of_name
 from corfu.gateway.kafka.state.topics import Topic
@@ -63,6 +65,7 @@ from corfu.keys import Role
 from corfu.messages import KeyHash
 from corfu.rights import Operation, ResourceType, RuleSet
 from corfu.steps import Steps
+from corfu.types import StreamId
 
 from .admin_common import (
     REPLICAS_MAX,
@@ -84,6 +87,9 @@ _CHANGES_MAX = 16
 
 _PARTITION_US, _TOPIC_US, _CHANGE_US = 2, 15, 150
 """Estimated costs of describing a partition or a topic, and of starting to change a topic."""
+
+_DIRECTORY_VALID_S = 0.1
+"""Listings of all topics share the requests to the sequencer's directory for this long."""
 
 _GROUP_KEY, _TRANSACTION_KEY = 0, 1
 _BROKER_ENDPOINT, _CONTROLLER_ENDPOINT = 1, 2
@@ -111,6 +117,9 @@ class MetadataHandler:
         self._topic_changes = asyncio.Semaphore(_CHANGES_MAX)
         self._caches: dict[tuple[int, ...], TopicMetadataCache] = {}
         self._cached_nodes: list[GatewayNode] = []
+        self._discovered_at = -math.inf
+        self._examined: set[StreamId] = set()
+        """The streams that had records but no topic when that discovery began."""
 
     async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse:
         """Handle Metadata: describe brokers and topics, and auto-create missing topics."""
@@ -118,7 +127,7 @@ class MetadataHandler:
         if request.topics is None or (not request.topics and context.version == 0):
             # While the log is unavailable, stale metadata is more useful to clients than an error.
             with contextlib.suppress(UnavailableError):
-                await discover_topics(self._broker)
+                await self._refresh_listing()
             steps = self._describe_all(request, context)
         else:
             writes = tenant is not None or (context.session.role or Role.READER) >= Role.WRITER
@@ -139,6 +148,17 @@ class MetadataHandler:
                 _CLUSTER_OPERATIONS, context, request.include_cluster_authorized_operations
             ),
         )
+
+    async def _refresh_listing(self) -> None:
+        """Make the topics current. Only streams without records, and dropped tables, may lag."""
+        broker, began = self._broker, self._broker.now()
+        if began < self._discovered_at + _DIRECTORY_VALID_S and broker.is_loaded():
+            await broker.catch_up_on(resources=[UNNAMED_TOPICS])
+            if self._examined.issuperset(broker.state.unnamed):
+                return
+        unnamed = set(broker.state.unnamed)
+        await discover_topics(broker)
+        self._discovered_at, self._examined = began, unnamed
 
     async def _resolve_requested(
         self,
