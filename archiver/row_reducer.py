@@ -12,7 +12,7 @@ from corfu.formats.archive_filter import KEY_HASH_MASK, ArchiveFilter
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import EntryCodec
 from corfu.formats.partial import NO_RECORDS
-from corfu.formats.reducer import EntryReducer
+from corfu.formats.reducer import EntryReducer, PartialReader
 
 _CACHE_BYTES = 32 << 20
 
@@ -46,8 +46,9 @@ class RowReducer:
         offset, details, entry = row
         if not only.choice or details.is_joined or details.indexes is not None:
             return sparse.with_only_keys(row, only.keys, self.codec, KEY_HASH_MASK).encode()
-        reader = None, sorted(only.streams), only.choice
-        partial = self._entries.reduce(offset, xxh3_64_intdigest(entry), entry, *reader)
-        if partial is None:
+        reader = PartialReader(None, sorted(only.streams), only.choice)
+        reduced = self._entries.reduce(offset, xxh3_64_intdigest(entry), entry, reader)
+        if reduced is None:
             return row.encode()
+        partial, _ = reduced
         return b"" if partial == NO_RECORDS else Row(offset, NO_DETAILS, partial).encode()

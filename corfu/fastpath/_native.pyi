@@ -15,6 +15,7 @@ from corfu.formats.conditions import Condition
 from corfu.formats.entry import EntryBody
 from corfu.formats.filters import Filter
 from corfu.formats.labels import Headers, NewRecord, Summary
+from corfu.formats.reducer import PartialReader
 from corfu.formats.value import Value
 from corfu.groups.batch_iterator import BatchIterator as PythonBatchIterator
 from corfu.journal.tail import JournalTail as PythonJournalTail
@@ -100,6 +101,7 @@ def json_objects(records: Iterable[Record | StreamRecord], separator: bytes) -> 
 def decode_values(
     entries: tuple[Entry, ...], start: int, end: int, accepts_partial: bool = False
 ) -> tuple[dict[Offset, Value], int] | None: ...
+def decompress(codec: int, packed: bytes) -> bytes | None: ...
 def partial_value(offset: int, entry: bytes) -> Value | None: ...
 
 @final
@@ -110,15 +112,10 @@ class EntryReducer:
     @property
     def spent_us(self) -> int: ...
     def add_dictionary(self, client: bytes | None, dictionary: bytes) -> bool: ...
+    def encode_block(self, entries: Sequence[tuple[int, bytes]]) -> bytes: ...
     def reduce(
-        self,
-        offset: int,
-        digest: int,
-        entry: bytes,
-        client: bytes | None,
-        streams: Sequence[int],
-        choice: bytes,
-    ) -> bytes | None: ...
+        self, offset: int, digest: int, entry: bytes, reader: PartialReader
+    ) -> tuple[bytes, bool] | None: ...
 
 @final
 class Clock:

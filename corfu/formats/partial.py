@@ -6,7 +6,12 @@ Servers build them (`corfu.formats.reducer`) and never store them. All integers 
     timestamp u64, record count u32, label bytes u32, labels,
     one u32 a record: the indexes omitted before it, one u32 length a record, records
 
-The records inside Kafka batches become native records. A choice is encoded as:
+The records inside Kafka batches become native records. Small partial entries compress poorly, so
+a unit may compress those that are adjacent in its reply as one block:
+
+    253 u8, codec u8, size fields, and then, compressed: offset u64, length u32, partial entry, ...
+
+A choice is encoded as:
 
     flags u8, with flag 1 one bit a slot (128 bytes, lowest bit first),
     ranges: offset u64, first index u32, end index u32
@@ -28,6 +33,10 @@ from corfu.types import Offset, State
 
 MARKER = b"\xfe"
 """The first byte of a partial entry. No format version of stored entries has this number."""
+
+BLOCK_MARKER = b"\xfd"
+BLOCK_ROW = struct.Struct(">QI")
+"""The first byte of a block, and the fields before each of its entries."""
 
 _UNCOMPRESSED = MARKER + bytes((CODEC_NONE,))
 _HEAD = struct.Struct(">QII")
@@ -53,7 +62,7 @@ STORED_RECORDS = 16
 EVERY_SLOT = (1 << SLOTS) - 1
 """The slots of a choice that removes only the records of other streams."""
 
-RANGES_MAX = 1024
+CHOICE_RANGES_MAX = 1024
 INDEX_END = 2**32 - 1
 """The end of a range that reaches the end of its entry."""
 
@@ -88,7 +97,7 @@ class RecordChoice(NamedTuple):
             return None
         at = 1 + SLOTS // 8 if data[0] & _HAS_SLOTS else 1
         count, rest = divmod(len(data) - at, _RANGE.size)
-        if rest or not 0 <= count <= RANGES_MAX:
+        if rest or not 0 <= count <= CHOICE_RANGES_MAX:
             return None
         ranges, reached = list(_RANGE.iter_unpack(data[at:])), (0, 0)
         for offset, first, end in ranges:
@@ -137,10 +146,32 @@ def partial_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
         return value
     if entry.startswith(_UNCOMPRESSED):
         return _decode_body(offset, entry[len(_UNCOMPRESSED) :])
-    body = codec.expand(decode_sizes(entry[1], entry, len(_UNCOMPRESSED)))
+    return partial_value(offset, _UNCOMPRESSED + _expand(entry, codec), codec)
+
+
+def block_values(block: bytes, offsets: range, codec: EntryCodec) -> list[Value]:
+    """Decode a block, whose entries must be within `offsets`. May raise WireError."""
+    body, at, values = _expand(block, codec), 0, []
+    while at + BLOCK_ROW.size <= len(body):
+        offset, length = BLOCK_ROW.unpack_from(body, at)
+        at += BLOCK_ROW.size + length
+        if offset not in offsets or not (entry := body[at - length : at]).startswith(_UNCOMPRESSED):
+            raise WireError(f"a block with an invalid entry for offset {offset}")
+        values.append(partial_value(offset, entry, codec))
+    if not values or at != len(body):
+        raise WireError("a block of partial entries that is cut short")
+    return values
+
+
+def _expand(data: bytes, codec: EntryCodec) -> bytes:
+    """Return the uncompressed bytes that follow a marker and a codec."""
+    if (number := int.from_bytes(data[1:2])) == CODEC_NONE:
+        return data[2:]
+    fast: bytes | None = codec.native.decompress(number, data[2:]) if codec.native else None
+    body = fast or codec.expand(decode_sizes(number, data, 2))
     if isinstance(body, MissingCodec):
-        raise WireError(f"a partial entry of codec {entry[1]}, which this reader did not accept")
-    return partial_value(offset, _UNCOMPRESSED + body, codec)
+        raise WireError(f"a partial entry of codec {number}, which this reader did not accept")
+    return body
 
 
 def _decode_body(offset: Offset, body: bytes) -> Value:

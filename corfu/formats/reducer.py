@@ -42,6 +42,8 @@ from corfu.formats.labels import (
 from corfu.formats.large import is_main
 from corfu.formats.partial import (
     ACCEPTS_ZSTD,
+    BLOCK_MARKER,
+    BLOCK_ROW,
     BY_KEY,
     EVERY_SLOT,
     MARKER,
@@ -70,6 +72,9 @@ _COMPRESSED_PERCENT_MAX = 40
 _MIXED_BYTES_MIN = 4096
 """A reader of all slots gets a smaller entry whole, even if it has records of other streams."""
 
+_BLOCK_ENTRY_BYTES_MAX = 8192
+"""A larger partial entry compresses well by itself."""
+
 _RECORD_US = 3
 _EXPANDING_US_MAX = 30_000
 """Estimated cost of one record or header, and the most that Python spends on one entry."""
@@ -84,6 +89,22 @@ _TIME_MS_END = 253_402_300_799_000
 """The end of the year 9999. A Kafka record with a later time gets the time of its entry."""
 
 _decode_choice = lru_cache(maxsize=32)(RecordChoice.decode)
+
+
+class PartialReader(NamedTuple):
+    """A reader and the records that it wants.
+
+    Attributes:
+        client: The client whose dictionaries are used, or None for the server's.
+        streams: The wanted streams, in ascending order; empty for all.
+        choice: An encoded `RecordChoice`.
+        uses_blocks: Whether the caller compresses small partial entries with `encode_block`.
+    """
+
+    client: bytes | None
+    streams: Sequence[StreamId]
+    choice: bytes
+    uses_blocks: bool = False
 
 
 class _IrreducibleError(Exception):
@@ -172,30 +193,25 @@ class EntryReducer:
             self._cache.clear()
         return True
 
-    def reduce(
-        self,
-        offset: Offset,
-        digest: int,
-        entry: bytes,
-        client: bytes | None,
-        streams: Sequence[StreamId],
-        choice: bytes,
-    ) -> bytes | None:
-        """Return the partial entry for a reader, or None if the whole entry is to be sent.
+    def encode_block(self, entries: Sequence[tuple[Offset, bytes]]) -> bytes:
+        """Compress partial entries, which come with their ascending offsets, as one block."""
+        self.spent_us += 10
+        plain = b"".join([BLOCK_ROW.pack(offset, len(entry)) + entry for offset, entry in entries])
+        return BLOCK_MARKER + self._plain_codec().pack(memoryview(plain))
 
-        Args:
-            offset: The entry's offset.
-            digest: The digest with which it was stored.
-            entry: The stored entry.
-            client: The client whose dictionaries are used.
-            streams: The wanted streams, in ascending order; empty for all.
-            choice: An encoded `RecordChoice`.
+    def reduce(
+        self, offset: Offset, digest: int, entry: bytes, reader: PartialReader
+    ) -> tuple[bytes, bool] | None:
+        """Return the partial entry for a reader, and whether it belongs in a block.
+
+        `digest` is the one with which the entry was stored. None means to send the whole entry.
         """
+        client, streams, choice, uses_blocks = reader
         if (decoded := _decode_choice(choice)) is None:
             return None
-        if entry.startswith(MARKER):
+        if entry.startswith((MARKER, BLOCK_MARKER)):
             # The stored entry is unreadable, and must not pass for a partial one.
-            return MARKER
+            return MARKER, False
         flags, slots, ranges = decoded
         ranges = ranges[bisect_left(ranges, (offset,)) : bisect_left(ranges, (offset + 1,))]
         if not ranges and (
@@ -213,10 +229,14 @@ class EntryReducer:
             partial = self._stored_records(entry, ranges)
         elif headers_of(entry) and (codec := self._codec_for(dictionary_of(entry), client)):
             expanded = self._expand_cached((offset, digest), entry, streams, codec)
-            packer = codec if client is not None else self._plain_codec()
-            if expanded is not None:
-                partial = self._encode(expanded, RecordChoice(flags, slots, ranges), packer)
-        return partial if partial is not None and len(partial) < len(entry) else None
+            partial = self._encode(expanded, decoded._replace(ranges=ranges)) if expanded else None
+            compresses = expanded and expanded.is_compressed and flags & ACCEPTS_ZSTD
+            if compresses and partial and len(NO_RECORDS) < len(partial) <= ENTRY_BYTES_MAX:
+                if uses_blocks and len(partial) <= _BLOCK_ENTRY_BYTES_MAX:
+                    return partial, True
+                packer = codec if client is not None else self._plain_codec()
+                partial = min(partial, MARKER + packer.pack(memoryview(partial)[2:]), key=len)
+        return (partial, False) if partial and len(partial) < len(entry) else None
 
     def _stored_records(self, entry: bytes, ranges: Sequence[IndexRange]) -> bytes | None:
         self._until_us = self.spent_us + _EXPANDING_US_MAX
@@ -240,7 +260,7 @@ class EntryReducer:
         own = (each for each in reversed(self._dictionaries.values()) if client in each.clients)
         return next((each.codec for each in own if each.id == dictionary), None)
 
-    def _encode(self, expanded: _Expanded, choice: RecordChoice, codec: EntryCodec) -> bytes | None:
+    def _encode(self, expanded: _Expanded, choice: RecordChoice) -> bytes | None:
         (flags, slots, ranges), rows = choice, expanded.rows
         by_key = flags & BY_KEY
         self.spent_us += len(rows) // 4
@@ -259,9 +279,7 @@ class EntryReducer:
             labels = tuple([replace(row.label, slot=row.key_slot) for row in rows])
         plain = encode_partial(expanded.timestamp_us, encode_headers(labels), indexes, records)
         self.spent_us += 20 + len(rows) + len(plain) // 256
-        if not (expanded.is_compressed and flags & ACCEPTS_ZSTD) or len(plain) > ENTRY_BYTES_MAX:
-            return plain
-        return min(plain, MARKER + codec.pack(memoryview(plain)[2:]), key=len)
+        return plain
 
     def _expand_cached(
         self, name: tuple[Offset, int], entry: bytes, streams: Sequence[StreamId], codec: EntryCodec

@@ -13,6 +13,7 @@ from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect, Send, SendEncoded
 from corfu.formats.filters import Filter
 from corfu.formats.partial import NO_RECORDS
+from corfu.formats.reducer import PartialReader
 from corfu.formats.stop_entry import stop_entry
 from corfu.journal.format import RECORD_HEADER_BYTES, Location, journal_name
 from corfu.messages import READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
@@ -37,6 +38,12 @@ _DECODED_BYTES_MAX = 1 << 20
 
 _REDUCING_US_MAX = 2000
 """A reply ends once reducing its entries to partial entries has taken about this long."""
+
+_BLOCK_OFFSETS_MIN = 4
+"""A reply with fewer offsets compresses each entry by itself, which can use a dictionary."""
+
+_PARTIAL_BLOCK_BYTES = 48 << 10
+"""A block of partial entries ends once it has this many bytes, so that it fits in one part."""
 
 _HOLE_ROWS_MAX = 16
 """A reply that lists this many offsets ends at the next hole (rule `holes-in-first-fragment`)."""
@@ -69,15 +76,19 @@ class Selection(Struct, frozen=True):
     """Offset of a matching entry beyond `end`; see `ReadFiltered`."""
     open_offsets: tuple[Entry, ...] = ()
     """The EMPTY offsets below `end` to list with their streams; see `READ_OPEN`."""
+    for_blocks: frozenset[Offset] = frozenset()
+    """The offsets whose partial entries are still to be compressed, in blocks."""
     has_no_records: bool = False
     """Whether the only listed entry is a partial entry without records."""
 
 
 def _strip_if_unneeded(entry: Entry, only: Filter) -> Entry:
     needed = only.strip_if_unneeded(entry.entry)
-    if needed is entry.entry:
-        return entry
-    return entry._replace(digest=Digest(xxhash.xxh3_64_intdigest(needed)), entry=needed)
+    return entry if needed is entry.entry else _with_bytes(entry, needed)
+
+
+def _with_bytes(entry: Entry, data: bytes) -> Entry:
+    return entry._replace(digest=Digest(xxhash.xxh3_64_intdigest(data)), entry=data)
 
 
 def _overestimate(previous: Location | None, following: Location) -> int:
@@ -239,10 +250,14 @@ class Selector:
         """
         if (only := found.only) is None or not only.choice or not isinstance(message, Read):
             return found
-        context, reader = self._context, (message.request.client, sorted(only.streams), only.choice)
+        context, uses_blocks = self._context, len(found.offsets) >= _BLOCK_OFFSETS_MIN
+        reader = PartialReader(
+            message.request.client, sorted(only.streams), only.choice, uses_blocks
+        )
         reducer, bytes_max = context.reducer, min(message.bytes_max, ENTRY_BYTES_MAX)
         listed: list[Offset] = []
         omitted: list[Offset] = []
+        for_blocks: list[Offset] = []
         entries, size, end, before_us = dict(found.cached), 0, found.end, reducer.spent_us
         for offset in found.offsets:
             if reducer.spent_us - before_us >= _REDUCING_US_MAX:
@@ -252,7 +267,10 @@ class Selector:
             if (whole := entries.get(offset)) is not None:
                 if not context.stream_index.passes(only, whole.entry):
                     continue
-                if entry := reducer.reduce(offset, whole.name.digest, whole.entry, *reader):
+                reduced = reducer.reduce(offset, whole.name.digest, whole.entry, reader)
+                entry, is_for_block = reduced or (b"", False)
+                for_blocks += [offset] * is_for_block
+                if entry:
                     digest = Digest(xxhash.xxh3_64_intdigest(entry))
                     entries[offset] = StoredEntry(
                         EntryName(whole.name.entry_id, digest, len(entry)), entry
@@ -275,6 +293,7 @@ class Selector:
             cached=entries,
             only=None,
             open_offsets=tuple(each for each in found.open_offsets if each.offset < end),
+            for_blocks=frozenset(for_blocks),
             has_no_records=bool(omitted and not listed),
         )
 
@@ -326,6 +345,7 @@ class Selector:
             ]
         if found.open_offsets:
             listed = sorted([*listed, *found.open_offsets])
+        listed = self._with_blocks(listed, found.for_blocks) if found.for_blocks else listed
         if found.match_after_hole is not None:
             listed.append(Entry(found.match_after_hole, State.EMPTY, JUNK_ID, Digest(0), b""))
         in_parts = isinstance(message, Read) and message.bytes_max > PART_BYTES_MAX
@@ -350,6 +370,21 @@ class Selector:
             Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered, burst)
             for first, last, group in parts
         ]
+
+    def _with_blocks(self, listed: list[Entry], offsets: frozenset[Offset]) -> list[Entry]:
+        """Replace adjacent entries at these offsets by blocks, each at its first offset."""
+        runs: list[tuple[Entry, list[tuple[Offset, bytes]]]] = []
+        room = 0
+        for each in listed:
+            is_for_block = each.offset in offsets and each.state is State.DATA
+            if room <= 0 or not is_for_block:
+                runs.append((each, []))
+                room = _PARTIAL_BLOCK_BYTES * is_for_block
+            if is_for_block:
+                runs[-1][1].append((each.offset, each.entry))
+                room -= _ENTRY_OVERHEAD_BYTES + len(each.entry)
+        encode = self._context.reducer.encode_block
+        return [_with_bytes(first, encode(run)) if run else first for first, run in runs]
 
     def _matches(self, entry: Entry, only: Filter) -> bool:
         if entry.state is State.DATA:

@@ -77,7 +77,7 @@ async def traffic_of_readers(world, count, start, expected, append):
     ("where", "kind", "records", "is_fast"),
     [
         *[("live", kind, 600, True) for kind in KINDS],
-        *[(where, "zstd", 600, fast) for where in ("memory", "disk") for fast in (False, True)],
+        *[(where, "ZSTD", 40, fast) for where in ("memory", "disk") for fast in (False, True)],
         ("live", "dictionary", 600, False),
         ("archive", "GZIP", 600, True),
         ("live", "NONE", 1, True),
@@ -88,7 +88,7 @@ def test_sixteen_readers_receive_at_most_three_times_as_much_as_one(where, kind,
     async def steps(world):
         log = await (world.archive_on() if where == "archive" else world.log())
         stream, sizes = await new_stream(log), []
-        count = 150 if records == 1 else 30 if kind == "dictionary" else 8
+        count = 150 if records < 100 else 30 if kind == "dictionary" else 8
         entries = [entry(kind, records, (stream,), seed) for seed in range(count)]
         for readers in (1, 16):
             start, left = await log.tail(), iter(entries)
@@ -112,7 +112,7 @@ def test_sixteen_readers_receive_at_most_three_times_as_much_as_one(where, kind,
 @pytest.mark.parametrize("is_fast", [False, True])
 @pytest.mark.parametrize("where", ["memory", "disk", "old units", "archive"])
 def test_listed_records_are_read_without_the_rest_of_their_entries(monkeypatch, where, is_fast):
-    monkeypatch.setattr(record_ranges, "RANGES_MAX", 5)
+    monkeypatch.setattr(record_ranges, "CHOICE_RANGES_MAX", 5)
     monkeypatch.setattr(selection, "_REDUCING_US_MAX", 1)
     if where == "old units":
         monkeypatch.setattr(unit, "FEATURE_PARTIAL", 0)

@@ -25,12 +25,12 @@ from corfu.client.reads.routing import FOLLOWER_CHECK_S, ReadRouter
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError, WireError
 from corfu.formats.filters import ALL_SLOTS, Filter, OpenOffset
-from corfu.formats.partial import partial_value
+from corfu.formats.partial import BLOCK_MARKER, block_values, partial_value
 from corfu.formats.stop_entry import stop_mark
 from corfu.formats.token_streams import (
     decode_streams,
 )
-from corfu.formats.value import Decode, Value, data_value, stored_value
+from corfu.formats.value import Decode, Value, data_value, stored_value, total_size
 from corfu.layout import Unit
 from corfu.messages import (
     FEATURE_PARTIAL,
@@ -455,7 +455,11 @@ class ChainReader:
             self._dictionaries.on_entries(found.partial_from, reply.entries)
         for entry in reply.entries:
             if reply.offset <= entry.offset < end:
-                _add_entry(found, entry, value_of)
+                is_block = entry.state is State.DATA and entry.entry.startswith(BLOCK_MARKER)
+                if is_block and found.partial_from is not None:
+                    self._add_block(found, entry, reply.end)
+                else:
+                    _add_entry(found, entry, value_of)
                 self._cluster.has_seen_loss |= entry.state is State.LOST
                 if found.size > _UNCOMPRESSED_BYTES_MAX:
                     end = Offset(entry.offset + 1)
@@ -465,6 +469,17 @@ class ChainReader:
         if last.state is State.EMPTY:
             found.written_ahead = last.offset
         return end
+
+    def _add_block(self, found: ReadResult, block: Entry, end: Offset) -> None:
+        if xxhash.xxh3_64_intdigest(block.entry) != block.digest:
+            raise Retry(f"offset {block.offset} arrived with a wrong digest")
+        try:
+            values = block_values(block.entry, range(block.offset, end), self._cluster.codec)
+        except WireError as error:
+            raise Retry(f"offset {block.offset} arrived in {error}") from error
+        found.values.update({value.offset: value for value in values})
+        found.size += total_size(values)
+        self._cluster.saw(values[-1].offset)
 
     async def settle(
         self, span: ChainSpan, found: ReadResult, holes: list[Offset], wait: HoleTimeout

@@ -13,7 +13,7 @@ from corfu.client.reads.filtered import FilteredReader
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError
 from corfu.formats.filters import Filter
-from corfu.formats.partial import ONLY_RANGES, RANGES_MAX, IndexRange, RecordChoice
+from corfu.formats.partial import CHOICE_RANGES_MAX, ONLY_RANGES, IndexRange, RecordChoice
 from corfu.formats.value import Value
 from corfu.layout import Layout
 from corfu.messages import FEATURE_PARTIAL
@@ -64,7 +64,7 @@ async def _read_chain(
     bytes_max: int,
     values: dict[Offset, Value],
 ) -> None:
-    chains, at, count = reader.reader.chains, 0, RANGES_MAX
+    chains, at, count = reader.reader.chains, 0, CHOICE_RANGES_MAX
     if chains.router.is_unreachable(span) or not await reader.features(span) & FEATURE_PARTIAL:
         return
     while asked := ranges[at : at + count]:
@@ -81,4 +81,4 @@ async def _read_chain(
         if not (served := bisect_left(ranges, (reached,)) - at):
             return
         # A unit may serve only a few ranges at a time, and the others would be sent in vain.
-        at, count = at + served, min(RANGES_MAX, max(_RANGES_MIN, 2 * served))
+        at, count = at + served, min(CHOICE_RANGES_MAX, max(_RANGES_MIN, 2 * served))

@@ -93,6 +93,8 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "storage_units.handlers.reads.PYTHON_SEARCH_MAX": (32, 128),
     "storage_units.handlers.reads.UNREPORTED_MAX": (1, 3),
     "storage_units.handlers.selection.REDUCING_US_MAX": (1, 100),
+    "storage_units.handlers.selection.BLOCK_OFFSETS_MIN": (1, 2),
+    "formats.reducer.MIXED_BYTES_MIN": (0, 200),
     "storage_units.handlers.reads.OPEN_MAX": (1, 2),
     "storage_units.handlers.selection.LISTED_MAX": (8, 32),
     "storage_units.handlers.selection.DECODED_BYTES_MAX": (500, 5000),
@@ -187,6 +189,10 @@ LIMITS: dict[str, tuple[int, ...]] = {
 
 PYTHON_ONLY = frozenset(
     (
+        "formats.reducer.MIXED_BYTES_MIN",
+        "storage_units.handlers.reads.UNREPORTED_MAX",
+        "storage_units.handlers.selection.BLOCK_OFFSETS_MIN",
+        "storage_units.handlers.selection.REDUCING_US_MAX",
         "messages.transactions.CONDITION_HASHES_MAX",
         "sequencer.handlers.open_tokens.WEIGHT_MAX",
         "storage_units.handlers.selection.LISTED_MAX",

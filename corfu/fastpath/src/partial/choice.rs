@@ -13,7 +13,7 @@ pub const ONLY_RANGES: u8 = 8;
 /// The ranges count stored records, which are wanted without their labels.
 pub const STORED_RECORDS: u8 = 16;
 
-const RANGES_MAX: usize = 1024;
+const CHOICE_RANGES_MAX: usize = 1024;
 
 /// An encoded range: its offset, first index and end index.
 type Range = [u8; 16];
@@ -33,7 +33,7 @@ impl<'a> RecordChoice<'a> {
         let slots_bytes = if flags & HAS_SLOTS == 0 { 0 } else { usize::from(SLOTS) / 8 };
         let (slots, rest) = rest.split_at_checked(slots_bytes)?;
         let (ranges, []) = rest.as_chunks() else { return None };
-        let is_valid = flags < 2 * STORED_RECORDS && ranges.len() <= RANGES_MAX;
+        let is_valid = flags < 2 * STORED_RECORDS && ranges.len() <= CHOICE_RANGES_MAX;
         is_valid.then_some(Self { flags, slots, ranges })
     }
 

@@ -12,7 +12,7 @@ use crate::link::frame::Fields;
 
 /// An entry is sent whole if its wanted Kafka batches expand to more bytes or records than this.
 const EXPANDED_BYTES_MAX: usize = 8 << 20;
-const RECORDS_MAX: usize = 1 << 17;
+const EXPANDED_RECORDS_MAX: usize = 1 << 17;
 
 const CODEC_LARGE: u8 = 128;
 const BATCH_RECORDS_MAX: u32 = 1 << 20;
@@ -140,8 +140,8 @@ impl Expanded {
         }
         *spent_us += count / 16;
         let runs = (!runs.is_empty()).then_some(runs);
-        let labels =
-            (count <= RECORDS_MAX).then(|| labels::decode(runs, groups, &columns, count))??;
+        let labels = (count <= EXPANDED_RECORDS_MAX)
+            .then(|| labels::decode(runs, groups, &columns, count))??;
         for (index, (stored_slot, label)) in labels.into_iter().enumerate() {
             if is_wanted(label.stream) {
                 expanded.rows.push(Row {
@@ -185,7 +185,7 @@ impl Expanded {
             let number = |at: usize| Fields(&head[at..]).u32();
             let is_valid = (number(8) as usize + 12, head[16]) == (batch.len(), 2)
                 && (number(23), number(57)) == (label.count - 1, label.count);
-            if !is_valid || self.rows.len() + label.count as usize > RECORDS_MAX {
+            if !is_valid || self.rows.len() + label.count as usize > EXPANDED_RECORDS_MAX {
                 return None;
             }
             let (codec, mut times) = (head[22] & 7, Fields(&head[27..]));

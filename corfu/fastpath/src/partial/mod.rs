@@ -11,6 +11,9 @@ use crate::link::frame::Fields;
 /// The first byte of a partial entry. No format version of stored entries has this number.
 pub const MARKER: u8 = 0xFE;
 
+/// The first byte of several partial entries that are compressed together.
+pub const BLOCK_MARKER: u8 = 0xFD;
+
 /// The partial entry without records.
 pub const NO_RECORDS: &[u8] = &[MARKER, CODEC_NONE, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 

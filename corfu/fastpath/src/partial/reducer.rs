@@ -8,8 +8,8 @@ use twox_hash::XxHash3_64;
 
 use super::choice::{ACCEPTS_ZSTD, BY_KEY, RecordChoice, STORED_RECORDS};
 use super::expanded::{Expanded, Row, Sections};
-use super::{MARKER, NO_RECORDS, encode};
-use crate::compression::{Dictionary, compress};
+use super::{BLOCK_MARKER, MARKER, NO_RECORDS, encode};
+use crate::compression::{CODEC_NONE, Dictionary, compress};
 use crate::entry::{self, ENTRY_BYTES_MAX};
 use crate::unit::ordered_map::OrderedMap;
 
@@ -18,19 +18,22 @@ const DICTIONARIES_MAX: usize = 16;
 const DICTIONARY_CLIENTS_MAX: usize = 16384;
 const COMPRESSED_PERCENT_MAX: usize = 40;
 const MIXED_BYTES_MIN: usize = 4096;
+const BLOCK_ENTRY_BYTES_MAX: usize = 8192;
 const FAILURE_US: usize = 1000;
 
 /// The id of a client, or None for the server itself.
 pub type Client = Option<[u8; 16]>;
 
 /// A reader and the records that it wants.
-pub struct Reader<'a> {
+pub struct PartialReader<'a> {
     /// The client whose dictionaries are used.
     pub client: Client,
     /// The wanted streams, in ascending order; empty for all.
     pub streams: &'a [u32],
     /// The wanted records of those streams.
     pub choice: RecordChoice<'a>,
+    /// Whether the caller compresses small partial entries together, with `encode_block`.
+    pub uses_blocks: bool,
 }
 
 /// The result of expanding an entry, with all that it depends on.
@@ -80,17 +83,18 @@ impl EntryReducer {
         Some(())
     }
 
-    /// Returns the partial entry for a reader, or None if the whole entry is to be sent.
+    /// Returns the partial entry for a reader, and whether it belongs in a block. Returns None if
+    /// the whole entry is to be sent.
     pub fn reduce(
         &mut self,
         offset: u64,
         digest: u64,
         entry: &[u8],
-        reader: &Reader<'_>,
-    ) -> Option<Vec<u8>> {
-        if entry.first() == Some(&MARKER) {
+        reader: &PartialReader<'_>,
+    ) -> Option<(Vec<u8>, bool)> {
+        if let [MARKER | BLOCK_MARKER, ..] = entry {
             // The stored entry is unreadable, and must not pass for a partial one.
-            return Some(vec![MARKER]);
+            return Some((vec![MARKER], false));
         }
         let choice = reader.choice.at(offset)?;
         if choice.has_everything()
@@ -102,25 +106,44 @@ impl EntryReducer {
         if Sections::of(entry).is_some_and(|sections| sections.is_large()) {
             return None;
         }
-        let partial = if choice.has(STORED_RECORDS) {
+        let (partial, is_for_block) = if choice.has(STORED_RECORDS) {
             self.verify(entry, digest)?;
             let (timestamp_us, places) = entry::records(entry)?;
             self.spent_us += places.len() / 128;
             let records = places.windows(2).map(|at| &entry[at[0] as usize..at[1] as usize]);
             let chosen = (0..).zip(records).filter(|(index, _)| choice.has_index(*index));
-            encode(timestamp_us, &[], &chosen.collect::<Vec<_>>())
+            (encode(timestamp_us, &[], &chosen.collect::<Vec<_>>()), false)
         } else {
-            self.with_labels((offset, digest), entry, &Reader { choice, ..*reader })?
+            self.with_labels((offset, digest), entry, &PartialReader { choice, ..*reader })?
         };
-        (partial.len() < entry.len()).then_some(partial)
+        (is_for_block || partial.len() < entry.len()).then_some((partial, is_for_block))
+    }
+
+    /// Compresses partial entries, which come with their ascending offsets, as one block.
+    pub fn encode_block(&mut self, entries: &[(u64, impl AsRef<[u8]>)]) -> Vec<u8> {
+        let mut plain = vec![BLOCK_MARKER, CODEC_NONE];
+        for (offset, entry) in entries {
+            plain.extend(offset.to_be_bytes());
+            plain.extend((entry.as_ref().len() as u32).to_be_bytes());
+            plain.extend_from_slice(entry.as_ref());
+        }
+        self.spent_us += 10;
+        Self::compress(plain, None)
+    }
+
+    /// Compresses the bytes after the marker and the codec, if that makes them smaller.
+    fn compress(plain: Vec<u8>, dictionary: Option<&Dictionary>) -> Vec<u8> {
+        let mut packed = vec![plain[0]];
+        let is_packed = compress(&plain[2..], dictionary, &mut packed).is_some();
+        if is_packed && packed.len() < plain.len() { packed } else { plain }
     }
 
     fn with_labels(
         &mut self,
         name: (u64, u64),
         entry: &[u8],
-        reader: &Reader<'_>,
-    ) -> Option<Vec<u8>> {
+        reader: &PartialReader<'_>,
+    ) -> Option<(Vec<u8>, bool)> {
         let (sections, choice) = (Sections::of(entry)?, reader.choice);
         let mut own = self.dictionaries.iter().filter(|each| each.1.contains(&reader.client));
         let dictionary = match sections.dictionary_id() {
@@ -134,7 +157,7 @@ impl EntryReducer {
         let rows: Vec<_> = expanded.rows.iter().filter(is_chosen).collect();
         self.spent_us += expanded.rows.len() / 256;
         if rows.is_empty() {
-            return Some(NO_RECORDS.to_vec());
+            return Some((NO_RECORDS.to_vec(), false));
         }
         let is_costly =
             expanded.is_compressed && 100 * rows.len() > COMPRESSED_PERCENT_MAX * expanded.count;
@@ -147,12 +170,14 @@ impl EntryReducer {
         let plain = expanded.encode(&rows, entry, by_key);
         self.spent_us += 2 + rows.len() / 16 + plain.len() / 4096;
         if !(expanded.is_compressed && choice.has(ACCEPTS_ZSTD)) || plain.len() > ENTRY_BYTES_MAX {
-            return Some(plain);
+            return Some((plain, false));
         }
-        self.spent_us += 10 + plain.len() / 256;
-        let mut packed = vec![MARKER];
-        compress(&plain[2..], reader.client.and(dictionary.as_deref()), &mut packed)?;
-        Some(if packed.len() < plain.len() { packed } else { plain })
+        self.spent_us += plain.len() / 256;
+        if reader.uses_blocks && plain.len() <= BLOCK_ENTRY_BYTES_MAX {
+            return Some((plain, true));
+        }
+        self.spent_us += 10;
+        Some((Self::compress(plain, reader.client.and(dictionary.as_deref())), false))
     }
 
     /// Returns None if an entry is corrupt: rule `verify-before-reducing`.

@@ -142,6 +142,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<produce::ProduceCodec>()?;
     module.add_class::<selection::Selection>()?;
     module.add_class::<selection::EncodedReply>()?;
+    module.add_function(wrap_pyfunction!(reducer::decompress, module)?)?;
     module.add_class::<reducer::EntryReducer>()?;
     module.add_function(wrap_pyfunction!(values::partial_value, module)?)?;
     module.add_class::<clock::Clock>()?;

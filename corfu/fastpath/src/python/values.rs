@@ -15,7 +15,7 @@ use crate::{entry, partial};
 static VALUE: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
 /// Python limits what a reply expands to beyond this size.
-const UNCOMPRESSED_BYTES_MAX: usize = 8 << 20;
+const DECODED_REPLY_BYTES_MAX: usize = 8 << 20;
 
 /// Returns the `Value` of a partial entry, or None if it is malformed or needs a dictionary.
 #[pyfunction]
@@ -67,7 +67,7 @@ pub fn decode_values<'py>(
         let is_wanted = u64::from(listed.state) == DATA && (start..end).contains(&listed.offset);
         let whole = entry::records(bytes);
         let is_partial = accepts_partial && bytes.first() == Some(&partial::MARKER);
-        let is_decodable = (whole.is_some() || is_partial) && total <= UNCOMPRESSED_BYTES_MAX;
+        let is_decodable = (whole.is_some() || is_partial) && total <= DECODED_REPLY_BYTES_MAX;
         if !(is_wanted && is_decodable) || XxHash3_64::oneshot(bytes) != listed.digest {
             return Ok(None);
         }

@@ -17,11 +17,12 @@ from corfu.formats.partial import (
     NO_RECORDS,
     STORED_RECORDS,
     RecordChoice,
+    block_values,
     encode_partial,
     partial_value,
     ranges_of,
 )
-from corfu.formats.reducer import EntryReducer
+from corfu.formats.reducer import EntryReducer, PartialReader
 from corfu.messages import SlotMapping
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector
@@ -46,7 +47,8 @@ def module(request):
 
 def reduce(reducer, whole, choice=QUARTER, client=CLIENT, digest_of=None):
     digest = xxh3_64_intdigest(digest_of or whole)
-    return reducer.reduce(OFFSET, digest, whole, client, [1], choice.encode())
+    reduced = reducer.reduce(OFFSET, digest, whole, PartialReader(client, [1], choice.encode()))
+    return reduced and reduced[0]
 
 
 def records_of(data, module=None, mapping=SlotMapping.KEY):
@@ -182,6 +184,18 @@ def test_encodings_are_stable_and_both_decoders_agree_on_malformed_ones():
     assert decoded(partial, None)[:2] == ((1, 4), (b"ab", b""))
     for data in mutations(partial):
         assert len({decoded(data, each) for each in MODULES}) == 1
+
+
+def test_block_has_its_entries_and_is_rejected_if_cut_short_or_out_of_range(module):
+    entries = [(at, encode_partial(9, b"", [at], [bytes(50)])) for at in (3, 8)]
+    block = new_reducer(module).encode_block(entries)
+    assert len(block) < len(entries[0][1])
+    for codec in [EntryCodec(compression("plain"), each) for each in MODULES]:
+        values = block_values(block, range(3, 9), codec)
+        assert [(each.offset, *each.indexes) for each in values] == [(3, 3), (8, 8)]
+        for data, end in [(block, 8), *[(block[:at], 9) for at in range(len(block))]]:
+            with pytest.raises(WireError):
+                block_values(data, range(3, end), codec)
 
 
 def test_archive_filter_carries_the_slots_of_a_choice():
