@@ -41,6 +41,7 @@ from corfu.runtime.key_files import KeyFile, find_key
 from corfu.runtime.loggers import LOG, log_opened
 from corfu.runtime.program import UnclosedLogGuard, process_id
 from corfu.runtime.shared_loop import Job, SharedLoop
+from corfu.runtime.switch_interval import SWITCH_INTERVAL
 from corfu.runtime.threads import new_lock
 from corfu.types import Address, ClusterId
 
@@ -239,6 +240,10 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
     def lock(self) -> AbstractContextManager[object]:
         """See `HeartbeatRunner`."""
         return new_lock()
+
+    def prioritized(self) -> AbstractContextManager[object]:
+        """See `HeartbeatRunner`."""
+        return SWITCH_INTERVAL.shortened()
 
     async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
         """See `HeartbeatRunner`."""

@@ -228,7 +228,6 @@ class LocalGroupConnection:
     """A member's connection to a `LocalCoordinator`. See `GroupConnection`."""
 
     allows_large = False
-    cluster = None
     _name: str
     _group: LocalGroup
     _inputs: GroupInputs

@@ -44,10 +44,6 @@ class GroupConnection(Protocol):
     """The member's id, which is not zero."""
 
     @property
-    def cluster(self) -> Cluster | None:
-        """The cluster, or None for an embedded log."""
-
-    @property
     def done_table(self) -> str:
         """The name of the opened group's done table. See `corfu.processing`."""
 
@@ -91,6 +87,7 @@ class ClusterGroupConnection:
         self.now = runner.now
         self.member = id_
         self.lock = runner.lock()
+        self.prioritized = runner.prioritized
         self.cluster = cluster
         self._directory = directory
         self._run = run

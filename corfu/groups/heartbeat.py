@@ -53,6 +53,10 @@ class HeartbeatRunner:
         """Return a new lock for the state that heartbeats share with the rest of a member."""
         return nullcontext()
 
+    def prioritized(self) -> AbstractContextManager[object]:
+        """Return a context in which the queues' thread waits only briefly for the GIL."""
+        return nullcontext()
+
     async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
         """Run `heartbeats` until it returns or this call is cancelled."""
         await heartbeats(cluster)

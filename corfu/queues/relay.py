@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
-from corfu.client.cluster import Cluster
 from corfu.errors import UnavailableError, UsageError, WireError
+from corfu.groups.group_connection import ClusterGroupConnection
 from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.messages import (
     CALL_BYTES_MAX,
@@ -59,8 +59,9 @@ class QueueRelay:
         replica: The replica that has sent the latest reply.
     """
 
-    def __init__(self, cluster: Cluster, queue: str, worker: MemberId) -> None:
-        self.cluster = cluster
+    def __init__(self, connection: ClusterGroupConnection, queue: str, worker: MemberId) -> None:
+        self.cluster = connection.cluster
+        self.prioritized = connection.prioritized
         self.queue = queue
         self.worker = worker
         self.numbers = count(1)
@@ -145,20 +146,28 @@ class CallPoller:
     async def run(self) -> None:
         """Poll until the leader has another dispatcher, and then stop this one."""
         await self._dispatcher.is_loaded.wait()
-        while True:
-            if not self._dispatcher.is_healthy:
-                await asyncio.sleep(_BUSY_REPEAT_S)
-            elif (reply := await self._poll()) is None:
-                continue
-            elif not isinstance(reply, CallsAre):
-                await asyncio.sleep(_IDLE_REPEAT_S)
-            elif not reply.is_dispatcher:
-                self._dispatcher.stop()
-                return
-            elif self._submit(reply.calls) and not self._replies:
+        while (reply := await self._next_reply()).is_dispatcher:
+            if reply.calls:
+                with self._relay.prioritized():
+                    await self._serve_while_busy(reply)
+        self._dispatcher.stop()
+
+    async def _serve_while_busy(self, reply: CallsAre) -> None:
+        while reply.calls or (self._replies and reply.is_dispatcher):
+            if self._submit(reply.calls) and not self._replies:
                 # The next calls collect at the leader until these are served.
                 self._changed.clear()
                 await self._changed.wait_at_most(_BUSY_REPEAT_S)
+            reply = await self._next_reply()
+
+    async def _next_reply(self) -> CallsAre:
+        while True:
+            if not self._dispatcher.is_healthy:
+                await asyncio.sleep(_BUSY_REPEAT_S)
+            elif isinstance(reply := await self._poll(), CallsAre):
+                return reply
+            elif reply is not None:
+                await asyncio.sleep(_IDLE_REPEAT_S)
 
     async def resign(self) -> None:
         """Deliver the last replies, and have the leader appoint a successor before the timeout."""

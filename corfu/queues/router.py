@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from contextlib import aclosing
 
-from corfu.errors import UsageError
-from corfu.groups.group_connection import GroupConnection
+from corfu.errors import CorfuError, UsageError
+from corfu.groups.group_connection import ClusterGroupConnection, GroupConnection
 from corfu.log_internals import LogInternals
 from corfu.queues.context import WorkerContext
 from corfu.queues.dispatcher import QueueDispatcher
@@ -27,13 +27,14 @@ class DispatcherRouter:
         tasks: WorkerTasks,
         on_status: Callable[[QueueStatus], None],
     ) -> None:
-        cluster, name = connection.cluster, context.options.name
         self._context = context
         self._log = log
         self._connection = connection
         self._tasks = tasks
         self._on_status = on_status
-        self._relay = None if cluster is None else QueueRelay(cluster, name, context.worker)
+        self._relay: QueueRelay | None = None
+        if isinstance(connection, ClusterGroupConnection):
+            self._relay = QueueRelay(connection, context.options.name, context.worker)
         self._own: tuple[QueueDispatcher, asyncio.Task[None]] | None = None
 
     def on_heartbeat(self) -> None:
@@ -73,10 +74,17 @@ class DispatcherRouter:
             if self._relay is None:
                 await dispatcher.run()
             else:
-                poller = CallPoller(self._relay, dispatcher)
-                async with aclosing(WorkerTasks(self._context.buffer.fail)) as tasks:
-                    tasks.start(poller.run())
-                    await dispatcher.run()
-                await poller.resign()
+                await self._dispatch_for_all(dispatcher, CallPoller(self._relay, dispatcher))
             if self._context.is_closing:
                 await dispatcher.finish_checkpoint()
+
+    async def _dispatch_for_all(self, dispatcher: QueueDispatcher, poller: CallPoller) -> None:
+        try:
+            async with aclosing(WorkerTasks(self._context.buffer.fail)) as tasks:
+                tasks.start(poller.run())
+                await dispatcher.run()
+        except CorfuError:
+            # The other workers learn of an error in the table only as dispatchers.
+            await poller.resign()
+            raise
+        await poller.resign()

@@ -8,6 +8,7 @@ from corfu.queues.delivery import JobDelivery
 from corfu.queues.follower import QueueFollower
 from corfu.queues.liveness import WorkerLiveness
 from corfu.queues.write_batch import WriteBatch
+from corfu.sequencer.handlers.queue_calls import QueueCallHandler
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
@@ -22,6 +23,12 @@ def _bug(name, broken, owner, method, *changes, **options):
 
 
 BUGS = (
+    _bug(
+        "queue-dispatcher-never-replaced",
+        "The leader keeps a dispatcher that is silent.",
+        *(QueueCallHandler, "_on_call"),
+        ("now >= queue.expires_at", "planted(queue.dispatcher == NO_MEMBER)"),
+    ),
     _bug(
         "queue-conflict-ignored",
         "A worker commits a claim although another has changed the rows that it has read.",

@@ -6,6 +6,8 @@ import pytest
 
 from corfu.messages import CallDispatcher, PollCalls
 from corfu.queues.dispatcher import QueueDispatcher
+from corfu.queues.waiting_workers import WaitingWorkers
+from tests.planted.planting import ActivationCounter, _compile_edited, edit
 from tests.sim.archive import archive_test
 from tests.sim.frozen import start_process
 from tests.sim.queues import ack_all, letters_of, with_jobs, worker
@@ -90,8 +92,14 @@ async def test_new_leader_ends_with_one_dispatcher(scenario, dispatchers):
 
 
 @pytest.mark.rule("queue-wake-before-claim")
+@pytest.mark.parametrize("bug", [None, ("_WAKES_PER_TIMEOUT", "0"), ("+ timeout_s", "+ 1")])
 @cluster_test
-async def test_job_does_not_wait_for_the_timeout_of_dead_idle_workers(scenario):
+async def test_job_does_not_wait_for_dead_idle_workers_unless_a_bug_is_planted(
+    scenario, monkeypatch, bug
+):
+    if bug:
+        planted = _compile_edited(edit(WaitingWorkers, "take_woken", bug), ActivationCounter())
+        monkeypatch.setattr(WaitingWorkers, "take_woken", planted)
     log, started = await with_jobs(scenario, 0), asyncio.Queue()
     async with worker(log):
         await asyncio.sleep(0.5)
@@ -99,7 +107,7 @@ async def test_job_does_not_wait_for_the_timeout_of_dead_idle_workers(scenario):
         await start_workers(scenario, 1, started)
         for process, *_ in dead:
             process.kill()
-        assert await seconds_until_start(scenario, log, started) < 0.5
+        assert (await seconds_until_start(scenario, log, started) < 0.5) == (bug is None)
 
 
 @cluster_test
