@@ -14,6 +14,9 @@ from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
 from .transactions import SMALL
 
+ALL_DISPATCH = ("messages.queues.CALL_BYTES_MAX=0",)
+"""No request can be relayed, so the workers' own dispatchers conflict with each other."""
+
 
 def _bug(name, broken, owner, method, *changes, **options):
     own = {"queue_workers": 2, "job_gap_s": 0.03, "worker_fault_gap_s": 0.15, "clients": 0}
@@ -31,13 +34,14 @@ BUGS = (
     ),
     _bug(
         "queue-conflict-ignored",
-        "A worker commits a claim although another has changed the rows that it has read.",
+        "A dispatcher commits a claim although another has changed the rows that it has read.",
         *(QueueFollower, "_check_log"),
         ("if self._has_conflict or", "if (planted.when(self._has_conflict) and False) or"),
+        limits=ALL_DISPATCH,
     ),
     _bug(
         "queue-live-worker-evicted",
-        "A worker evicts the others although they are members of the group.",
+        "A dispatcher evicts the other workers although they are members of the group.",
         *(WorkerLiveness, "on_members"),
         ("if each[0] not in members", "if planted(True)"),
         worker_fault_gap_s=NEVER_S,
@@ -73,7 +77,7 @@ BUGS = (
     ),
     _bug(
         "queue-cursor-written-separately",
-        "A worker stores its cursor in one append, and the parked rows in the next.",
+        "A dispatcher stores its cursor in one append, and the parked rows in the next.",
         *(QueueFollower, "commit"),
         (
             "    try:",
@@ -88,13 +92,14 @@ BUGS = (
     ),
     _bug(
         "queue-dead-letter-written-separately",
-        "A worker appends dead letters apart from the write that finishes their jobs.",
+        "A dispatcher appends dead letters apart from the write that finishes their jobs.",
         *(QueueFollower, "commit"),
         ("records = (*rows, *letters)", "records = tuple(rows)"),
         (
             "    try:",
             "    await log.append_all(tuple(planted(letters)), log.deadline(None))\n    try:",
         ),
+        limits=ALL_DISPATCH,
     ),
     _bug(
         "queue-reset-under-old-fence",

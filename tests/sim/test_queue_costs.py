@@ -85,7 +85,7 @@ async def run_backlog(scenario, costs, count, each, *, size=100, delay_s=0.0, **
 @each_size
 @cluster_test
 async def test_backlog_of_one_key_is_shared_at_a_constant_cost(scenario, costs, count):
-    share, per_job = await run_backlog(scenario, costs, count, 50)
+    share, per_job = await run_backlog(scenario, costs, count, 70)
     assert share > 0.9
     assert per_job["records"] == 1
     assert per_job["requests"] < 1.3
@@ -101,7 +101,7 @@ async def test_round_trip_slows_each_worker_but_not_the_queue(scenario, costs, c
 
 @cluster_test
 async def test_prefetch_hides_the_round_trip(scenario, costs):
-    share, _ = await run_backlog(scenario, costs, 16, 100, delay_s=0.001)
+    share, _ = await run_backlog(scenario, costs, 16, 70, delay_s=0.001)
     assert share > 0.93
 
 
@@ -124,6 +124,9 @@ async def test_new_delayed_or_retried_job_wakes_one_idle_worker(scenario, costs,
             due[job.data] = now() + 0.3
 
     async with running(scenario, count, handle) as jobs:
+        # The first job makes the dispatcher merge the slot ranges that the workers have shared.
+        await jobs.append(b"never due", delay=1000)
+        await asyncio.sleep(0.2)
         costs.clear()
         for number in range(10):
             due[data := b"%d" % number] = now() + (delay := number % 2 / 4)
@@ -134,4 +137,4 @@ async def test_new_delayed_or_retried_job_wakes_one_idle_worker(scenario, costs,
         assert 0 <= min(lateness) <= max(lateness) < 0.05
         assert costs["records"] == 10
         assert costs["requests"] <= 4 * 20
-        assert costs["rows"] <= 9 * 20
+        assert costs["rows"] <= 8 * 20

@@ -70,6 +70,10 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "queues.prefetch.SHORT_JOBS_MIN": (1, 4),
     "queues.prefetch.JOBS_MAX": (16, 64),
     "queues.reading.SCANS_MAX": (1, 2),
+    "queues.requests.RECORDS_BYTES_MAX": (0, 200),
+    "queues.write_batch.REQUESTS_MAX": (1, 2),
+    "messages.queues.CALL_BYTES_MAX": (0, 150, 300),
+    "messages.queues.CALLS_PER_MESSAGE": (1, 2),
     "queues.state.ROUND_RECORDS_MAX": (1, 4),
     # Units.
     "unit.turn_us": (1, 100),
