@@ -275,6 +275,12 @@ class LogClient(Log):
         future = self._backend.begin_entry(entry, self.internals.deadline(timeout))
         return (await self._backend.appender.wait(future)).offset
 
+    def begin_entry(self, entry: bytes, deadline: float) -> asyncio.Future[Position]:
+        """Like `append_entry`, for a callback of the log's event loop. Do not cancel the future."""
+        if self.internals.is_closed or self.internals.fatal_error is not None:
+            self.internals.enter()
+        return self._backend.begin_entry(entry, deadline)
+
     async def entry_at(self, offset: Offset, *, timeout: float | None = None) -> Value:
         """Return the units' value at an offset below the tail, after `joined`. For gateways.
 

@@ -87,6 +87,8 @@ _THROTTLE_MS_MAX = 10_000
 _THROTTLED_MAX = 1000
 """A lost connection keeps its unread requests only while fewer than this many wait for a quota."""
 _TLS_HELLO = b"\x16\x03"
+_DIRECT_HEADER = wire.RequestHeader(ProduceRequest.api_key, 0, 0, "", 0)
+_DIRECT_REQUEST = ProduceRequest(acks=-1)
 _BARE_SASL = wire.RequestHeader(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
 
 
@@ -102,11 +104,14 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
         offered: Iterable[type[Request]],
         handle: Callable[[Request, RequestContext], Awaitable[Response]],
         scheduler: SliceScheduler,
+        start_direct: Callable[[ClientConnection, memoryview, int], bool] = lambda *_: False,
     ) -> None:
         super().__init__(CloseConnectionError, wire.MalformedError)
         self.scheduler = scheduler
         self.offered = {kind.api_key: kind for kind in offered}
         self.handle = handle
+        self.start_direct = start_direct
+        """Starts the received bytes as a direct Produce, or returns False."""
         self.accepted = 0
         self.fetch_codec = wire.fetch_codec() if FetchRequest in self.offered.values() else None
         self.produce_codec = (
@@ -160,6 +165,10 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._budget = WorkBudget(manager.scheduler)
         self._decoding: _DecodingRequest | None = None
         self._in_flight: deque[_InFlightRequest] = deque()
+        self._direct = _InFlightRequest(
+            _DIRECT_HEADER, _DIRECT_REQUEST, self._loop.create_future(), 0
+        )
+        """The placeholder of a direct Produce in `_in_flight`. Its future is never done."""
         self._throttled_by: TokenBucket | None = None
         self._reserved_bytes = 0
         self._unsent_bytes = 0
@@ -216,11 +225,20 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Account for received bytes, and start the requests that are complete."""
+        manager = self._manager
+        if (
+            not (self._in_flight or self._unread or self._large or self._decoding)
+            and manager.scratch[_API_KEY_INDEX] == ProduceRequest.api_key
+            and not (self._closing or self._unsent_bytes or self.session.sends_bare_sasl)
+            and manager.start_direct(self, manager.scratch, nbytes)
+        ):
+            self._in_flight.append(self._direct)
+            return
         self._budget.refill()
         if self._missing_bytes:
             self._missing_bytes -= nbytes
         elif not self._closing:
-            self._unread = memoryview(b"".join((self._unread, self._manager.scratch[:nbytes])))
+            self._unread = memoryview(b"".join((self._unread, manager.scratch[:nbytes])))
         self.advance()
 
     def close(self) -> None:
@@ -472,6 +490,23 @@ class ClientConnection(asyncio.BufferedProtocol):
         return asyncio.ensure_future(response, loop=self._loop)
 
     # Responses
+
+    def send_direct(self, frame: bytes) -> None:
+        """Send the response to a direct Produce. Later requests continue in the next turn."""
+        assert self._in_flight[0] is self._direct
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(frame)
+        self._in_flight.popleft()
+        if self._in_flight or self._unread or self._closing:
+            self.advance_soon()
+
+    def fail_direct(self, header: wire.RequestHeader, response: ProduceResponse) -> None:
+        """Answer a direct Produce with a response that has an error."""
+        assert self._in_flight[0] is self._direct
+        failed = self._loop.create_future()
+        failed.set_result(response)
+        self._in_flight[0] = _InFlightRequest(header, _DIRECT_REQUEST, failed, 0)
+        self.advance_soon()
 
     def _send_responses(self) -> None:
         buffers: list[Buffer] = []

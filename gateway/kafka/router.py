@@ -19,6 +19,7 @@ from corfu.gateway.kafka.handlers.client_quotas import ClientQuotaHandler
 from corfu.gateway.kafka.handlers.commit_expiry import CommitExpiry
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.configs import ConfigHandler
+from corfu.gateway.kafka.handlers.direct_produce import DirectProduceHandler
 from corfu.gateway.kafka.handlers.fetch import FetchHandler
 from corfu.gateway.kafka.handlers.group_admin import GroupAdminHandler
 from corfu.gateway.kafka.handlers.groups import KafkaGroupHandler
@@ -41,6 +42,8 @@ from .wire import error_response
 
 Handler = Callable[[Any, RequestContext], Awaitable[Response]]
 """Called in the order in which requests arrive. It may return a future, which saves a task."""
+
+_WRITER_ROLES = tuple(role for role in Role if role >= Role.WRITER)
 
 
 class RequestRouter:
@@ -65,7 +68,9 @@ class RequestRouter:
         self._add_topics(defaults)
         self._add_logins(sasl)
         self._add_rights()
-        self.connections = ConnectionManager(self._routes, self._dispatch, broker.scheduler)
+        self.connections = ConnectionManager(
+            self._routes, self._dispatch, broker.scheduler, self._start_direct
+        )
         broker.on_slots.append(self._on_slots_changed)
         # Requests in progress have already caught up, and would report existing topics as unknown.
         broker.on_rollback.append(self._abort_all)
@@ -91,7 +96,8 @@ class RequestRouter:
     def _add_records(self, cache: ReadCache) -> None:
         produce, offsets = ProduceHandler(self.broker, cache), OffsetHandler(self.broker, cache)
         fetch = FetchHandler(self.broker, cache, produce.coalescer)
-        self._background_tasks += [cache.run, produce.run]
+        self._direct = DirectProduceHandler(self.broker, cache, produce)
+        self._background_tasks += [cache.run, produce.run, self._direct.run]
         self._routes |= {
             m.ProduceRequest: (produce.produce, Role.WRITER),
             m.FetchRequest: (fetch.fetch, Role.READER),
@@ -226,6 +232,19 @@ class RequestRouter:
     async def _when_ready(self, work: Callable[[], Awaitable[None]]) -> None:
         await self.broker.ready.wait()
         await work()
+
+    def _start_direct(self, connection: ClientConnection, buffer: memoryview, size: int) -> bool:
+        """Start a direct Produce, unless the client has rules, a quota or a login that expires."""
+        session = connection.session
+        if (
+            session.role not in _WRITER_ROLES
+            or session.external_login is not None
+            or (session.principal is not None and session.principal.is_metered)
+            or not self._direct.start(connection, buffer, size)
+        ):
+            return False
+        session.transactional_id = session.transactional_id or ""
+        return True
 
     def _dispatch(self, request: Request, context: RequestContext) -> Awaitable[Response]:
         if self.broker.is_rolled_back:

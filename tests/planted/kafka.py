@@ -47,7 +47,7 @@ BUGS = (
         edits=(
             edit(
                 Broker,
-                "_send",
+                "_wait_for_replay",
                 (
                     "await self._replayer.apply_when_next(value, sent.batches)",
                     "own = sent.batches\n"

@@ -39,7 +39,8 @@ async def test_kafka_requests_start_a_few_per_turn_and_produce_passes_fetches(
     producer, started_before = host.connect(), []
     start = producer.connection._start
     producer.connection._start = lambda *given: (started_before.append(sum(starts)), start(*given))
-    await producer.ask(producing(batch("a")))
+    # With acks=0 it is no direct Produce, which would need no admission.
+    await producer.ask(producing(batch("a"), acks=0))
     assert all(each.responses[0].partitions[0].records for each in await asyncio.gather(*fetches))
     assert max(starts) <= 8
     assert started_before[0] <= 8

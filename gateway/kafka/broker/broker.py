@@ -1,7 +1,8 @@
 """The broker: one gateway's state, the hash slots that it leads, and its write path.
 
 All request handlers share one `Broker`. Every write follows the same rule: append an entry, wait
-until replay has applied it to the state, and respond with the result of applying it.
+until replay has applied it to the state, and respond with the result of applying it. A response
+may precede that within one callback, if the result is certain; see `Broker.is_accepted`.
 """
 
 from __future__ import annotations
@@ -70,10 +71,10 @@ from corfu.gateway.kafka.state.errors import Code, LevelTooLowError
 from corfu.gateway.kafka.state.levels import UPGRADE_ADVICE, member_label
 from corfu.gateway.kafka.state.listeners import Listener, default_listener_name
 from corfu.gateway.kafka.state.model import NO_NODE, GatewayNode, GatewayState
-from corfu.gateway.kafka.state.partitions import PartitionKey
+from corfu.gateway.kafka.state.partitions import Partition, PartitionKey
 from corfu.gateway.kafka.state.topic_changes import is_topic_change
 from corfu.runtime.event_loop import shielded
-from corfu.types import Offset, State
+from corfu.types import Offset, Position, State
 
 from .archive_watch import watch_archive
 from .archived_offsets import prefer_archive
@@ -152,6 +153,22 @@ class _InFlightEntry(Struct):
     batches: Sequence[BatchLabel]
     results: list[object] | None = None
     done: asyncio.Future[None] | None = None
+
+
+class DirectAppend(Struct, frozen=True):
+    """The append of one batch, which `Broker.send_batch` has begun.
+
+    Attributes:
+        appended: The outcome of the first attempt to append `entry`.
+        state: The state that the batch was validated against, at this `applied_count`.
+        base_offset: The batch's first offset, unless that state changes first.
+    """
+
+    entry: _InFlightEntry
+    appended: asyncio.Future[Position]
+    state: GatewayState
+    applied_count: int
+    base_offset: int
 
 
 class Broker:
@@ -426,15 +443,68 @@ class Broker:
         partition's slot, or of `slot` if one is given. A batch for which `fits_entry` is false must
         be the only one, and becomes a large append. KAFKA_STORAGE_ERROR means a full disk.
         """
-        results: list[int | Code] = []
-        for result in await self.begin_append(batches, slot):
-            if isinstance(result, DeferredOperation):
-                future: asyncio.Future[int | Code] = asyncio.get_running_loop().create_future()
-                on_batch_result(result, future.set_result)
-                results.append(await shielded(future))
-            else:
-                results.append(result)
-        return results
+        return [await _final_result(each) for each in await self.begin_append(batches, slot)]
+
+    def send_batch(
+        self, partition: Partition, label: BatchLabel, batch: bytes
+    ) -> DirectAppend | None:
+        """Begin to append a new batch as an entry, or return None if it needs `append`.
+
+        The label must be complete, with the current fence and no flags. Once `appended` is done,
+        call either `apply_accepted` or `finish_batch`.
+        """
+        now, lease_until = self.now(), self._membership.lease_until
+        if (
+            now >= lease_until
+            or self._full_disk.is_full
+            or not self.is_loaded()
+            or len(batch) > self._surely_fits_bytes
+            or partition.validate(label) is not None
+        ):
+            return None
+        labels = [label]
+        sent = self._track([batch], encode_batch_headers(labels), labels)
+        assert sent.entry is not None
+        try:
+            appended = self.log.begin_entry(sent.entry, lease_until)
+        except BaseException:
+            self._untrack(sent)
+            raise
+        if now - self._others_at < _OTHER_WRITERS_S:
+            self._replayer.poll_soon()
+        return DirectAppend(sent, appended, self._replayer.state, self.applied_count, partition.end)
+
+    def is_accepted(self, sent: DirectAppend) -> bool:
+        """Return True if an appended batch can be applied now, and then gets its `base_offset`.
+
+        That is certain if its entry directly follows the state that it was validated against.
+        """
+        replayer = self._replayer
+        return (
+            replayer.state is sent.state
+            and self.applied_count == sent.applied_count
+            and self.is_loaded()
+            and replayer.can_apply(sent.appended.result().offset, sent.entry.batches[0].count)
+        )
+
+    def apply_accepted(self, sent: DirectAppend) -> None:
+        """Apply a batch for which `is_accepted` is true."""
+        entry = sent.entry
+        self._replayer.apply_if_next(replace(entry.value, offset=sent.state.at), entry.batches)
+        assert entry.results == [sent.base_offset]
+        self._untrack(entry)
+
+    async def finish_batch(self, sent: DirectAppend) -> int | Code:
+        """Continue as `append` would, with retries; return the first offset or an error code."""
+        entry = sent.entry
+        results = await self._attempt(
+            entry, self._wait_for_replay(entry, _offset_of(sent), sent.state)
+        )
+        if results is None:
+            return (await self.append([(entry.batches[0], entry.value.records[0])]))[0]
+        return await _final_result(
+            cast("BatchResult", results[0]) if results else Code.REQUEST_TIMED_OUT
+        )
 
     def begin_append(
         self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None = None
@@ -500,16 +570,22 @@ class Broker:
             if not await full_disk.may_try(self.now(), self.catch_up):
                 return [Code.KAFKA_STORAGE_ERROR] * len(labels)
             left_s = min(left_s, TRIAL_S)
+        if left_s <= 0:
+            await self.log.endpoint.sleep(_LEASE_POLL_S)
+            return None
         sent = self._track(records, encode_batch_headers(labels), labels)
+        return await self._attempt(sent, self._send(sent, left_s))
+
+    async def _attempt(self, sent: _InFlightEntry, sending: Awaitable[None]) -> list[object] | None:
+        """Wait for one attempt to append batches, and return as `_append_in_lease` does."""
         try:
-            if left_s > 0:
-                try:
-                    await self._send(sent, left_s, stops_if_full=True)
-                except AppendError as error:
-                    if full_disk.record_failure(error, self.now()):
-                        return sent.results or [Code.KAFKA_STORAGE_ERROR] * len(labels)
-                else:
-                    full_disk.clear()
+            try:
+                await sending
+            except AppendError as error:
+                if self._full_disk.record_failure(error, self.now()):
+                    return sent.results or [Code.KAFKA_STORAGE_ERROR] * len(sent.batches)
+            else:
+                self._full_disk.clear()
             if sent.results is None:
                 await self.log.endpoint.sleep(_LEASE_POLL_S)
             return sent.results
@@ -567,32 +643,37 @@ class Broker:
         sent = self._in_flight[time_us] = _InFlightEntry(value, entry, batches)
         return sent
 
-    async def _send(
-        self, sent: _InFlightEntry, timeout_s: float, *, stops_if_full: bool = False
-    ) -> None:
-        """Append an entry, and wait until replay has passed every offset where it may be.
-
-        Afterwards `sent.results` is None if the entry is not in the log, and empty if the state was
-        replaced by a checkpoint, which hides the outcome. With `stops_if_full`, an unknown outcome
-        on a full disk raises AppendUnknownError: it stays unknown until there is space.
-        """
-        state, value = self._replayer.state, sent.value
+    def _send(self, sent: _InFlightEntry, timeout_s: float) -> Awaitable[None]:
+        """Append an entry, and wait for its results; see `_wait_for_replay`."""
         if self.now() - self._others_at < _OTHER_WRITERS_S:
             # The result depends on all earlier entries, so read them during the append.
             self._replayer.poll_soon()
+        if sent.entry is None:
+            value = sent.value
+            appending = self.log.append_large(
+                value.records, value.headers, value.timestamp_us, timeout=timeout_s
+            )
+        else:
+            appending = self.log.append_entry(sent.entry, timeout=timeout_s)
+        return self._wait_for_replay(sent, appending, self._replayer.state)
+
+    async def _wait_for_replay(
+        self, sent: _InFlightEntry, appending: Awaitable[Offset], state: GatewayState
+    ) -> None:
+        """Wait until replay has passed every offset where an entry, sent in `state`, may be.
+
+        Afterwards `sent.results` is None if the entry is not in the log, and empty if the state was
+        replaced by a checkpoint, which hides the outcome. For batches, an unknown outcome on a full
+        disk raises AppendUnknownError: it stays unknown until there is space.
+        """
         try:
-            if sent.entry is None:
-                offset = await self.log.append_large(
-                    value.records, value.headers, value.timestamp_us, timeout=timeout_s
-                )
-            else:
-                offset = await self.log.append_entry(sent.entry, timeout=timeout_s)
+            offset = await appending
         except AppendUnknownError as error:
-            if stops_if_full and reports_full_disk(error):
+            if sent.batches and reports_full_disk(error):
                 raise
             await retry_until_available(self.log, self.catch_up)
         else:
-            value = replace(value, offset=offset)
+            value = replace(sent.value, offset=offset)
             if sent.entry is None:
                 await self._replayer.wait_for_entry(offset)
             elif not self._replayer.apply_if_next(value, sent.batches):
@@ -825,6 +906,18 @@ def on_batch_result(deferred: DeferredOperation, callback: Callable[[int | Code]
     deferred.when_finished(
         lambda result: callback(result if isinstance(result, int) else Code.REQUEST_TIMED_OUT)
     )
+
+
+async def _final_result(result: BatchResult) -> int | Code:
+    if not isinstance(result, DeferredOperation):
+        return result
+    future: asyncio.Future[int | Code] = asyncio.get_running_loop().create_future()
+    on_batch_result(result, future.set_result)
+    return await shielded(future)
+
+
+async def _offset_of(sent: DirectAppend) -> Offset:
+    return (await sent.appended).offset
 
 
 def _resolve(queued: _QueuedCommand, result: object) -> None:

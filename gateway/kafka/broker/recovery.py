@@ -149,6 +149,17 @@ class RecoveringReplayer(StateReplayer):
         """Replay the log and keep the floor ahead of all partitions, until cancelled."""
         await run_until_first(super().run(), self._keep_floor_ahead())
 
+    def can_apply(self, offset: Offset, records: int) -> bool:
+        """Return True if `apply_if_next` would apply this many records of loaded topics at once."""
+        state, pointer = self.state, self.checkpoints.pointer
+        return (
+            self.is_replaying
+            and offset == state.at
+            and not self.deferred.by_offset
+            and pointer.era == state.era
+            and state.highest + records <= pointer.floor
+        )
+
     def apply_if_next(self, value: Value, batches: Sequence[BatchLabel]) -> bool:
         """Apply an entry that this gateway just appended, if it is next in log order.
 

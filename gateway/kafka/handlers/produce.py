@@ -16,7 +16,6 @@ from collections import Counter, deque
 from collections.abc import Container, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -99,7 +98,7 @@ _ZSTD_SINCE, _JOINS_SINCE = 7, 12
 """The Produce versions that introduced zstd, and implicit joining of transactions."""
 
 
-class _BatchLimits(NamedTuple):
+class BatchLimits(Struct, frozen=True):
     """The constraints that a topic's configs place on its batches."""
 
     bytes_max: int
@@ -173,12 +172,7 @@ class _QueuedBatch(Struct):
     is_caught_up: bool = False
 
     def complete(self, result: int | Code) -> None:
-        if isinstance(result, Code):
-            self.response.error_code, self.response.log_append_time_ms = result, NO_TIME
-            if result is Code.KAFKA_STORAGE_ERROR:
-                self.response.error_message = FULL_DISK_TEXT
-        else:
-            self.response.base_offset = result
+        set_result(self.response, result)
         self.pending.count_down()
 
 
@@ -193,7 +187,8 @@ class ProduceHandler:
         self._refused = RefusedBatches(broker)
         self._queues: dict[PartitionKey, deque[_QueuedBatch]] = {}
         """The queues of the partitions that are ready or have an entry in flight."""
-        self.coalescer = Coalescer(broker.now, self._queues.__len__)
+        self.active_partitions = self._queues.__len__
+        self.coalescer = Coalescer(broker.now, self.active_partitions)
         self._ready: deque[PartitionKey] = deque()
         self._idle: list[asyncio.Future[None]] = []
         self._is_waking = False
@@ -244,6 +239,17 @@ class ProduceHandler:
             return await pending.done
 
         return loop.create_task(delayed())
+
+    def begin_direct(self, key: PartitionKey) -> None:
+        """Make a partition's batches wait behind the entry of a direct Produce."""
+        assert key not in self._queues
+        self._queues[key] = deque()
+
+    def end_direct(self, key: PartitionKey) -> None:
+        """Allow the partition's next entry, because that of `begin_direct` has its result."""
+        self._release([key])
+        if self._ready:
+            self._wake()
 
     def _needs_check(self, request: ProduceRequest, tenant: Principal) -> bool:
         """Return True if a request may restore a deleted stream, which needs the tenant's quota."""
@@ -300,7 +306,7 @@ class ProduceHandler:
         if self._codec is None or view is None or isinstance(led, Code):
             return False
         topic, size = led.topic, len(view)
-        limits = _limits_from(*topic.configs.items())
+        limits = limits_from(*topic.configs.items())
         if (
             not BATCH_HEAD_BYTES <= size <= BATCH_BYTES_MAX
             or size > limits.bytes_max
@@ -311,7 +317,7 @@ class ProduceHandler:
         ):
             return False
         checked, now_ms = self._codec.check_batch(batch := bytes(view)), self._broker.wall_ms()
-        if checked is None or any(_violations(checked, limits, now_ms)):
+        if checked is None or any(violations(checked, limits, now_ms)):
             return False
         response.log_start_offset, data.records = self._cache.start(led), None
         label = _label_of(led, checked, size, context.version)
@@ -417,7 +423,7 @@ class ProduceHandler:
             response.error_code = led
             return
         response.log_start_offset = self._cache.start(led)
-        limits = _limits_from(*led.topic.configs.items())
+        limits = limits_from(*led.topic.configs.items())
         now_ms = self._broker.wall_ms()
         try:
             check_writable(led.topic)
@@ -622,6 +628,16 @@ class ProduceHandler:
             self._has_index_due.set()
 
 
+def set_result(response: ProduceResponse.Partition, result: int | Code) -> None:
+    """Put a batch's first offset or error code into its response."""
+    if isinstance(result, Code):
+        response.error_code, response.log_append_time_ms = result, NO_TIME
+        if result is Code.KAFKA_STORAGE_ERROR:
+            response.error_message = FULL_DISK_TEXT
+    else:
+        response.base_offset = result
+
+
 def _follows(label: BatchLabel, before: BatchLabel) -> bool:
     """Return True if a batch directly continues `before`, and so will validate in the same way."""
     if (label.epoch, label.flags, label.fence) != (before.epoch, before.flags, before.fence):
@@ -630,10 +646,11 @@ def _follows(label: BatchLabel, before: BatchLabel) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _limits_from(*items: tuple[str, str]) -> _BatchLimits:
+def limits_from(*items: tuple[str, str]) -> BatchLimits:
+    """Return the limits of a topic that has these configs."""
     own = dict(items)
     configs = TOPIC_CONFIGS | timestamp_defaults(own) | own
-    return _BatchLimits(
+    return BatchLimits(
         int(configs["max.message.bytes"]),
         "compact" in configs["cleanup.policy"],
         configs["message.timestamp.type"] == "LogAppendTime",
@@ -643,7 +660,7 @@ def _limits_from(*items: tuple[str, str]) -> _BatchLimits:
     )
 
 
-def _check_size(size: int, limits: _BatchLimits, level: int) -> None:
+def _check_size(size: int, limits: BatchLimits, level: int) -> None:
     """Raise RefusedError if a batch is too large for its topic or for the gateway level."""
     if size > limits.bytes_max:
         text = f"a batch of {size:,} bytes exceeds max.message.bytes ({limits.bytes_max:,})"
@@ -653,7 +670,7 @@ def _check_size(size: int, limits: _BatchLimits, level: int) -> None:
         raise LevelTooLowError(feature, LARGE_LEVEL, Code.MESSAGE_TOO_LARGE)
 
 
-def _violations(checked: BatchInfo, limits: _BatchLimits, now_ms: int) -> tuple[bool, bool, bool]:
+def violations(checked: BatchInfo, limits: BatchLimits, now_ms: int) -> tuple[bool, bool, bool]:
     """Return whether a batch lacks a producer id, has times out of range, and lacks keys."""
     is_out_of_range = (
         checked.oldest_ms < now_ms - limits.before_ms_max
@@ -667,7 +684,7 @@ def _violations(checked: BatchInfo, limits: _BatchLimits, now_ms: int) -> tuple[
 
 
 def _validate_batch(
-    batch: bytes | memoryview, limits: _BatchLimits, context: RequestContext, now_ms: int
+    batch: bytes | memoryview, limits: BatchLimits, context: RequestContext, now_ms: int
 ) -> Steps[BatchInfo]:
     """Validate a batch and return its summary. Raise RefusedError if the topic rejects it."""
     principal, meter = context.session.principal, None
@@ -679,7 +696,7 @@ def _validate_batch(
         raise RefusedError(Code(error.error_code), str(error)) from error
     if checked.codec is Codec.ZSTD and context.version < _ZSTD_SINCE:
         raise RefusedError(Code.UNSUPPORTED_COMPRESSION_TYPE, "zstd needs a newer client")
-    lacks_producer, is_out_of_range, lacks_keys = _violations(checked, limits, now_ms)
+    lacks_producer, is_out_of_range, lacks_keys = violations(checked, limits, now_ms)
     if lacks_producer:
         raise RefusedError(Code.INVALID_RECORD, "a transactional batch needs a producer id")
     if is_out_of_range:

@@ -28,7 +28,10 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Calls `read`, which must run no Python code, with the bytes of a frame.
-    pub fn parse<T>(frame: &Object<'_>, read: fn(&[u8]) -> Option<T>) -> PyResult<Option<T>> {
+    pub fn parse<T>(
+        frame: &Object<'_>,
+        read: impl FnOnce(&[u8]) -> Option<T>,
+    ) -> PyResult<Option<T>> {
         let buffer = PyBuffer::<u8>::get(frame)?;
         let Some(bytes) = buffer.as_slice_ptr() else { return Ok(None) };
         // SAFETY: `buffer` keeps the memory alive. Only this thread writes to a connection's

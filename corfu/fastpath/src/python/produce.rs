@@ -23,9 +23,13 @@ const BATCH_HEAD_BYTES: usize = 61;
 const UNCOUNTED_BYTES: usize = 12;
 const CHECKSUMMED_FROM: isize = 21;
 const TRANSACTIONAL: u16 = 16;
+const NO_TIME: i64 = -1;
 
 /// A partition's index, and the start and end of its records in the frame.
 type Partition = (i32, usize, usize);
+
+/// A request's version and correlation id, its topic and partition, its batch, and the `BatchInfo`.
+type Single<'py> = ((i16, i32), (String, i32), Bound<'py, PyBytes>, Object<'py>);
 
 struct Request {
     header: Header,
@@ -52,22 +56,33 @@ fn read_request(frame: &[u8]) -> Option<Request> {
     Some(Request { header, transactional_id, acks, timeout_ms, topics, items: it.items })
 }
 
+/// Decodes bytes that are exactly one request, with its size prefix, for `read_single`.
+fn read_single(received: &[u8]) -> Option<(Header, String, i32, &[u8])> {
+    let (size, frame) = received.split_first_chunk()?;
+    if u32::from_be_bytes(*size) as usize != frame.len() {
+        return None;
+    }
+    let request = read_request(frame)?;
+    let [(name, partitions)] = <[_; 1]>::try_from(request.topics).ok()?;
+    let [(index, start, end)] = partitions[..] else { return None };
+    let is_plain = request.transactional_id.is_none() && matches!(request.acks, -1 | 1);
+    is_plain.then_some((request.header, name, index, &frame[start..end]))
+}
+
 /// Writes the result of a partition that has no error.
-fn write_partition(writer: &mut Writer, partition: &Object<'_>) -> PyResult<()> {
-    let py = partition.py();
-    writer.field(4, partition, intern!(py, "index"))?;
+fn write_partition(writer: &mut Writer, [index, offset, append_time_ms, start]: [i64; 4]) {
+    writer.number(4, index);
     writer.number(2, 0);
-    writer.field(8, partition, intern!(py, "base_offset"))?;
-    writer.field(8, partition, intern!(py, "log_append_time_ms"))?;
+    writer.number(8, offset);
+    writer.number(8, append_time_ms);
     if writer.version >= START_OFFSET_SINCE {
-        writer.field(8, partition, intern!(py, "log_start_offset"))?;
+        writer.number(8, start);
     }
     if writer.version >= RECORD_ERRORS_SINCE {
         writer.length(4, 0);
         writer.length(2, -1);
     }
     writer.no_tags();
-    Ok(())
 }
 
 /// Converts between bytes and the gateway's classes, which this package cannot import.
@@ -117,6 +132,39 @@ impl ProduceCodec {
         let fields = (request.transactional_id, request.acks, request.timeout_ms, topics);
         let header = self.header.bind(py).call1(request.header)?;
         Ok(Some((header, self.request.bind(py).call1(fields)?, request.items)))
+    }
+
+    /// Decodes the first `size` bytes of a buffer, if they are exactly one request with one batch.
+    ///
+    /// The request must expect a response and have no transactional id, and `check_batch` must
+    /// accept the batch.
+    fn read_single<'py>(&self, buffer: &Object<'py>, size: usize) -> PyResult<Option<Single<'py>>> {
+        let read = |received: &[u8]| {
+            let (header, name, index, batch) = read_single(received.get(..size)?)?;
+            Some(((header.1, header.2), (name, index), PyBytes::new(buffer.py(), batch)))
+        };
+        let Some((header, partition, batch)) = Reader::parse(buffer, read)? else {
+            return Ok(None);
+        };
+        Ok(self.check_batch(&batch)?.map(|checked| (header, partition, batch, checked)))
+    }
+
+    /// Encodes the response to a request from `read_single`, whose batch begins at `offset`.
+    #[staticmethod]
+    fn write_single(
+        header: (i16, i64),
+        partition: (String, i64),
+        offset: i64,
+        start: i64,
+    ) -> Vec<u8> {
+        let mut writer = Writer::new(header.0, FLEXIBLE_SINCE, header.1);
+        writer.length(4, 1);
+        writer.string(&partition.0);
+        writer.length(4, 1);
+        write_partition(&mut writer, [partition.1, offset, NO_TIME, start]);
+        writer.no_tags();
+        writer.number(4, 0);
+        writer.finish(0)
     }
 
     /// Returns the `BatchInfo` of a valid uncompressed batch that is no larger than an entry.
@@ -192,7 +240,13 @@ impl ProduceCodec {
                 if partition.getattr(intern!(py, "error_code"))?.is_truthy()? {
                     return Ok(None);
                 }
-                write_partition(&mut writer, &partition)?;
+                let fields = [
+                    partition.getattr(intern!(py, "index"))?.extract()?,
+                    partition.getattr(intern!(py, "base_offset"))?.extract()?,
+                    partition.getattr(intern!(py, "log_append_time_ms"))?.extract()?,
+                    partition.getattr(intern!(py, "log_start_offset"))?.extract()?,
+                ];
+                write_partition(&mut writer, fields);
             }
             writer.no_tags();
         }

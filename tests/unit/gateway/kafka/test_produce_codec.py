@@ -80,3 +80,37 @@ def test_batches_are_accepted_only_with_the_result_of_python(producer):
         with_valid_checksum = each[:17] + crc32c(each[21:]).to_bytes(4) + each[21:]
         for variant in each, with_valid_checksum:
             assert check(variant) is None or check(variant) == check_batch(variant)
+
+
+def is_single(received):
+    """Return True if `read_single` accepts some bytes, after comparing the result with Python's."""
+    codec, frame = wire.produce_codec(), memoryview(received)[4:]
+    if (single := codec.read_single(memoryview(received + b"stale"), len(received))) is None:
+        return False
+    assert int.from_bytes(received[:4]) == len(frame)
+    header = wire.read_header(frame)
+    request = finish(wire.read_request(ProduceRequest, header, frame))
+    assert (request.transactional_id, abs(request.acks)) == (None, 1)
+    (topic,) = request.topic_data
+    (part,) = topic.partition_data
+    assert single[1:] == ((topic.name, part.index), part.records, check_batch(bytes(part.records)))
+    answer = ProduceResponse.Partition(part.index, base_offset=2**40, log_start_offset=7)
+    response = ProduceResponse([ProduceResponse.Topic(topic.name, [answer])])
+    expected = b"".join(finish(wire.write_response(ProduceRequest, header, response)))
+    assert codec.write_single(*single[:2], 2**40, 7) == expected
+    return True
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_single_batches_are_decoded_and_answered_as_in_python(version):
+    part = ProduceRequest.Partition(3, memoryview(make_batch([(None, b"a", (), 5)])))
+
+    def received(transactional_id=None, acks=1, topics=1, parts=1):
+        listed = [ProduceRequest.Topic("t", [part] * parts)] * topics
+        return wire.write_request(
+            ProduceRequest(transactional_id, acks, 0, listed), version, -5, "c"
+        )
+
+    assert set(map(is_single, damaged(received()))) == {True, False}
+    others = received() * 2, received("id"), received(acks=0), received(topics=2), received(parts=2)
+    assert not any(map(is_single, others))

@@ -1,0 +1,157 @@
+"""Direct Produce: the fast path for a request that arrives while no other batch is in flight.
+
+Such a request has nothing to share an entry with, and its producer usually waits for it. Its batch
+is therefore appended from the socket's callback, and answered from the append's callback, without a
+queue or a task. Only one runs at a time, so it needs no admission by the `TurnBudget`.
+
+Nothing is refused here. `ProduceHandler` is the Python fallback, and handles every request that
+does not consist of one valid, uncompressed, new batch outside a transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Protocol
+
+from msgspec import Struct
+
+from corfu.formats.labels import BatchLabel, first_slot
+from corfu.gateway.kafka.broker.broker import Broker, DirectAppend
+from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
+from corfu.gateway.kafka.messages import ProduceRequest, ProduceResponse
+from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.partitions import PartitionKey
+from corfu.gateway.kafka.wire import RequestHeader, produce_codec
+from corfu.types import Position, StreamId
+
+from .produce import BatchLimits, ProduceHandler, limits_from, set_result, violations
+
+
+class DirectConnection(Protocol):
+    """The connection of a direct Produce. One of its methods is called, in a later turn."""
+
+    def send_direct(self, frame: bytes) -> None:
+        """Send the encoded response."""
+
+    def fail_direct(self, header: RequestHeader, response: ProduceResponse) -> None:
+        """Encode and send a response that has an error."""
+
+
+class _Route(Struct, frozen=True):
+    """What all batches of a partition share, until slots, topics or its `configs` change."""
+
+    led: LedPartition
+    stream: StreamId
+    slot: int
+    configs: dict[str, str]
+    limits: BatchLimits
+
+
+class _DirectRequest(Struct, frozen=True):
+    """The request in flight. `header` is its version and correlation id."""
+
+    connection: DirectConnection
+    header: tuple[int, int]
+    partition: tuple[str, int]
+    key: PartitionKey
+    log_start_offset: int
+    sent: DirectAppend
+
+
+class DirectProduceHandler:
+    """Appends and answers direct Produce requests. The caller checks rights and quotas."""
+
+    def __init__(self, broker: Broker, cache: ReadCache, queues: ProduceHandler) -> None:
+        self._broker = broker
+        self._cache = cache
+        self._queues = queues
+        self._codec = produce_codec()
+        self._routes: dict[tuple[str, int], _Route] = {}
+        self._topics_revision = -1
+        self._request: _DirectRequest | None = None
+        self._handover: asyncio.Future[_DirectRequest] | None = None
+        """Passes a request to `run`. None unless `run` waits for one."""
+        broker.on_slots.append(lambda _gained, _lost: self._routes.clear())
+
+    async def run(self) -> None:
+        """Finish the requests that must wait for replay or be retried, until cancelled."""
+        while True:
+            self._handover = asyncio.get_running_loop().create_future()
+            try:
+                request = await self._handover
+            finally:
+                self._handover = None
+            self._respond(request, await self._broker.finish_batch(request.sent))
+            self._queues.end_direct(request.key)
+
+    def start(self, connection: DirectConnection, buffer: memoryview, size: int) -> bool:
+        """Start the request in the first `size` bytes of a buffer, or return False."""
+        if self._queues.active_partitions() or self._codec is None or self._handover is None:
+            return False
+        if (single := self._codec.read_single(buffer, size)) is None:
+            return False
+        header, partition, batch, checked = single
+        if checked.is_transactional or (route := self._route_of(partition)) is None:
+            return False
+        led, limits, broker = route.led, route.limits, self._broker
+        if len(batch) > limits.bytes_max or True in violations(checked, limits, broker.wall_ms()):
+            return False
+        generation, number = led.key
+        label = BatchLabel(
+            route.stream, route.slot, route.stream, generation, number, led.fence, checked.count,
+            len(batch), checked.newest_ms, checked.producer, checked.epoch, checked.sequence,
+        )  # fmt: skip
+        if (sent := broker.send_batch(led.partition, label, batch)) is None:
+            return False
+        self._queues.begin_direct(led.key)
+        start = self._cache.start(led)
+        self._request = _DirectRequest(connection, header, partition, led.key, start, sent)
+        sent.appended.add_done_callback(self._on_appended)
+        return True
+
+    def _route_of(self, partition: tuple[str, int]) -> _Route | None:
+        """Return the route of a partition that is led here, and stores batches unchanged."""
+        broker = self._broker
+        if (revision := broker.state.topics_revision) != self._topics_revision:
+            self._topics_revision = revision
+            self._routes.clear()
+        route = self._routes.get(partition)
+        if route is None or route.configs is not route.led.topic.configs:
+            led = find_led_partition(broker, *partition)
+            if isinstance(led, Code) or broker.is_rolled_back:
+                return None
+            topic = led.topic
+            slot = first_slot(partition[1], len(topic.partitions))
+            limits = limits_from(*topic.configs.items())
+            route = self._routes[partition] = _Route(led, topic.stream, slot, topic.configs, limits)
+        return None if route.limits.uses_append_time or route.led.topic.is_read_only else route
+
+    def _on_appended(self, appended: asyncio.Future[Position]) -> None:
+        request, self._request, handover = self._request, None, self._handover
+        assert request is not None
+        has_failed = appended.exception() is not None
+        if handover is None or handover.cancelled():
+            return
+        if has_failed or not self._broker.is_accepted(request.sent):
+            handover.set_result(request)
+            return
+        try:
+            # No other request runs before the state has the batch, so nobody can miss it.
+            self._respond(request, request.sent.base_offset)
+            self._broker.apply_accepted(request.sent)
+            self._queues.end_direct(request.key)
+        except Exception as error:  # noqa: BLE001 - `run` raises it, which stops the gateway
+            handover.set_exception(error)
+
+    def _respond(self, request: _DirectRequest, result: int | Code) -> None:
+        start = request.log_start_offset
+        if type(result) is int:
+            assert self._codec is not None
+            frame = self._codec.write_single(request.header, request.partition, result, start)
+            request.connection.send_direct(frame)
+            return
+        name, number = request.partition
+        set_result(failed := ProduceResponse.Partition(number, log_start_offset=start), result)
+        header = RequestHeader(ProduceRequest.api_key, *request.header, "", 0)
+        response = ProduceResponse([ProduceResponse.Topic(name, [failed])])
+        request.connection.fail_direct(header, response)
