@@ -91,8 +91,8 @@ class BrokerSettings:
         large_batch_bytes: A larger batch becomes a large append even if it fits in one entry.
         initial_level: The gateway level of the cluster, if this is its first gateway.
         deleted_streams_kept: How many of the most recently deleted topics keep their streams.
-        wide_fetch_partitions: After a Fetch of this many partitions, the responses of idle ones are
-            kept for the connection's next Fetch.
+        wide_fetch_partitions: After a Fetch of this many partitions without a session id, the
+            responses of idle ones are kept for the connection's next Fetch.
         skipped_offsets_min: A starting gateway skips no shorter range; see `loading.py`.
         load_delay_s: The background load of that range begins this much later, so that it does not
             delay the gateway's registration and the first requests.
