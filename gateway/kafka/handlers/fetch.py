@@ -108,6 +108,7 @@ class _Fetch(Struct, eq=False):
         parts: The progress or the error of each partition that may be in the response.
         failed_topics: The names of the topics with errors other than denials; "" for unknown ids.
         denied_count: The number of partitions that the client has no right to read.
+        active_count: The most partitions that were visited together. They share the read-ahead.
         watched: The pending reads that will wake this request, with their callbacks.
         full: The partitions to read ahead for, once the response has been sent.
     """
@@ -122,6 +123,7 @@ class _Fetch(Struct, eq=False):
     failed_topics: dict[str, None] = field(default_factory=dict)
     rights: dict[str, bool] = field(default_factory=dict)
     denied_count: int = 0
+    active_count: int = 0
     is_empty: bool = True
     has_transactions: bool = False
     watched: list[tuple[PendingRead, partial[None]]] = field(default_factory=list)
@@ -364,6 +366,7 @@ class FetchHandler:
     def _advance(self, fetch: _Fetch) -> Steps[None]:
         """Visit the changed partitions: add their cached batches, and start reading the others."""
         changed, fetch.session.changed = fetch.session.changed, {}
+        fetch.active_count = max(fetch.active_count, len(changed))
         missing: dict[_PartitionFetch, Extent] = {}
         for cached in changed:
             yield _PARTITION_US
@@ -462,7 +465,7 @@ class FetchHandler:
         if not self._broker.has_evicted:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         led, cache, offset = part.led, self._cache, part.offset
-        share = max(_ARCHIVE_BYTES_MIN, _AHEAD_BYTES // len(fetch.parts))
+        share = max(_ARCHIVE_BYTES_MIN, _AHEAD_BYTES // fetch.active_count)
         bytes_max = max(1, min(share, part.cached.requested.partition_max_bytes))
         page = None if part.records else cache.archived.page(led.key, offset)
         if page is not None and offset < page.start:
