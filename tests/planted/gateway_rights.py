@@ -54,7 +54,7 @@ BUGS = {
     ),
     "waiting-fetch-keeps-its-rights": (
         edit(FetchHandler, "_serve", ("tenant.rules is rules", "planted()")),
-        rights.test_removed_right_ends_a_waiting_fetch_and_an_idle_partitions_response,
+        rights.test_removed_right_applies_to_a_partition_that_a_waiting_fetch_has_checked,
     ),
     "anonymous-beside-tenants": (
         edit(

@@ -231,6 +231,19 @@ async def test_removed_right_ends_a_waiting_fetch_and_an_idle_partitions_respons
 
 @pytest.mark.more
 @keyed_test(replicas=1)
+async def test_removed_right_applies_to_a_partition_that_a_waiting_fetch_has_checked(world):
+    site, read = await Site.start(world), Rule(TOPIC, "prices", False, Op.READ)
+    shop = await site.add_key("shop", [read])
+    await site.admin.ask(r.create("prices"))
+    waiting = shop.ask(r.fetch("prices", max_wait_ms=60_000, min_bytes=1))
+    await site.change("shop", remove=[read])
+    await site.admin.ask(r.produce("prices", b"secret"))
+    (prices,) = (await waiting).responses
+    assert (codes(prices), prices.partitions[0].records) == (TOPIC_DENIED, [])
+
+
+@pytest.mark.more
+@keyed_test(replicas=1)
 async def test_fetch_session_follows_the_rights_to_a_topic_that_requests_omit(world):
     site, read = await Site.start(world), Rule(TOPIC, "prices", False, Op.READ)
     shop = await site.add_key("shop", [read])
