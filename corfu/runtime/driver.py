@@ -525,7 +525,9 @@ class Driver:
         """See `Network.ask_once`."""
         future = self._asks[message.request] = self._loop.create_future()
         self.send(to, message)
-        timer = self._loop.call_later(wait_s, lambda: future.done() or future.set_result(None))
+        timer = self._loop.call_later(
+            wait_s, lambda: None if future.done() else future.set_result(None)
+        )
         try:
             reply = await future
         finally:

@@ -148,7 +148,7 @@ async def test_stable_group_is_described_and_its_heartbeats_append_nothing(scena
     assert await listed(scenario, states_filter=["stable"]) == [("classic", "Stable")]
     assert await listed(scenario, types_filter=["Consumer"]) == []
     applied = []
-    scenario.gateways[0].gateway.broker.on_applied.append(applied.append)
+    scenario.gateways[0].gateway.broker.on_replayed.append(applied.append)
     assert (await b.join()).generation_id == a.epoch
     assert [await b.sync(), await a.heartbeat(), applied] == [b"B", Code.NONE, []]
 

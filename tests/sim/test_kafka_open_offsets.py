@@ -268,7 +268,7 @@ async def test_deferred_batches_stay_below_the_floor(held):
     for _ in range(30):
         await held.log.stream("t").append(b"x")
     await held.produce_other()
-    broker.on_applied.append(
+    broker.on_replayed.append(
         lambda _: headroom.append(checkpoints.pointer.floor - broker.state.highest)
     )
     held.release()

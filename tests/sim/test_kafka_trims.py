@@ -151,7 +151,7 @@ async def test_trim_waits_for_a_transaction_until_it_is_copied(scenario, monkeyp
 async def test_late_copier_reports_no_loss_of_a_batch_that_was_copied_and_trimmed(scenario, caplog):
     producer, log = await started(scenario), await scenario.log()
     broker, selected = scenario.gateways[0].gateway.broker, []
-    broker.on_applied.append(lambda _: selected.extend(next_copies(broker.state, broker.fence)))
+    broker.on_replayed.append(lambda _: selected.extend(next_copies(broker.state, broker.fence)))
     await producer.write(0, b"copied")
     await producer.end(commits=True)
     assert await native(scenario) == [b"copied"]

@@ -558,7 +558,7 @@ def unpack_state(packed: bytes | bytearray, *, with_producers: bool = True) -> S
             for each in stored.partitions:
                 yield _UNPACK_US + len(each) // _UNPACKED_BYTES_PER_US
                 partitions.append(Partition.unpack(each, with_producers=with_producers))
-            topics[key] = Topic(**asdict(stored) | {"partitions": partitions})
+            topics[key] = replace(Topic(**asdict(stored)), partitions=partitions)
     return GatewayState(**fields)
 
 

@@ -1,6 +1,6 @@
 """The idempotent producers of one partition, kept in the encoding that checkpoints use.
 
-A producer takes 40 to 120 bytes in this form, and about ten times as much as objects.
+A producer takes 40 to 120 bytes in this form, and several times as much as objects.
 `corfu/fastpath/src/python/partitions.rs` writes the same bytes. This module does no I/O.
 """
 
