@@ -724,7 +724,8 @@ class Broker:
 
     def _may_poll(self) -> bool:
         is_behind = abs(self.wall_ms() - self._applied_us // 1000) > _POLL_LAG_MS
-        return not is_behind and self.now() >= self._follows_until
+        # A skipped native record does not show whether it is for a partition of this gateway.
+        return not is_behind and self.now() >= self._follows_until and self.is_loaded()
 
     # Slot leadership.
 
