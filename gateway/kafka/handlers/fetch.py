@@ -58,7 +58,7 @@ _RESPONSE_BYTES_MAX = 16 << 20
 _AHEAD_BYTES, _AHEAD_EXTENTS, _AHEAD_PAGES = 8 << 20, 2048, 8
 """Read-ahead limits of one request, for all its partitions together."""
 
-_AHEAD_REQUESTS = 4
+_AHEAD_REQUESTS = 6
 """Read-ahead in each partition is also limited to this many times the requested size."""
 
 _ARCHIVE_BYTES_MIN = 64 << 10
