@@ -390,16 +390,18 @@ def encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:
     if len(labels) == 1:
         # A producer that waits for each record has one batch per entry, and waits for this too.
         label = labels[0]
-        front = _single_batch_front(label.stream, label.slot)
-        return front + _BATCH.pack(*astuple(label))
+        return _partition_front(label.stream, label.slot, 1) + _BATCH.pack(*astuple(label))
+    if len({(e.stream, e.slot) for e in labels}) == 1:
+        front = _partition_front(labels[0].stream, labels[0].slot, len(labels))
+        return front + b"".join([_BATCH.pack(*astuple(label)) for label in labels])
     return _encode_batch_headers(labels)
 
 
-@lru_cache(maxsize=1024)
-def _single_batch_front(stream: StreamId, slot: int) -> bytes:
-    """Return the headers of an entry with one batch, without the batch's label at their end."""
+@lru_cache(maxsize=8192)
+def _partition_front(stream: StreamId, slot: int, count: int) -> bytes:
+    """Return the headers of `count` batches of one partition, without the labels at their end."""
     label = BatchLabel(stream, slot, NO_STREAM, 0, 0, 0, 0, 0, 0)
-    return _encode_batch_headers([label])[: -_BATCH.size]
+    return _encode_batch_headers([label] * count)[: -_BATCH.size * count]
 
 
 def _encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:

@@ -450,8 +450,10 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def _handle(self, header: wire.RequestHeader, request: Request, reserved: int) -> None:
         response = self._dispatch(request, header)
+        if not self._in_flight:
+            # Responses are sent in order, so only the first request in flight has a callback.
+            response.add_done_callback(self.advance)
         self._in_flight.append(_InFlightRequest(header, request, response, reserved))
-        response.add_done_callback(self.advance)
 
     def _read(self, header: wire.RequestHeader, frame: memoryview) -> Steps[Request]:
         yield _REQUEST_US
@@ -497,7 +499,9 @@ class ClientConnection(asyncio.BufferedProtocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(frame)
         self._in_flight.popleft()
-        if self._in_flight or self._unread or self._closing:
+        if self._in_flight:
+            self._in_flight[0].response.add_done_callback(self.advance)
+        elif self._unread or self._closing:
             self.advance_soon()
 
     def fail_direct(self, header: wire.RequestHeader, response: ProduceResponse) -> None:
@@ -524,6 +528,8 @@ class ClientConnection(asyncio.BufferedProtocol):
                 # After a failure, drop later responses: they would be taken for the missing one.
                 buffers += () if failed else written
             self._release(self._in_flight.popleft().reserved_bytes)
+            if self._in_flight and not (following := self._in_flight[0].response).done():
+                following.add_done_callback(self.advance)
         if buffers and self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(buffers)
         if failed:

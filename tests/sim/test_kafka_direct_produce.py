@@ -137,6 +137,22 @@ async def test_closing_connection_answers_its_direct_produce_first(scenario):
     assert line.is_closing()
 
 
+@scenario_test(2)
+async def test_cached_routes_end_with_the_leadership_of_their_partitions(scenario):
+    await scenario.create("t", 2)
+    first, second = scenario.gateways
+    second.stop()
+    await scenario.settled()
+    line = first.connect()
+    for number in range(2):
+        assert await produce(line, batch("a"), partition=number) == [0]
+    second.start()
+    await scenario.settled()
+    results = {result(await line.ask(producing(batch("b"), number))) for number in range(2)}
+    assert results == {1, "NOT_LEADER_OR_FOLLOWER"}
+    assert len(await natively(scenario)) == 3
+
+
 @scenario_test(settings=BrokerSettings(floor_step=4))
 async def test_no_offset_above_the_floor_is_acknowledged(scenario):
     await scenario.create("t")

@@ -556,6 +556,8 @@ class Broker:
         is_pending = label.flags & (BATCH_TRANSACTIONAL | BATCH_COPY) == BATCH_TRANSACTIONAL
         stream = state.streams.pending if is_pending else topic.stream
         first = first_slot(label.partition, len(topic.partitions))
+        if label.stream == stream and label.slot == first:
+            return label
         return replace(label, stream=stream, slot=first)
 
     async def _append_in_lease(

@@ -15,16 +15,16 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from corfu.formats.labels import BatchLabel, first_slot
 from corfu.gateway.kafka.broker.broker import Broker, DirectAppend
-from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
+from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.messages import ProduceRequest, ProduceResponse
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.wire import RequestHeader, produce_codec
-from corfu.types import Position, StreamId
+from corfu.types import Position
 
-from .produce import BatchLimits, ProduceHandler, limits_from, set_result, violations
+from .produce import ProduceHandler, set_result
+from .produce_routes import violations
 
 
 class DirectConnection(Protocol):
@@ -35,16 +35,6 @@ class DirectConnection(Protocol):
 
     def fail_direct(self, header: RequestHeader, response: ProduceResponse) -> None:
         """Encode and send a response that has an error."""
-
-
-class _Route(Struct, frozen=True):
-    """What all batches of a partition share, until slots, topics or its `configs` change."""
-
-    led: LedPartition
-    stream: StreamId
-    slot: int
-    configs: dict[str, str]
-    limits: BatchLimits
 
 
 class _DirectRequest(Struct, frozen=True):
@@ -66,12 +56,10 @@ class DirectProduceHandler:
         self._cache = cache
         self._queues = queues
         self._codec = produce_codec()
-        self._routes: dict[tuple[str, int], _Route] = {}
-        self._topics_revision = -1
+        self._find_route = queues.routes.find
         self._request: _DirectRequest | None = None
         self._handover: asyncio.Future[_DirectRequest] | None = None
         """Passes a request to `run`. None unless `run` waits for one."""
-        broker.on_slots.append(lambda _gained, _lost: self._routes.clear())
 
     async def run(self) -> None:
         """Finish the requests that must wait for replay or be retried, until cancelled."""
@@ -91,16 +79,17 @@ class DirectProduceHandler:
         if (single := self._codec.read_single(buffer, size)) is None:
             return False
         header, partition, batch, checked = single
-        if checked.is_transactional or (route := self._route_of(partition)) is None:
+        if checked.is_transactional or isinstance(route := self._find_route(partition), Code):
             return False
         led, limits, broker = route.led, route.limits, self._broker
-        if len(batch) > limits.bytes_max or True in violations(checked, limits, broker.wall_ms()):
+        if (
+            len(batch) > limits.bytes_max
+            or limits.uses_append_time
+            or led.topic.is_read_only
+            or any(violations(checked, limits, broker.wall_ms()))
+        ):
             return False
-        generation, number = led.key
-        label = BatchLabel(
-            route.stream, route.slot, route.stream, generation, number, led.fence, checked.count,
-            len(batch), checked.newest_ms, checked.producer, checked.epoch, checked.sequence,
-        )  # fmt: skip
+        label = route.label_of(checked, len(batch), header[0])
         if (sent := broker.send_batch(led.partition, label, batch)) is None:
             return False
         self._queues.begin_direct(led.key)
@@ -108,23 +97,6 @@ class DirectProduceHandler:
         self._request = _DirectRequest(connection, header, partition, led.key, start, sent)
         sent.appended.add_done_callback(self._on_appended)
         return True
-
-    def _route_of(self, partition: tuple[str, int]) -> _Route | None:
-        """Return the route of a partition that is led here, and stores batches unchanged."""
-        broker = self._broker
-        if (revision := broker.state.topics_revision) != self._topics_revision:
-            self._topics_revision = revision
-            self._routes.clear()
-        route = self._routes.get(partition)
-        if route is None or route.configs is not route.led.topic.configs:
-            led = find_led_partition(broker, *partition)
-            if isinstance(led, Code) or broker.is_rolled_back:
-                return None
-            topic = led.topic
-            slot = first_slot(partition[1], len(topic.partitions))
-            limits = limits_from(*topic.configs.items())
-            route = self._routes[partition] = _Route(led, topic.stream, slot, topic.configs, limits)
-        return None if route.limits.uses_append_time or route.led.topic.is_read_only else route
 
     def _on_appended(self, appended: asyncio.Future[Position]) -> None:
         request, self._request, handover = self._request, None, self._handover

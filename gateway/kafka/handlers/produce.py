@@ -15,7 +15,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Container, Iterator
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -27,7 +27,6 @@ from corfu.formats.batch_search import find_invalid_records
 from corfu.formats.batches import (
     BATCH_BYTES_MAX,
     BATCH_HEAD_BYTES,
-    EXPANDED_BYTES_MAX,
     BadBatchError,
     BatchInfo,
     Codec,
@@ -35,14 +34,14 @@ from corfu.formats.batches import (
     is_compressed,
     stamped,
 )
-from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS, BatchLabel
+from corfu.formats.labels import SLOTS, BatchLabel
 from corfu.gateway.core.access import Principal
 from corfu.gateway.core.partition_quota import needs_write_check
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.broker.broker import Broker, on_batch_result
 from corfu.gateway.kafka.broker.full_disk import FULL_DISK_TEXT
 from corfu.gateway.kafka.broker.partition_quota import check_produce
-from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
+from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.broker.topics import check_writable
 from corfu.gateway.kafka.messages import (
     ClientSession,
@@ -61,8 +60,8 @@ from corfu.rights import Operation, ResourceType
 from corfu.steps import Steps
 
 from .coalescing import Coalescer
-from .config_defs import TOPIC_CONFIGS, timestamp_defaults
 from .produce_rights import authorize_batch
+from .produce_routes import BatchLimits, ProduceRoute, ProduceRoutes, violations
 from .refused_batches import RefusedBatches
 
 _ENTRIES_IN_FLIGHT_MAX = 8
@@ -94,19 +93,8 @@ _CHECKED_BYTES_PER_US = 3072
 """Estimated speed of copying and validating an uncompressed batch on the fast path."""
 
 
-_ZSTD_SINCE, _JOINS_SINCE = 7, 12
-"""The Produce versions that introduced zstd, and implicit joining of transactions."""
-
-
-class BatchLimits(Struct, frozen=True):
-    """The constraints that a topic's configs place on its batches."""
-
-    bytes_max: int
-    needs_keys: bool
-    uses_append_time: bool
-    before_ms_max: int
-    after_ms_max: int
-    record_bytes_max: int
+_ZSTD_SINCE = 7
+"""The Produce version that introduced zstd."""
 
 
 class _BadRecordsError(RefusedError):
@@ -157,7 +145,7 @@ class _PendingRequest(Struct):
             recording.add_done_callback(recorded)
 
 
-_Found = list[LedPartition | Code]
+_Found = list[ProduceRoute | Code]
 """The partitions that a request lists, or their errors, in the order of the request."""
 
 
@@ -184,6 +172,7 @@ class ProduceHandler:
         self._cache = cache
         self._loop = asyncio.get_running_loop()
         self._codec = produce_codec()
+        self.routes = ProduceRoutes(broker)
         self._refused = RefusedBatches(broker)
         self._queues: dict[PartitionKey, deque[_QueuedBatch]] = {}
         """The queues of the partitions that are ready or have an entry in flight."""
@@ -283,9 +272,9 @@ class ProduceHandler:
             return False
         (topic,) = request.topic_data
         (data,) = topic.partition_data
-        led = self._find(request, topic.name, data, context.session.tenant)
+        route = self._find(request, topic.name, data, context.session.tenant)
         response = ProduceResponse.Partition(data.index)
-        if not self._enqueue_on_fast_path(led, data, response, context, pending, is_single=True):
+        if not self._enqueue_on_fast_path(route, data, response, context, pending, is_single=True):
             return False
         pending.response.responses = [ProduceResponse.Topic(topic.name, [response])]
         pending.left -= 1
@@ -293,7 +282,7 @@ class ProduceHandler:
 
     def _enqueue_on_fast_path(
         self,
-        led: LedPartition | Code,
+        route: ProduceRoute | Code,
         data: ProduceRequest.Partition,
         response: ProduceResponse.Partition,
         context: RequestContext,
@@ -303,15 +292,14 @@ class ProduceHandler:
     ) -> bool:
         """Queue a valid uncompressed batch in one step, or return False. Nothing is refused."""
         view = data.records
-        if self._codec is None or view is None or isinstance(led, Code):
+        if self._codec is None or view is None or isinstance(route, Code):
             return False
-        topic, size = led.topic, len(view)
-        limits = limits_from(*topic.configs.items())
+        led, limits, size = route.led, route.limits, len(view)
         if (
             not BATCH_HEAD_BYTES <= size <= BATCH_BYTES_MAX
             or size > limits.bytes_max
             or limits.uses_append_time
-            or topic.is_read_only
+            or led.topic.is_read_only
             or is_compressed(view)
             or not context.budget.try_spend(_BATCH_US + size // _CHECKED_BYTES_PER_US)
         ):
@@ -320,7 +308,7 @@ class ProduceHandler:
         if checked is None or any(violations(checked, limits, now_ms)):
             return False
         response.log_start_offset, data.records = self._cache.start(led), None
-        label = _label_of(led, checked, size, context.version)
+        label = route.label_of(checked, size, context.version)
         self._put(led.key, _QueuedBatch(label, batch if is_single else view, response, pending))
         return True
 
@@ -330,14 +318,14 @@ class ProduceHandler:
         topic: str,
         data: ProduceRequest.Partition,
         tenant: Principal | None,
-    ) -> LedPartition | Code:
+    ) -> ProduceRoute | Code:
         if tenant is not None and (
             code := authorize_batch(tenant.allows, self._broker.state, request, topic, data.records)
         ):
             return code
         if request.acks not in (-1, 0, 1):
             return Code.INVALID_REQUIRED_ACKS
-        return find_led_partition(self._broker, topic, data.index)
+        return self.routes.find((topic, data.index))
 
     def _find_all(
         self, request: ProduceRequest, tenant: Principal | None, refusals: dict[str, Code]
@@ -383,32 +371,32 @@ class ProduceHandler:
     ) -> Iterator[Steps[None]]:
         """Yield the computations that queue a request's batches. Run each before the next."""
         topics: list[ProduceResponse.Topic] = []
-        pending.response.responses, leds = topics, iter(found)
+        pending.response.responses, routes = topics, iter(found)
         for topic in request.topic_data:
             responses: list[ProduceResponse.Partition] = []
             topics.append(ProduceResponse.Topic(topic.name, responses))
             for each in topic.partition_data:
                 responses.append(response := ProduceResponse.Partition(each.index))
-                led = next(leds)
-                if isinstance(led, Code) and (tenant := context.session.tenant) is not None:
+                route = next(routes)
+                if isinstance(route, Code) and (tenant := context.session.tenant) is not None:
                     # The lookups may be repeated, so only this call counts and logs a denial.
                     authorize_batch(
                         tenant.check, self._broker.state, request, topic.name, each.records
                     )
                 if len(found) > 1 and self._enqueue_on_fast_path(
-                    led, each, response, context, pending, is_single=False
+                    route, each, response, context, pending, is_single=False
                 ):
                     continue
                 batch: bytes | memoryview = each.records or b""
                 if len(found) == 1 and len(batch) <= ENTRY_BYTES_MAX:
                     # Validation and the read cache share this copy, and the request is freed.
                     batch, each.records = bytes(batch), None
-                yield self._enqueue_batch(led, batch, response, context, pending)
+                yield self._enqueue_batch(route, batch, response, context, pending)
         pending.count_down()
 
     def _enqueue_batch(
         self,
-        led: LedPartition | Code,
+        route: ProduceRoute | Code,
         batch: bytes | memoryview,
         response: ProduceResponse.Partition,
         context: RequestContext,
@@ -416,14 +404,14 @@ class ProduceHandler:
     ) -> Steps[None]:
         """Validate and queue a batch, whose result completes `response` later.
 
-        `led` may have become stale. The batch then carries an old fence, and is rejected.
+        `route` may have become stale. The batch then carries an old fence, and is rejected.
         """
         yield _BATCH_US
-        if isinstance(led, Code):
-            response.error_code = led
+        if isinstance(route, Code):
+            response.error_code = route
             return
+        led, limits = route.led, route.limits
         response.log_start_offset = self._cache.start(led)
-        limits = limits_from(*led.topic.configs.items())
         now_ms = self._broker.wall_ms()
         try:
             check_writable(led.topic)
@@ -435,7 +423,7 @@ class ProduceHandler:
         if limits.uses_append_time:
             batch, checked = stamped(bytes(batch), now_ms), replace(checked, newest_ms=now_ms)
             response.log_append_time_ms = now_ms
-        label = _label_of(led, checked, len(batch), context.version)
+        label = route.label_of(checked, len(batch), context.version)
         self._put(led.key, _QueuedBatch(label, batch, response, pending))
 
     def _put(self, key: PartitionKey, batch: _QueuedBatch) -> None:
@@ -645,21 +633,6 @@ def _follows(label: BatchLabel, before: BatchLabel) -> bool:
     return label.sequence == sequence_after(before.sequence, before.count)
 
 
-@lru_cache(maxsize=256)
-def limits_from(*items: tuple[str, str]) -> BatchLimits:
-    """Return the limits of a topic that has these configs."""
-    own = dict(items)
-    configs = TOPIC_CONFIGS | timestamp_defaults(own) | own
-    return BatchLimits(
-        int(configs["max.message.bytes"]),
-        "compact" in configs["cleanup.policy"],
-        configs["message.timestamp.type"] == "LogAppendTime",
-        int(configs["message.timestamp.before.max.ms"]),
-        int(configs["message.timestamp.after.max.ms"]),
-        int(configs.get("max.decompressed.message.bytes", EXPANDED_BYTES_MAX)),
-    )
-
-
 def _check_size(size: int, limits: BatchLimits, level: int) -> None:
     """Raise RefusedError if a batch is too large for its topic or for the gateway level."""
     if size > limits.bytes_max:
@@ -668,19 +641,6 @@ def _check_size(size: int, limits: BatchLimits, level: int) -> None:
     if size > BATCH_BYTES_MAX and level < LARGE_LEVEL:
         feature = f"a batch of {size:,} bytes, which exceeds {BATCH_BYTES_MAX:,},"
         raise LevelTooLowError(feature, LARGE_LEVEL, Code.MESSAGE_TOO_LARGE)
-
-
-def violations(checked: BatchInfo, limits: BatchLimits, now_ms: int) -> tuple[bool, bool, bool]:
-    """Return whether a batch lacks a producer id, has times out of range, and lacks keys."""
-    is_out_of_range = (
-        checked.oldest_ms < now_ms - limits.before_ms_max
-        or checked.newest_ms > now_ms + limits.after_ms_max
-    )
-    return (
-        checked.is_transactional and checked.producer < 0,
-        is_out_of_range and not limits.uses_append_time,
-        bool(checked.keyless) and limits.needs_keys,
-    )
 
 
 def _validate_batch(
@@ -710,24 +670,3 @@ def _validate_batch(
         text = "Compacted topic cannot accept message without key"
         raise _BadRecordsError(Code.INVALID_RECORD, text, bad)
     return checked
-
-
-def _label_of(led: LedPartition, checked: BatchInfo, size: int, version: int) -> BatchLabel:
-    """Return a batch's label, whose stream and slot `Broker.append` sets."""
-    (generation, number), stream = led.key, led.topic.stream
-    flags = BATCH_TRANSACTIONAL | BATCH_JOINS * (version >= _JOINS_SINCE)
-    return BatchLabel(
-        stream=stream,
-        slot=0,
-        topic=stream,
-        generation=generation,
-        partition=number,
-        fence=led.fence,
-        count=checked.count,
-        size=size,
-        newest_ms=checked.newest_ms,
-        producer=checked.producer,
-        epoch=checked.epoch,
-        sequence=checked.sequence,
-        flags=flags if checked.is_transactional else 0,
-    )

@@ -14,9 +14,12 @@ from corfu.formats.entry import contents_of, decode_entry, encode_entry, headers
 from corfu.formats.labels import (
     RUNS_MAX,
     SLOTS,
+    BatchLabel,
     Label,
+    _encode_batch_headers,
     columns_of,
     decode_labels,
+    encode_batch_headers,
     encode_headers,
     slot_of,
     summary_of,
@@ -147,3 +150,9 @@ def _ends(columns):
 
 def test_record_count_is_read_without_the_headers():
     assert record_count_of(entry(READER, [Label(StreamId(1))] * 3)) == 3
+
+
+@pytest.mark.parametrize("places", [[(1, 0)], [(1, 5)] * 3, [(1, 5), (1, 6)], [(1, 5), (2, 5)]])
+def test_cached_batch_headers_equal_uncached_ones(places):
+    labels = [BatchLabel(*place, 1, 1, 0, 2, n + 1, 70, 9) for n, place in enumerate(places)]
+    assert encode_batch_headers(labels) == _encode_batch_headers(labels)

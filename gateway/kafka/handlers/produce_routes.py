@@ -1,0 +1,107 @@
+"""Routes: the limits and label fields that all batches of a partition share, and their cache."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from msgspec import Struct
+
+from corfu.formats.batches import EXPANDED_BYTES_MAX, BatchInfo
+from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slot
+from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.read_cache import LedPartition, find_led_partition
+from corfu.gateway.kafka.state.errors import Code
+from corfu.types import StreamId
+
+from .config_defs import TOPIC_CONFIGS, timestamp_defaults
+
+_JOINS_SINCE = 12
+"""The Produce version that introduced implicit joining of transactions."""
+
+
+class BatchLimits(Struct, frozen=True):
+    """The constraints that a topic's configs place on its batches."""
+
+    bytes_max: int
+    needs_keys: bool
+    uses_append_time: bool
+    before_ms_max: int
+    after_ms_max: int
+    record_bytes_max: int
+
+
+@lru_cache(maxsize=256)
+def _limits_from(*items: tuple[str, str]) -> BatchLimits:
+    """Return the limits of a topic that has these configs."""
+    own = dict(items)
+    configs = TOPIC_CONFIGS | timestamp_defaults(own) | own
+    return BatchLimits(
+        int(configs["max.message.bytes"]),
+        "compact" in configs["cleanup.policy"],
+        configs["message.timestamp.type"] == "LogAppendTime",
+        int(configs["message.timestamp.before.max.ms"]),
+        int(configs["message.timestamp.after.max.ms"]),
+        int(configs.get("max.decompressed.message.bytes", EXPANDED_BYTES_MAX)),
+    )
+
+
+def violations(checked: BatchInfo, limits: BatchLimits, now_ms: int) -> tuple[bool, bool, bool]:
+    """Return whether a batch lacks a producer id, has times out of range, and lacks keys."""
+    is_out_of_range = (
+        checked.oldest_ms < now_ms - limits.before_ms_max
+        or checked.newest_ms > now_ms + limits.after_ms_max
+    )
+    return (
+        checked.is_transactional and checked.producer < 0,
+        is_out_of_range and not limits.uses_append_time,
+        bool(checked.keyless) and limits.needs_keys,
+    )
+
+
+class ProduceRoute(Struct, frozen=True):
+    """A partition that is led here, with its stream, its first hash slot and its limits."""
+
+    led: LedPartition
+    stream: StreamId
+    slot: int
+    configs: dict[str, str]
+    """The source of `limits`. A change of configs gives the topic another dict."""
+    limits: BatchLimits
+
+    def label_of(self, checked: BatchInfo, size: int, version: int) -> BatchLabel:
+        """Return a batch's label. `Broker.append` changes the stream of a transactional one."""
+        (generation, number), flags = self.led.key, 0
+        if checked.is_transactional:
+            flags = BATCH_TRANSACTIONAL | BATCH_JOINS * (version >= _JOINS_SINCE)
+        return BatchLabel(
+            self.stream, self.slot, self.stream, generation, number, self.led.fence, checked.count,
+            size, checked.newest_ms, checked.producer, checked.epoch, checked.sequence, flags,
+        )  # fmt: skip
+
+
+class ProduceRoutes:
+    """Caches the routes of this gateway's partitions, until its slots or the topics change."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._routes: dict[tuple[str, int], ProduceRoute] = {}
+        self._topics_revision = -1
+        # This covers a replaced or rolled-back state too: the gateway then leads no slot.
+        broker.on_slots.append(lambda _gained, _lost: self._routes.clear())
+
+    def find(self, partition: tuple[str, int]) -> ProduceRoute | Code:
+        """Return the route of a topic name and partition number, or the client's error code."""
+        broker = self._broker
+        if (revision := broker.state.topics_revision) != self._topics_revision:
+            self._topics_revision = revision
+            self._routes.clear()
+        route = self._routes.get(partition)
+        if route is None or route.configs is not route.led.topic.configs or not broker.is_loaded():
+            if isinstance(led := find_led_partition(broker, *partition), Code):
+                return led
+            topic = led.topic
+            slot = first_slot(partition[1], len(topic.partitions))
+            limits = _limits_from(*topic.configs.items())
+            route = ProduceRoute(led, topic.stream, slot, topic.configs, limits)
+            self._routes[partition] = route
+        return route
