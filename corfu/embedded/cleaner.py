@@ -48,6 +48,8 @@ _INTERNAL_TABLE_POLICY = StreamPolicy(inherits=False, compacts=True, tombstones_
 
 _POLL_S, _RETRY_S, _INDEX_TIMEOUT_S = 2.0, 10.0, 60.0
 
+_START_DELAY_S = 1.0
+
 _JOURNAL_AGE_S_MAX = 45
 """Size limits and erasures wait at most this long for entries to leave the journal."""
 
@@ -128,8 +130,12 @@ class Cleaner:
         if self._serial != journal.serial and (
             self._names.known or self._catalog.manifest.revision
         ):
-            self._serial = journal.serial
-            self.wake()
+            is_first, self._serial = not self._serial, journal.serial
+            if is_first and self._task is None:
+                # The work that an earlier run has left must not slow this program's start.
+                self._timer = self._loop.call_later(_START_DELAY_S, self.wake)
+            else:
+                self.wake()
 
     def on_full_disk(self) -> None:
         """Have a round run, at most once per `_POLL_S`."""
@@ -143,7 +149,9 @@ class Cleaner:
         return self._owed_bytes > self._store.file_bytes and self._lock.locked()
 
     async def finish(self, timeout_s: float) -> None:
-        """Wait for the present round, and then stop."""
+        """Wait for the present round, or run the first one, and then stop."""
+        if self._task is None and self._timer is not None:
+            self.wake()
         if self._task is not None:
             await wait_until_done(self._task, timeout_s)
         self.stop()
