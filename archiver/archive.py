@@ -54,6 +54,7 @@ from .placement import FilePlacement
 from .problems import Problems
 from .publisher import OutdatedError, Publisher
 from .purge import confirm_deleted
+from .reader_holds import ReaderHolds
 from .reads import read, seek
 from .rebuild_handler import ManifestRebuildHandler
 from .row_reducer import RowReducer
@@ -213,7 +214,8 @@ class Archive:
                 view.status, view.manifest, {**view.states, own.stream: own}, view.revision
             )
         inventory = await Inventory.of(self.indexer, self._codec, view, {})
-        consumers = await read_consumer_cursors(self._log, view)
+        readers = ReaderHolds(self._log, self.tasks.checkpoints)
+        consumers = await read_consumer_cursors(self._log, view, ages, readers)
         cutoffs = await inventory.cutoffs(
             ages, view.status.archived, self.tasks.checkpoints, consumers
         )

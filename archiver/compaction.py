@@ -29,10 +29,11 @@ from corfu.messages import (
 )
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
+from .ages import older_than
 from .catalog import Catalog
 from .data_file import Contents
 from .entries import OpenEntry, RecordGroup, UnreadableError, describe
-from .inventory import Inventory, older_than
+from .inventory import Inventory
 from .manifest import CompactionProgress, DataFile, PartitionKey
 from .pacer import Pacer
 from .view import ArchiveView

@@ -10,8 +10,9 @@ from corfu.errors import UsageError
 from corfu.messages import AgesAre, PolicyOwner
 from corfu.types import Offset
 
+from .ages import older_than
 from .follower import request_deadline
-from .inventory import Cutoffs, Inventory, older_than
+from .inventory import Cutoffs, Inventory
 
 
 async def eviction_target(inventory: Inventory, cutoffs: Cutoffs, ages: AgesAre) -> Offset:

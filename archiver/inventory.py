@@ -6,11 +6,9 @@ Sizes are exact to one block. A size limit therefore keeps slightly more than it
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from operator import itemgetter
 from typing import NamedTuple
 
 from corfu.formats.archive_results import ArchiveUsage, StreamUsage
@@ -20,6 +18,7 @@ from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
+from .ages import older_than
 from .consumers import ConsumerCursors
 from .data_file import Contents, DataBlock, RowRun, StreamRange
 from .entries import describe
@@ -33,12 +32,6 @@ from .view import ArchiveView
 
 _FINISHED_AGE_S_MIN = 10
 """Younger records stay even if they are finished, since their eviction affects all readers."""
-
-
-def older_than(ages: AgesAre, age_s: int) -> Offset:
-    """Return an offset below which every entry is at least `age_s` seconds old."""
-    at = bisect_right(ages.samples, ages.now_ms - age_s * 1000, key=itemgetter(0))
-    return ages.samples[at - 1][1] if at else Offset(0)
 
 
 class Cutoffs(NamedTuple):

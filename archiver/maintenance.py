@@ -21,18 +21,20 @@ from corfu.messages import (
 )
 from corfu.types import Offset, StreamId
 
+from .ages import older_than
 from .compaction import due_streams
 from .consumers import read_consumer_cursors
 from .data_file import Contents
 from .eraser import Eraser
 from .eviction import eviction_target, request_eviction
 from .follower import StateFollower, request_deadline
-from .inventory import Cutoffs, Inventory, older_than
+from .inventory import Cutoffs, Inventory
 from .kafka_offsets import CheckpointReader
 from .maintenance_tasks import MaintenanceTasks
 from .manifest import DataFile, Fingerprint, PartitionCutoff, PartitionKey
 from .merges import MergePlanner
 from .publisher import ManifestEdit, OutdatedError, Publisher
+from .reader_holds import ReaderHolds
 from .rewriter import Rewriter
 from .settings import ArchiverSettings
 from .store import FileError
@@ -78,6 +80,7 @@ class Maintenance:
         self._catalog = indexer.catalog
         self._publisher = publisher
         self._checkpoints = checkpoints
+        self._readers = ReaderHolds(log, self._checkpoints)
         self._settings = settings
         self._tasks = tasks
         self._warn = warn
@@ -146,7 +149,7 @@ class Maintenance:
     async def _evicted_cutoffs(self, inventory: Inventory, ages: AgesAre) -> Cutoffs:
         """Return the cutoffs up to the trim mark, and have the other due records evicted."""
         status = inventory.view.status
-        consumers = await read_consumer_cursors(self._log, inventory.view)
+        consumers = await read_consumer_cursors(self._log, inventory.view, ages, self._readers)
         due = await inventory.cutoffs(ages, status.archived, self._checkpoints, consumers)
         if (target := await eviction_target(inventory, due, ages)) <= status.trim_mark:
             streams = {stream: min(at, status.trim_mark) for stream, at in due.streams.items()}

@@ -21,6 +21,7 @@ from corfu.lock_queue import RowHashes
 from corfu.messages import (
     GuardedInfo,
     GuardedKind,
+    LetterHold,
     MemberId,
     SlotMapping,
     StreamPolicy,
@@ -208,6 +209,10 @@ class Backend(abc.ABC):
     @abc.abstractmethod
     async def hold_jobs(self, group: str, start: Position, deadline: float) -> None:
         """Lower the cursors of a queue's group, so that retention keeps jobs from `start` on."""
+
+    @abc.abstractmethod
+    async def hold_letters(self, group: str, hold: LetterHold, deadline: float) -> None:
+        """Have a queue's cursors also hold back some dead letters. Warn if that is impossible."""
 
     @abc.abstractmethod
     async def remove_group(self, name: str, deadline: float) -> None:

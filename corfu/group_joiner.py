@@ -32,7 +32,9 @@ class QueueInputs(Protocol):
     async def check(self, inputs: GroupInputs, change: InputChange) -> None:
         """Raise UsageError if a change is too large."""
 
-    async def apply(self, inputs: GroupInputs) -> Position:
+    async def apply(
+        self, inputs: GroupInputs, read_inputs: Callable[[], Awaitable[GroupInputs]]
+    ) -> Position:
         """Apply the change from `inputs.previous`. Return where removed streams would continue."""
 
 
@@ -95,7 +97,8 @@ class GroupJoiner:
         if self._queue is None and self._group.endswith(QUEUE_GROUP_SUFFIX):
             raise UsageError(f"only a queue's workers can change the streams of {self._title}")
         if self._queue is not None and inputs.previous:
-            return InputChange(inputs.version, (), await self._queue.apply(inputs), True)
+            start = await self._queue.apply(inputs, self._read_inputs)
+            return InputChange(inputs.version, (), start, True)
         if set(inputs.streams).isdisjoint(self._streams):
             raise UsageError(
                 f"{self._title} reads {', '.join(inputs.streams)}, not {', '.join(self._streams)}, "
@@ -149,7 +152,10 @@ class GroupJoiner:
         """Return the inputs of the joined group, whose stream cursors a reset may have lowered."""
         if not self.inputs.version:
             return self.inputs
-        return await self._retrying(lambda: self._connection.read_inputs(self._log.deadline(None)))
+        return await self._retrying(self._read_inputs)
+
+    async def _read_inputs(self) -> GroupInputs:
+        return await self._connection.read_inputs(self._log.deadline(None))
 
     async def _wait(self, entered: Callable[[], None]) -> bool:
         """Wait until the group has this member's streams. Return False after `stop`."""

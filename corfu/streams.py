@@ -100,7 +100,7 @@ class Stream:
             size: Delete records beyond the newest this many bytes.
             forever: Keep all records, whatever the log's retention is.
             until_finished: Delete the records that all of the stream's queues and groups have
-                finished, if it has any. The consumers of gateways do not count.
+                finished, if it has any. This also waits for mirrors, backups and gateways' clients.
             compact: Delete each record whose key has a later record. Without `time` and `size`,
                 the others are kept forever.
             tombstones: How long a null record outlives the records that it has deleted. The

@@ -181,7 +181,7 @@ GROUP_CURSORS = StateKind(
 )
 QUEUE_JOBS = StateKind(
     "queue jobs",
-    "queue:",
+    "queue: directory.LETTERS",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=_IF_LISTED,

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeVar
 
 from corfu.backlog.queue_lookup import QueueInfo, queue_info
 from corfu.errors import UnavailableError, UsageError
 from corfu.log_internals import LogInternals
+from corfu.messages import LetterHold
 from corfu.queues.change import QueueChange
 from corfu.queues.context import queue_group
 from corfu.queues.ranges import NO_WORKER
@@ -68,6 +69,14 @@ class QueueEditor:
         if (first := min(positions, default=None)) is not None and not self._is_dry_run:
             group = queue_group(self.queue.name)
             await self.log.backend.hold_jobs(group, first, self.log.deadline(None))
+
+    async def hold_letters(self, letters: Collection[StreamRecord]) -> None:
+        """Let `hold` apply to some dead letters, which are the only copies of their jobs."""
+        if letters and not self._is_dry_run:
+            streams = tuple(sorted({each.stream for each in letters}))
+            hold = LetterHold(streams, max(each.position for each in letters))
+            group = queue_group(self.queue.name)
+            await self.log.backend.hold_letters(group, hold, self.log.deadline(None))
 
     def is_held(self, view: QueueView, position: Position) -> bool:
         """Return True if a live worker has claimed a job, or owns its whole slot."""

@@ -142,6 +142,7 @@ class Replay:
         """Replay letters of one stream."""
         for at in range(0, len(letters), LETTERS_PER_CHANGE):
             jobs = await self._with_job_positions(letters[at : at + LETTERS_PER_CHANGE])
+            await self._editor.hold_letters([e.record for e, p in jobs if p == e.record.position])
             replayed, unrecoverable = await self._editor.change(partial(self._park, jobs))
             self.replayed += replayed
             self.unrecoverable += unrecoverable

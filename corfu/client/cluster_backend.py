@@ -31,6 +31,7 @@ from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.client.appends.write import Inconclusive, ask_fill
 from corfu.client.archive import ArchiveClient
+from corfu.client.backlog_queries import group_inputs
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
 from corfu.client.empty_ranges import record_empty_range
@@ -81,6 +82,8 @@ from corfu.messages import (
     GuardedInfo,
     GuardedKind,
     HeldOffset,
+    HoldLetters,
+    LetterHold,
     MemberId,
     Message,
     OpenGroup,
@@ -97,6 +100,7 @@ from corfu.messages import (
 )
 from corfu.refusals import TrimLimitError, error_of
 from corfu.runtime.event_loop import wait_until_done
+from corfu.runtime.loggers import warn_always
 from corfu.shared_calls import SharedCalls
 from corfu.stats import AppendStats
 from corfu.trim_holds import tables_hold_text
@@ -290,6 +294,19 @@ class ClusterBackend(Backend):
             # Other refusals mean that the queue was removed, or that the leader has no holds.
             if not (isinstance(reply, GroupRefused) and reply.reason is GroupRefusal.OLD_FENCE):
                 return
+
+    async def hold_letters(self, group: str, hold: LetterHold, deadline: float) -> None:
+        """See `Backend`."""
+        request, problem = self._endpoint.new_request, "upgrade the sequencer's replicas"
+        # An older leader would not reply to `HoldLetters`.
+        if await self._run(group_inputs(self.directory, request(), group, deadline)):
+            message = HoldLetters(request(), group, hold)
+            reply = await self._run(self.directory.ask(message, deadline, f"group {group}"))
+            if not isinstance(reply, GroupRefused):
+                return
+            problem = reply.detail
+        text = "the retention of %s does not wait for the replayed jobs of %s: %s"
+        warn_always(text, ", ".join(hold.streams), group, problem)
 
     async def remove_group(self, name: str, deadline: float) -> None:
         """See `Backend`."""

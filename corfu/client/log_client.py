@@ -224,6 +224,10 @@ class LogClient(Log):
                 {"message": "a log has failed", "exception": error}
             )
 
+    def member_connection(self, label: str) -> ClusterGroupConnection:
+        """Return a connection for a tool that moves a group's cursors without reading records."""
+        return self._group_connection(label)
+
     def _group_connection(self, label: str | None) -> ClusterGroupConnection:
         id_ = MemberId(int.from_bytes(self._entropy(8)) or 1)
         return self._backend.group_connection(self._heartbeat_runner, id_, label)

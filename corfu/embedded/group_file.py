@@ -8,7 +8,7 @@ import xxhash
 from msgspec import DecodeError, Struct, json
 
 from corfu.errors import CorruptionError
-from corfu.messages import GroupInputs
+from corfu.messages import GroupInputs, LetterHold
 from corfu.ports import Disk
 from corfu.types import Position
 
@@ -30,6 +30,7 @@ class StoredGroup(Struct, frozen=True, omit_defaults=True):
     """The manifest's revision when the group was created. It skips what was deleted until then."""
     inputs: GroupInputs | None = None
     """Present once the group's streams have changed."""
+    letters: LetterHold | None = None
 
 
 def encode_groups(groups: Mapping[str, StoredGroup]) -> bytes:

@@ -14,7 +14,7 @@ from itertools import groupby
 from corfu.backend import GroupCursors
 from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
 from corfu.errors import UnavailableError, UsageError
-from corfu.group_inputs import apply_change, as_runs, by_slot, is_next
+from corfu.group_inputs import apply_change, as_runs, by_slot, is_next, lowest
 from corfu.groups.assignment import HeartbeatPayload
 from corfu.groups.heartbeat import HeartbeatSource, StreamsChangedError, ThreadSafeEvent
 from corfu.journal.planner import replace_file
@@ -25,6 +25,7 @@ from corfu.messages import (
     GroupHeartbeatReply,
     GroupInputs,
     InputChange,
+    LetterHold,
     MemberId,
     RangeCursor,
     SlotRange,
@@ -48,6 +49,7 @@ class LocalGroup:
         names = tuple(sorted(set(stored.streams)))
         self.inputs = stored.inputs or GroupInputs(names, names)
         self.revision = stored.revision
+        self.letters = stored.letters
         self.member_ids: set[MemberId] = set()
         self._fence = stored.fence
         self._lowered_fence = 0
@@ -62,7 +64,7 @@ class LocalGroup:
     def stored(self) -> StoredGroup:
         """The state that survives the process."""
         runs, inputs = as_runs(self._cursors), self.inputs if self.inputs.version else None
-        return StoredGroup(self.streams, self._fence, runs, self.revision, inputs)
+        return StoredGroup(self.streams, self._fence, runs, self.revision, inputs, self.letters)
 
     @property
     def has_members(self) -> bool:
@@ -176,9 +178,17 @@ class LocalCoordinator:
             if name.endswith(QUEUE_GROUP_SUFFIX) or not only_queues:
                 present = group.stored
                 runs = (*present.cursors, *self._stored.get(name, present).cursors)
-                lowest = min(cursor.offset for _, cursor in runs)
-                found |= {each: min(found.get(each, OFFSET_MAX), lowest) for each in group.streams}
+                cursor, streams = lowest(runs), group.streams
+                if only_queues and group.letters is not None and cursor <= group.letters.last:
+                    streams += group.letters.streams
+                found |= {each: min(found.get(each, OFFSET_MAX), cursor.offset) for each in streams}
         return found
+
+    async def hold_letters(self, name: str, hold: LetterHold) -> None:
+        """See `Backend.hold_letters`."""
+        if (group := self._groups.get(name)) is not None:
+            group.letters = hold.merged(group.letters, lowest(group.stored.cursors))
+            await self.store(name)
 
     async def lower_cursors(self, name: str, cursor: Position) -> None:
         """See `Backend.hold_jobs`."""

@@ -46,7 +46,7 @@ from corfu.formats.entry import headers_of, uncompressed_bytes
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value, data_value
 from corfu.journal.format import JournalFullError
-from corfu.messages import GuardedInfo, GuardedKind, StreamPolicy
+from corfu.messages import GuardedInfo, GuardedKind, LetterHold, StreamPolicy
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import SPARE_RETRY_S, Committer
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded, wait_until_done
@@ -245,6 +245,10 @@ class LocalBackend(Backend):
     async def hold_jobs(self, group: str, start: Position, deadline: float) -> None:
         """See `Backend`."""
         await self.coordinator.lower_cursors(group, start)
+
+    async def hold_letters(self, group: str, hold: LetterHold, deadline: float) -> None:
+        """See `Backend`."""
+        await self.coordinator.hold_letters(group, hold)
 
     async def remove_group(self, name: str, deadline: float) -> None:
         """See `Backend`."""

@@ -350,6 +350,9 @@ class RemoveGroup(GroupMessage, frozen=True):
 
 CONSUMER_HOLDS_COUNTER = "consumer_holds"
 
+MIRROR_GROUP_SUFFIX = ".mirror"
+"""A group with which a mirror delays the deletion of finished records in its source."""
+
 
 class ConsumerHold(NamedTuple):
     """A group whose oldest unfinished record keeps retention from deleting.
@@ -434,3 +437,30 @@ class ChangeGroupInputs(GroupMessage, frozen=True):
     name: str
     group: GroupId
     change: InputChange
+
+
+class LetterHold(Struct, frozen=True):
+    """The replayed jobs of a queue that exist only as dead letters, up to the one at `last`.
+
+    Until they have passed it, the queue's cursors also hold back these dead-letter streams.
+    """
+
+    streams: tuple[str, ...]
+    last: Position
+
+    def merged(self, old: LetterHold | None, cursor: Position) -> LetterHold:
+        """Return a hold that also covers an earlier one, given the queue's lowest cursor."""
+        if old is None:
+            return self
+        streams = {*self.streams, *old.streams}
+        if len(streams) > GROUP_STREAMS_MAX and old.last < cursor:
+            return self
+        return LetterHold(tuple(sorted(streams)), max(self.last, old.last))
+
+
+@numbered(264, Role.WRITER)
+class HoldLetters(GroupMessage, frozen=True):
+    """Client to leader: extend the `LetterHold` of a queue's group. The reply is `GroupDone`."""
+
+    name: str
+    hold: LetterHold

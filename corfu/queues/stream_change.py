@@ -7,11 +7,11 @@ same change, or complete one that was interrupted.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import accumulate
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from corfu.backlog.blocks import RecordSpan
 from corfu.backlog.counter import StreamSelection
@@ -27,7 +27,15 @@ from corfu.queues.ranges import FENCE_KEY, UNSET
 from corfu.queues.reading import QueueReader, existing_streams
 from corfu.queues.rows import decode_parked, due_time, parked_value
 from corfu.queues.state import PARKED_MAX, Unfinished
-from corfu.queues.stream_rows import STREAMS_KEY, SUSPENDED_PREFIX, Step, StreamsRow, streams_row
+from corfu.queues.stream_rows import (
+    STREAMS_KEY,
+    SUSPENDED_PREFIX,
+    Step,
+    StreamsRow,
+    cursor_row,
+    removed_cursors,
+    streams_row,
+)
 from corfu.queues.table import QueueTable
 from corfu.queues.view import ALL_SLOTS, QueueView
 from corfu.runtime.loggers import warn_always
@@ -41,6 +49,42 @@ _SUSPENDED_PER_CHANGE = 100
 
 _FINISHED = Unfinished(mask=2)
 """The suspended form of a job that was finished ahead of the cursor."""
+
+
+_COUNT_S = 2.0
+
+
+class RemovedStream(NamedTuple):
+    """A stream that a queue no longer reads. With a `problem`, the count is a lower bound."""
+
+    name: str
+    unfinished: int
+    problem: str
+
+    @property
+    def text(self) -> str:
+        """A description for workers and `corfu queue show`."""
+        count = f"{'at least ' * bool(self.problem)}{self.unfinished:,}"
+        return (
+            f"the removed stream {self.name} has {count} unfinished job{'s' * (count != '1')}. "
+            "Its retention does not wait for this queue: add the stream again to continue"
+        )
+
+
+async def removed_streams(log: LogInternals, queue: str, stop_at: float) -> list[RemovedStream]:
+    """Return those of a queue's removed streams that may have unfinished jobs."""
+    view, found = await QueueTable(log, queue, "skip").view(), []
+    cursors, end = removed_cursors(view), Position(log.tables.offset, 0)
+    for name in await existing_streams(log, sorted(cursors)):
+        start, selection = cursors[name], StreamSelection(frozenset([name]))
+        # The span includes the jobs from `start` on, even if they are finished.
+        rows = (decode_parked(key, view.rows[key]) for key in _suspended(view, [name]))
+        count = sum((job != _FINISHED) - (at >= start) for _, at, _, job in rows)
+        spans = [RecordSpan(start, max(start, end))]
+        (unread,), problem = await log.counter.count(f"{queue}:removed", selection, spans, stop_at)
+        if (count := max(0, count + unread.records)) or problem:
+            found.append(RemovedStream(name, count, problem))
+    return found
 
 
 class _StepEndedError(Exception):
@@ -71,37 +115,65 @@ class QueueStreams:
                     "start=, or give only these streams to a new queue"
                 )
 
-    async def apply(self, inputs: GroupInputs) -> Position:
+    async def apply(
+        self, inputs: GroupInputs, read_inputs: Callable[[], Awaitable[GroupInputs]]
+    ) -> Position:
         """See `QueueInputs`."""
-        cursors = stream_cursors(inputs)
-        added = {n: lowest(cursors[n]) for n in inputs.streams if n not in inputs.previous}
-        previous = await existing_streams(self._log, inputs.previous)
+        # After a restore, the table may have later changes than the group. It alone therefore says
+        # which streams were read, and only the group says whether this change is still due.
+        found = streams_row(await self._table.view())
+        if (await read_inputs()).version == inputs.version:
+            self._row = await self._table.change(partial(self._begin, inputs, found))
+            if (self._row.version, self._row.streams) == (inputs.version, inputs.streams):
+                await self._run_steps(inputs)
+        return _passed_until(await self._table.view())
+
+    async def _run_steps(self, inputs: GroupInputs) -> None:
+        old = self._row.previous or inputs.previous
+        cursors = {name: lowest(runs) for name, runs in stream_cursors(inputs).items()}
+        cursors |= removed_cursors(await self._table.view())
+        added = {name: cursors[name] for name in inputs.streams if name not in old}
+        previous = await existing_streams(self._log, old)
         removed = [name for name in previous if name not in inputs.streams]
-        self._row = StreamsRow(inputs.version, Step.SCAN, inputs.streams)
-        await self._table.change(partial(self._begin, inputs))
+        self._row = self._row._replace(step=Step.SCAN)
         with suppress(_StepEndedError):
             await self._skip_empty_range(previous, min(added.values(), default=ORIGIN))
             for name, start in added.items():
                 await self._add(name, start)
             if removed:
                 await self._remove(removed)
-            await self._commit([Step.RESUME], self._set_step)
+            await self._commit([removed], self._end_scan)
         self._row = self._row._replace(step=Step.RESUME)
         with suppress(_StepEndedError):
             keys = list(_suspended(await self._table.view(), list(added)))
             await self._commit(keys, _resume, _SUSPENDED_PER_CHANGE)
             await self._commit([Step.DONE], self._set_step)
-        view = await self._table.view()
-        if count := sum(job != _FINISHED for job in _suspended(view, removed).values()):
-            text = "queue %s keeps %d unfinished jobs of %s until it reads them again"
-            warn_always(text, self._name, count, removed)
-        return _passed_until(view)
+        if removed:
+            for each in await removed_streams(self._log, self._name, self._log.now() + _COUNT_S):
+                if each.name in removed:
+                    warn_always("queue %s: %s", self._name, each.text)
 
-    def _begin(self, inputs: GroupInputs, change: QueueChange) -> None:
-        """Fence the workers that have timed out, and give every slot a cursor."""
+    def _end_scan(self, change: QueueChange, removed: Sequence[str]) -> None:
         view = change.view
-        if (row := streams_row(view)) is not None and row.version >= inputs.version:
-            return
+        for name in sorted(removed_cursors(view).keys() & self._row.streams):
+            change.rows |= cursor_row(name, view.fence, None)
+        for name in removed:
+            change.rows |= cursor_row(name, view.fence, _passed_until(view))
+        self._set_step(change, Step.RESUME)
+
+    def _begin(
+        self, inputs: GroupInputs, found: StreamsRow | None, change: QueueChange
+    ) -> StreamsRow:
+        """Fence the workers that have timed out, give every slot a cursor, and return the row.
+
+        `found` is the row as it was while the change was due.
+        """
+        view, previous = change.view, inputs.previous
+        if (row := streams_row(view)) is not None:
+            if row != found or (row.version, row.streams) == (inputs.version, inputs.streams):
+                return row
+            previous = row.streams if row.step == Step.DONE else row.previous or previous
+        row = StreamsRow(inputs.version, Step.SCAN, inputs.streams, previous)
         runs = stream_cursors(inputs)[inputs.previous[0]]
         ends = accumulate(length for length, _ in runs)
         slots = [RangeCursor(end - n, end, 0, at) for (n, at), end in zip(runs, ends, strict=True)]
@@ -109,7 +181,8 @@ class QueueStreams:
         if view.shared != ALL_SLOTS and (shared := share_slots(view, slots, fence)):
             change.rows |= shared.rows
         change.rows[FENCE_KEY] = fence.to_bytes(8)
-        self._set_step(change, Step.SCAN)
+        change.rows[STREAMS_KEY] = row.encode(view.fence)
+        return row
 
     def _set_step(self, change: QueueChange, step: Step) -> None:
         change.rows[STREAMS_KEY] = self._row._replace(step=step).encode(change.view.fence)

@@ -70,7 +70,8 @@ class ConsumerHolds:
         for_groups = set(filter(self._waits_for_groups, wanted))
         for name, group in self._groups(only_queues=not for_groups):
             assert group is not None
-            for stream in sorted(group.streams & (wanted.keys() if group.of_queue else for_groups)):
+            streams, _ = group.hold(self._core.directory, self._core.log_start)
+            for stream in sorted(streams & (wanted.keys() if group.of_queue else for_groups)):
                 limit = self._limit(name, group, stream, wanted[stream])
                 allowed[stream] = min(allowed[stream], limit)
         return tuple(allowed.items())
@@ -88,11 +89,15 @@ class ConsumerHolds:
         found = []
         for name, (stream, end, settings) in list(self._held.items()):
             group = self._sessions(name)
-            if group and group.frontier.offset < end and settings == self._settings(group, stream):
+            if group and self.held_from(group) < end and settings == self._settings(group, stream):
                 found.append((name, group, stream))
             else:
                 del self._held[name]
         return found
+
+    def held_from(self, group: GroupSessions) -> Offset:
+        """Return the lowest offset that may have an unfinished record of a group."""
+        return group.hold(self._core.directory, self._core.log_start)[1]
 
     def _groups(self, *, only_queues: bool) -> Iterator[tuple[str, GroupSessions | None]]:
         """Yield groups with their sessions, which exist only during a term."""
@@ -105,9 +110,9 @@ class ConsumerHolds:
         return policy.deletes_finished and not (policy.time_s or policy.size_bytes)
 
     def _limit(self, name: str, group: GroupSessions, stream: StreamId, end: Offset) -> Offset:
-        if group.frontier.offset < end:
+        if (offset := self.held_from(group)) < end:
             self._held[name] = _Deletion(stream, end, self._settings(group, stream))
-        return min(end, group.frontier.offset)
+        return min(end, offset)
 
     def _settings(self, group: GroupSessions, stream: StreamId) -> object:
         directory = self._core.directory

@@ -484,7 +484,8 @@ class GroupCoordinator:
         """Yield commands that raise the cursors of groups to their first pending record."""
         builder = _CommandBuilder()
         for group in filter(None, map(self.group, ids)):
-            cursor = Position(group.frontier.offset, 0)
+            _, offset = group.hold(self._core.directory, self._core.log_start)
+            cursor = Position(offset, 0)
             for owner, owned in group.owned.items():
                 ranges: Sequence[RangeCursor] = [
                     slots._replace(cursor=cursor) for slots in owned if slots.cursor < cursor

@@ -21,8 +21,10 @@ from corfu.messages import (
     SlotMapping,
     SlotRange,
 )
-from corfu.sequencer.state.groups import RangeTable
-from corfu.types import Address, StreamId
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.groups import RangeTable, letter_hold_of
+from corfu.sequencer.state.guarded_rows import readable_id
+from corfu.types import Address, Offset, Position, StreamId
 
 from .group_crashes import CrashTracker
 from .group_gaps import Frontier, GroupGaps
@@ -119,6 +121,16 @@ class GroupSessions:
     def frontier(self) -> Frontier:
         """The lowest offset that may have a record which the group has not processed."""
         return self.gaps.frontier(self.table.ranges, self.uses_stored_slots)
+
+    def hold(self, directory: Directory, log_start: Offset) -> tuple[frozenset[StreamId], Offset]:
+        """Return the streams that may have unfinished records, and the lowest offset of those."""
+        if (letters := letter_hold_of(directory, self.id)) is not None:
+            cursor = max(min(each.cursor for each in self.table.ranges), Position(log_start, 0))
+            if cursor <= letters.last:
+                # The scans do not find these jobs, so the frontier may have passed them.
+                ids = filter(None, (readable_id(directory, name) for name in letters.streams))
+                return self.streams.union(ids), min(cursor.offset, self.frontier.offset)
+        return self.streams, self.frontier.offset
 
     def has_same_streams(self, heartbeat: GroupHeartbeat) -> bool:
         """Return False if the group's streams have changed since a member has opened it."""

@@ -38,6 +38,7 @@ from corfu.messages import (
     GroupRefused,
     GroupsAre,
     GroupSummary,
+    HoldLetters,
     IsolatedHeartbeat,
     ListGroups,
     MemberStatus,
@@ -65,6 +66,7 @@ from corfu.sequencer.state.groups import (
     ChangeRanges,
     CreateGroup,
     DeleteGroup,
+    ExtendLetterHold,
     ResetRanges,
     consumer_groups,
     find_group,
@@ -135,6 +137,7 @@ class ConsumerGroupHandler:
             GetGroupMapping: self._show_mapping,
             GetConsumerHolds: self._show_holds,
             ChangeGroupInputs: self._change_inputs,
+            HoldLetters: self._hold_letters,
             ResetGroup: self._reset,
             RemoveGroup: self._remove,
         }
@@ -304,6 +307,17 @@ class ConsumerGroupHandler:
             command = ResetRanges(group.id, to, False, to.fence + 1)
             self._decide(command, message, sender, lambda: self._open(message, sender))
 
+    def _hold_letters(self, message: HoldLetters, sender: Address) -> None:
+        if not self._is_queue(message.name) or (group := self.sessions(message.name)) is None:
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
+        elif not self._core.directory.is_enabled(ClusterFeature.CHAINS):
+            # A replay must not prevent a downgrade.
+            self._refuse(message, sender, GroupRefusal.MALFORMED, "run `corfu sequencer upgrade`")
+        else:
+            command, send = ExtendLetterHold(group.id, message.hold), self._directory_handler.send
+            done = GroupDone(message.request, group.id)
+            self._decide(command, message, sender, lambda: send(sender, done))
+
     def _reset(self, message: ResetGroup, sender: Address) -> None:
         def then() -> None:
             self._directory_handler.send(sender, GroupDone(message.request, message.group))
@@ -442,7 +456,7 @@ class ConsumerGroupHandler:
     def _show_holds(self, message: GetConsumerHolds, sender: Address) -> None:
         held, holds = self.holds.refresh(), []
         for name, group, id_ in nsmallest(_HOLDS_LISTED_MAX, held, key=lambda e: e[1].frontier):
-            offset, stream = group.frontier.offset, self._names([id_])[0] if id_ else ""
+            offset, stream = self.holds.held_from(group), self._names([id_])[0] if id_ else ""
             age_s = int(self._core.ages.age_s(offset))
             holds.append(ConsumerHold(name, stream, offset, age_s, group.has_owners))
         reply = ConsumerHoldsAre(message.request, tuple(holds), len(held))
@@ -450,7 +464,7 @@ class ConsumerGroupHandler:
 
     def _summarize(self, name: str, group: GroupSessions, tail: Offset) -> GroupSummary:
         cursor, members = min(slots.cursor for slots in group.table.ranges), self._members(group)
-        cursor = max(cursor, Position(group.frontier.offset, 0))
+        cursor = max(cursor, Position(self.holds.held_from(group), 0))
         longest_ms = max((held.for_ms for each in members for held in each.in_progress), default=0)
         return GroupSummary(
             name, group.id, self._names(sorted(group.streams)), len(members),

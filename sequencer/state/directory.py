@@ -60,6 +60,7 @@ class Kind(enum.IntEnum):
     NEW_TOPIC = 25
     ERASURE = 27
     INPUTS = 30
+    LETTERS = 31
 
 
 _LIMITS = {

@@ -38,6 +38,7 @@ from corfu.messages import (
     GroupInputs,
     GroupMapping,
     InputChange,
+    LetterHold,
     MemberId,
     RangeCursor,
     SlotMapping,
@@ -555,6 +556,30 @@ class ChangeInputs(DirectoryCommand, frozen=True):
         return next(filter(None, map(name_problem, names)), None)
 
 
+def letter_hold_of(directory: Directory, group: GroupId) -> LetterHold | None:
+    """Return a queue's hold on dead letters, even if its cursors have passed them."""
+    row = directory.get(Kind.LETTERS, _key(group))
+    return None if row is None else schema.unpack(LetterHold, row)
+
+
+class ExtendLetterHold(DirectoryCommand, frozen=True):
+    """Command for `HoldLetters`."""
+
+    group: GroupId
+    hold: LetterHold
+
+    def apply(self, directory: Directory) -> str | None:
+        """Merge the hold with the stored one."""
+        if (table := RangeTable.load(directory, self.group)) is None:
+            return NO_GROUP
+        cursor = min(slots.cursor for slots in table.ranges)
+        hold = self.hold.merged(letter_hold_of(directory, self.group), cursor)
+        if len(hold.streams) > GROUP_STREAMS_MAX or any(map(name_problem, hold.streams)):
+            return MALFORMED
+        directory.put(Kind.LETTERS, _key(self.group), schema.pack(hold))
+        return None
+
+
 class SwitchMapping(DirectoryCommand, frozen=True):
     """Command of the leader of `ballot` that takes one step towards the slot mapping `to`.
 
@@ -619,6 +644,7 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         directory.remove(Kind.RANGES, _key(self.group))
         directory.remove(Kind.MAPPING, _key(self.group))
         directory.remove(Kind.INPUTS, _key(self.group))
+        directory.remove(Kind.LETTERS, _key(self.group))
         directory.remove(Kind.ACCEPTED, _key(self.group))
         if (done := done_table_of(directory, self.group)) is not None:
             directory.remove(Kind.GUARDED, done.name.encode())

@@ -61,7 +61,15 @@ from .directory import (
 from .dropped_tables import OpenDrops, RemoveTable
 from .erasures import AddErasures, FinishErasures
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
-from .groups import ChangeInputs, ChangeRanges, CreateGroup, DeleteGroup, ResetRanges, SwitchMapping
+from .groups import (
+    ChangeInputs,
+    ChangeRanges,
+    CreateGroup,
+    DeleteGroup,
+    ExtendLetterHold,
+    ResetRanges,
+    SwitchMapping,
+)
 from .guarded import AddGuarded, OpenGuarded
 from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive
 from .policies import (
@@ -558,6 +566,7 @@ KINDS: dict[int, type[Command]] = {
     92: AddErasures,
     93: FinishErasures,
     94: ChangeInputs,
+    95: ExtendLetterHold,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

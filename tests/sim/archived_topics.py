@@ -54,3 +54,10 @@ async def consume(scenario, offset=0, *, topic="t", partition=0):
         for end, each in decode(b"".join(records) if isinstance(records, list) else bytes(records)):
             offset, found = end, found | {at: r for at, r in each.items() if at >= first}
     raise AssertionError(f"the consumer is stuck at offset {offset}")
+
+
+async def commit(scenario, offsets, topic="t"):
+    kind = m.OffsetCommitRequest
+    parts = [kind.Partition(n, committed_offset=offset) for n, offset in offsets.items()]
+    reply = await scenario.ask(kind("g", topics=[kind.Topic(name=topic, partitions=parts)]), 8)
+    assert not any(each.error_code for each in reply.topics[0].partitions)

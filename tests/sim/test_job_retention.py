@@ -5,16 +5,22 @@ import asyncio
 import pytest
 
 import corfu
+from corfu.archiver import reader_holds
 from corfu.messages import GetConsumerHolds
 from corfu.queues.ranges import UNSET
 from corfu.queues.view import QueueView
 from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.cli.lifecycle.retention_archived import plan_stream
 from corfu.tools.cli.reports.status_consumers import hold_text
+from corfu.tools.mirror.state import MirrorSpec
 from tests.sim.archive import archive_test, read
-from tests.sim.archived_topics import produce
+from tests.sim.archived_topics import commit, produce
 from tests.sim.backlog import finish_all, reject_all
+from tests.sim.backup import Source
 from tests.sim.embedded import Folder, embedded_test
+from tests.sim.mirrors import catch_up, mirror_test, promote
 from tests.sim.parity import on_both
+from tests.sim.pulsar_clients import Gateway
 from tests.sim.queues import ack_all, with_jobs, worker
 
 pytestmark = pytest.mark.rule("jobs-hold-retention")
@@ -178,3 +184,114 @@ async def test_finished_records_are_deleted_up_to_the_slowest_consumer(place, lo
 async def test_until_finished_excludes_other_policies(folder, other):
     with pytest.raises(corfu.UsageError, match="until_finished=True cannot be combined"):
         await (await folder.log()).stream("jobs").retain(until_finished=True, **{other: True})
+
+
+async def replay_without_original(log):
+    await log.stream("jobs").append(b"0")
+    await reject_all(log)
+    await log.stream("jobs").trim(corfu.LATEST)
+    assert await log.replay_dead_letters("q") == 1
+
+
+@on_both
+async def test_replayed_job_keeps_its_dead_letter_until_it_is_finished(place, log):
+    await replay_without_original(log)
+    await log.stream("dead").retain(time=1)
+    await asyncio.sleep(70)
+    assert await finish_all(await place.log()) == [0]
+    await asyncio.sleep(70)
+    assert not await read(await place.log(), "dead")
+
+
+@pytest.mark.more
+@mirror_test(archivers=1, east_archivers=1)
+async def test_promoted_queue_keeps_its_parked_jobs_without_a_worker(east, west):
+    log, copy = await east.archive_on(), await west.archive_on()
+    await log.stream("jobs").append(b"0")
+    await reject_all(log)
+    await log.stream("jobs").trim(corfu.LATEST)
+    await log.stream("jobs").append(b"1", delay=20)
+    await finish_all(log)
+    await log.replay_dead_letters("q")
+    await catch_up(east, west, MirrorSpec(("dead", "jobs"), ("q.queue",), ""))
+    await promote(west)
+    await retain_log(copy, time=1)
+    await asyncio.sleep(20)
+    await west.run_archive(copy)
+    assert sorted(await finish_all(await west.log())) == [0, 1]
+
+
+async def finish_new_jobs(log, *numbers):
+    for number in numbers:
+        await log.stream("jobs").append(b"%d" % number)
+    await finish_all(log)
+
+
+async def kept_after_policy(scenario, log):
+    await log.stream("jobs").retain(until_finished=True)
+    await asyncio.sleep(22)
+    await scenario.run_archive(log)
+    return await kept(scenario)
+
+
+@pytest.mark.more
+@archive_test(gateways=1, **FAST)
+async def test_finished_records_wait_for_kafka_groups_and_pulsar_subscriptions(scenario):
+    log, pulsar = await scenario.archive_on(), Gateway(scenario)
+    await scenario.create("jobs", 1)
+    await finish_new_jobs(log, 0, 1, 2)
+    await commit(scenario, {0: 1}, "jobs")
+    await pulsar.restart()
+    consumer = await pulsar.subscribe(topic="jobs")
+    await consumer.ack(*(each[0] for each in (await consumer.deliveries())[:2]))
+    assert await kept_after_policy(scenario, log) == [1, 2]
+    state = await log.archive.state_of(log.directory.known["jobs"], scenario.deadline())
+    plan = await plan_stream(log, "jobs", state, state.owner, state.policy)
+    assert sorted(plan.holds) == ["the Kafka group g", "the Pulsar subscription s"]
+    await commit(scenario, {0: 3}, "jobs")
+    assert await kept_after_policy(scenario, log) == [2]
+
+
+@pytest.mark.more
+@mirror_test(archivers=1, east_archivers=1)
+async def test_finished_records_wait_for_a_mirror_and_for_its_promotion(east, west):
+    log, copy = await east.archive_on(), await west.archive_on()
+    await log.stream("jobs").append(b"0")
+    await log.stream("jobs").retain(until_finished=True)
+    assert await catch_up(east, west, MirrorSpec(("jobs",), ("q.queue",), "")) == []
+    await catch_up(east, west)
+    assert await kept_after_policy(east, log) == [0], "a mirror alone deletes nothing"
+    await finish_new_jobs(log, 1)
+    assert await kept_after_policy(east, log) == [1]
+    await catch_up(east, west)
+    assert await kept(west) == [0, 1]
+    stream = await copy.directory.find_stream("jobs", west.deadline())
+    assert not (await copy.archive.state_of(stream, west.deadline())).policy.deletes_finished
+    await promote(west)
+    assert (await copy.archive.state_of(stream, west.deadline())).policy.deletes_finished
+
+
+@pytest.mark.more
+@mirror_test(east_archivers=1)
+async def test_finished_records_of_a_kinesis_stream_are_kept_for_a_day(east, west, monkeypatch):
+    log = await east.archive_on()
+    await (await east.kinesis()).create(name="jobs")
+    await finish_new_jobs(log, 0)
+    assert await kept_after_policy(east, log) == [0]
+    monkeypatch.setattr(reader_holds, "_KINESIS_S", 1)
+    await east.run_archive(log)
+    assert await kept(east) == []
+
+
+@pytest.mark.more
+def test_finished_records_wait_for_a_recent_backup(monkeypatch):
+    async def run(source):
+        await finish_new_jobs(log := await source.archive_on(), 0)
+        await source.back_up()
+        await finish_new_jobs(log, 1)
+        assert await kept_after_policy(source, log) == [1]
+        monkeypatch.setattr(reader_holds, "_BACKUP_AGE_S_MAX", 10)
+        await source.run_archive(log)
+        assert await kept(source) == []
+
+    Source().play(run)

@@ -20,7 +20,7 @@ from corfu.tools.lab.sim.kafka_transactions import TOPIC
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import MirrorSpec, internal_table
-from tests.sim.archived_topics import consume, produce
+from tests.sim.archived_topics import commit, consume, produce
 from tests.sim.kafka_transactions import started
 from tests.sim.kinesis import arn
 from tests.sim.mirrors import catch_up, mirror_test, promote, running
@@ -78,13 +78,6 @@ async def test_jobs_that_were_finished_ahead_of_the_cursor_stay_finished(east, w
     await promote(west)
     async with worker(await west.log()) as queue:
         assert await ack_all(queue) == [1, 2, 4, 6, 8]
-
-
-async def commit(scenario, offsets, topic="t"):
-    kind = m.OffsetCommitRequest
-    parts = [kind.Partition(n, committed_offset=offset) for n, offset in offsets.items()]
-    reply = await scenario.ask(kind("g", topics=[kind.Topic(name=topic, partitions=parts)]), 8)
-    assert not any(each.error_code for each in reply.topics[0].partitions)
 
 
 async def committed(scenario):

@@ -7,9 +7,9 @@ import pytest
 import corfu
 from corfu.errors import UsageError
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.gateway.kafka.state.commands import DeleteRecords
 from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamPolicy
-from corfu.tools.mirror.kafka_state import KafkaState
 from corfu.tools.mirror.state import MirrorSpec, MirrorStoppedError
 from tests.sim.archived_topics import consume, produce
 from tests.sim.mirrors import catch_up, data_of, differences, mirror_test, promote, running

@@ -13,9 +13,11 @@ from corfu.queues import checkpointer
 from corfu.queues.table import QueueTable
 from corfu.sequencer.state import policies
 from corfu.table_reader import DROP_MARKER_KEY
-from corfu.tools.mirror.state import internal_table
+from corfu.tools.mirror.state import MirrorSpec, internal_table
 from tests.sim.archive import archive_test, lose_the_chain
 from tests.sim.backlog import counts, finish_all
+from tests.sim.backup import Restored, Source
+from tests.sim.mirrors import catch_up, mirror_test, promote
 from tests.sim.queues import ack_all, with_jobs, worker
 
 pytestmark = pytest.mark.more
@@ -220,3 +222,40 @@ async def test_checkpoints_keep_a_drop_marker(scenario):
         await checkpoint(log)
     await rows_of(fresh := await scenario.log())
     assert (fresh.internals.tables.may_be_dropped(TABLE), state_of(fresh).read_bytes) == (True, 0)
+
+
+def test_restore_to_any_offset_of_a_checkpoint_has_all_rows():
+    source, ends = Source(archivers=0), []
+
+    async def original(source):
+        await put_rows(log := await source.log())
+        await checkpoint(log)
+        await put_rows(log)
+        start = await log.tail()
+        await checkpoint(log)
+        ends.extend(range(start + 1, await log.tail() + 1))
+        await source.back_up()
+
+    async def restored(cluster):
+        assert await rows_of(await cluster.log()) == ROWS
+        assert await finish_all(await with_jobs(cluster, 1)) == [0]
+        await rows_of(fresh := await cluster.log())
+        assert state_of(fresh).read_bytes < INTERVAL
+        assert not state_of(fresh).pending_parts()
+
+    source.play(original)
+    assert len(ends) > 1
+    for end in ends:
+        Restored(source, offset=end, archivers=0).play(restored)
+
+
+@mirror_test()
+async def test_mirror_copies_the_jobs_of_a_checkpoint(east, west):
+    log = await with_jobs(east, 20, delay=15)
+    await log.stream("jobs").append_many([b"99"] * 30)
+    await finish_singly(log)
+    assert await internal_table(log, TABLE).get(POINTER_KEY)
+    await catch_up(east, west, MirrorSpec(("jobs",), ("q.queue",), ""))
+    await promote(west)
+    await asyncio.sleep(15)
+    assert await finish_all(await west.log()) == list(range(20))

@@ -1,6 +1,7 @@
 """The streams of queues and groups change, in a cluster and in an embedded log."""
 
 import asyncio
+import math
 
 import pytest
 
@@ -11,9 +12,13 @@ from corfu.queues import stream_change
 from corfu.queues.follower import QueueFollower
 from corfu.queues.ranges import RangeChange
 from corfu.queues.table import QueueTable
-from corfu.tools.mirror.groups import _is_changing
+from corfu.tools.mirror.groups import read_groups
+from corfu.tools.mirror.promotion import Promotion
+from corfu.tools.mirror.state import MirrorSpec
 from tests.sim.archive import archive_test, read
+from tests.sim.backup import Restored, Source
 from tests.sim.embedded import embedded_test
+from tests.sim.mirrors import catch_up, mirror_test
 from tests.sim.parity import on_both
 
 pytestmark = pytest.mark.rule("streams-keep-progress")
@@ -192,14 +197,79 @@ async def test_changed_group_with_older_clients_mirrors_and_resets(scenario):
         return await log.directory.ask(message, scenario.deadline(), "")
 
     log, origin = await scenario.log(), corfu.Position(0, 0)
+    spec = MirrorSpec(("a", "b"), ("x",), "")
     await append(log, "b1 a1")
     await consume(log, "group", "a")
     async with join(log, "group", "ab") as member:
         assert "upgrade corfu-log" in (await ask(OpenGroup, ("a", "b"), None)).detail
-        assert await _is_changing(log, "x", [origin] * GROUP_SLOTS)
+        assert (await read_groups(log, spec))["x"].is_changing
         assert await drain(member) == "b1"
         info = await ask(GetGroup)
-        assert not await _is_changing(log, "x", [info.summary.cursor] * GROUP_SLOTS)
+        assert not (await read_groups(log, spec))["x"].is_changing
         to = RangeCursor(0, GROUP_SLOTS, info.fence, origin)
         await ask(ResetGroup, info.summary.group, to, False, 7)
         assert await drain(member) == "a1 b1"
+
+
+@embedded_test()
+async def test_removal_warns_of_the_unread_and_delayed_jobs(folder, monkeypatch):
+    log, warnings = await folder.log(), []
+    monkeypatch.setattr(stream_change, "warn_always", lambda text, *v: warnings.append(text % v))
+    await append(log, "a1 b1 c1")
+    await append(log, "b2", delay=1000)
+    await consume(log, "queue", "abc")
+    assert await log.cancel_job("x", await append(log, "b3 b4 b5"))
+    await consume(log, "queue", "a")
+    (warning,) = warnings
+    assert warning.startswith("queue x: the removed stream b has 3 unfinished jobs.")
+    assert await consume(log, "queue", "ab") == "b3 b4"
+    assert not await stream_change.removed_streams(log.internals, "x", math.inf)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("last_point", ["before the queue", "before the changes", "after them"])
+def test_restored_queue_keeps_its_progress_and_can_change_again(last_point):
+    """The groups come from the last point before the restored offset, but the table does not."""
+    source, ends = Source(archivers=0), []
+
+    async def original(source):
+        await append(log := await source.log(), "a1 b1 c1")
+        await append(log, "b2", delay=30)
+        await source.back_up()
+        assert await consume(log, "queue", "ab") == "a1 b1"
+        if last_point == "before the changes":
+            await source.back_up()
+        await append(log, "b3 a2")
+        assert await consume(log, "queue", "a") == "a2"
+        assert await consume(log, "queue", "ac") == "c1"
+        if last_point == "after them":
+            await source.back_up()
+        ends.append((await append(log, "a3 c2 a4")).offset)
+        await source.back_up()
+
+    async def restored(cluster):
+        assert await consume(log := await cluster.log(), "queue", "ac") == "a3 c2"
+        await asyncio.sleep(25)
+        assert await consume(log, "queue", "abc") == "b2 b3"
+
+    source.play(original)
+    Restored(source, offset=ends[0], archivers=0).play(restored)
+
+
+@pytest.mark.more
+@mirror_test()
+async def test_mirror_continues_after_changes_and_its_promotion_names_what_is_missing(east, west):
+    await append(log := await east.log(), "a1 b1 c1 d1")
+    for kind in KINDS:
+        await consume(log, kind, "ab")
+    await catch_up(east, west, MirrorSpec(("a", "b", "c"), ("x", "x.queue"), ""))
+    for kind in KINDS:
+        assert await consume(log, kind, "acd") == "c1 d1"
+    await append(log, "a2 c2")
+    await catch_up(east, west)
+    _, results = await Promotion(copy := await west.log(), "east").run()
+    assert [each.problem for each in results] == [
+        "it has added or removed b, d, and has no progress there"
+    ] * 2
+    for kind in KINDS:
+        assert await consume(copy, kind, "ac") == "a2 c2"

@@ -43,6 +43,7 @@ from .queues import NO_TOPIC, decode_queues, encode_queues
 from .records import EntryDetails
 from .settings import SettingsCopier
 from .source import SourceReader, SourceShapes, SourceSnapshot
+from .source_holds import SourceHolds
 from .state import (
     BEGINNING,
     CURSOR_PREFIX,
@@ -89,6 +90,7 @@ class Mirror:
     """Copies streams from `source` to `target`."""
 
     _reader: SourceReader
+    _holds: SourceHolds
 
     def __init__(
         self,
@@ -153,6 +155,8 @@ class Mirror:
         if missing := stored.keys() - ids.keys():
             raise UnknownStreamError(min(missing), None)
         self._reader = SourceReader(self._source, spec, ids)
+        owner = f"{self._name}.{self._target.cluster[:8]}"
+        self._holds = SourceHolds(self._source, owner, self._warn)
         return self._state
 
     async def run(self, *, skips: bool = False) -> None:
@@ -198,6 +202,7 @@ class Mirror:
         if source.endpoint.now() >= self._groups_due:
             # Rule `cursors-behind-outputs`: these are read before the tail, and stored after it.
             snapshot = await self._reader.read_snapshot(self._store.options)
+            await self._holds.update(snapshot.states, self._state)
             self._source_groups = self._source_groups | snapshot.groups
             self._groups_due = source.endpoint.now() + self._groups_s
         began, tail = self._wall(), await source.tail()

@@ -12,6 +12,7 @@ from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.guarded import open_guarded
 from corfu.messages import MIRROR_REGISTRY, GuardedKind
 from corfu.queues.rows import Row
@@ -21,7 +22,6 @@ from corfu.types import Offset, Position
 from .groups import read_groups
 from .history import EarlierMirror, Predecessor
 from .kafka_groups import groups_of
-from .kafka_state import KafkaState
 from .positions import CommitPositions
 from .records import CopyTransaction
 from .state import (
@@ -138,7 +138,8 @@ class MirrorCreator:
         for name in spec.streams:
             await source.directory.find_stream(name, source.internals.deadline(None))
         await self._refuse_copies(spec)
-        for name in sorted(set(spec.groups) - (await read_groups(source, spec)).keys()):
+        found = await read_groups(source, spec, is_new=is_new)
+        for name in sorted(set(spec.groups) - found.keys()):
             self._warn(f"the source has no group {name}: it is copied once it exists")
         if options.deletions and self._is_admin and await target.archive.is_idle():
             await target.archive.activate(request_deadline(target))

@@ -8,12 +8,12 @@ from contextlib import aclosing
 from corfu.client.stream_policies import store_deletion
 from corfu.errors import UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.gateway.kafka.state.commands import DeleteRecords
 from corfu.messages import StreamState
 from corfu.types import Offset, Position
 
 from .kafka_groups import target_offsets
-from .kafka_state import KafkaState
 from .positions import scan_kept
 from .state import BEGINNING
 from .store import MirrorStore

@@ -10,13 +10,14 @@ from corfu.client.backlog_queries import group_inputs, list_groups
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
-from corfu.group_inputs import by_slot, cursors_ahead
+from corfu.group_inputs import by_slot, cursors_ahead, stream_cursors
 from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,
     GetGroup,
     GetGroupMapping,
     GroupDone,
+    GroupInputs,
     GroupIs,
     GroupMapping,
     GroupMappingIs,
@@ -50,7 +51,9 @@ from .state import BEGINNING, MirroredGroup, MirrorSpec, in_commits, internal_ta
 _MAPPING_POLL_S, _MAPPING_WAIT_S = 0.05, 5.0
 
 
-async def read_groups(source: LogClient, spec: MirrorSpec) -> dict[str, MirroredGroup]:
+async def read_groups(
+    source: LogClient, spec: MirrorSpec, *, is_new: bool = False
+) -> dict[str, MirroredGroup]:
     """Return those of a mirror's groups that the source has."""
     found = {}
     for name in spec.groups:
@@ -61,8 +64,15 @@ async def read_groups(source: LogClient, spec: MirrorSpec) -> dict[str, Mirrored
         if not isinstance(group, GroupIs):
             continue
         streams = group.summary.streams
-        if missing := sorted(set(streams) - set(spec.streams)):
-            raise UsageError(f"group {name} reads {missing[0]}, which is not mirrored")
+        changed = await group_inputs(source.directory, request(), name, request_deadline(source))
+        inputs = GroupInputs(streams, streams) if changed is None else changed.inputs
+        mirrored = tuple(each for each in streams if each in spec.streams)
+        # A mirror's streams are fixed, and a group that adds one must not stop it.
+        if (missing := set(streams) - set(mirrored)) and (is_new or not inputs.version):
+            raise UsageError(f"group {name} reads {min(missing)}, which is not mirrored")
+        if not mirrored:
+            continue
+        removed = (stream_cursors(inputs).keys() & spec.streams) - set(streams)
         has_same_slots = not any(each in source.directory.shapes for each in streams)
         if not has_same_slots:
             reply = await ask(
@@ -71,20 +81,26 @@ async def read_groups(source: LogClient, spec: MirrorSpec) -> dict[str, Mirrored
             by_key = isinstance(reply, GroupMappingIs) and reply.mapping.current
             has_same_slots = by_key is SlotMapping.KEY
         cursors = tuple((r.slots.first, r.slots.end, r.slots.cursor) for r in group.ranges)
-        is_changing = await _is_changing(source, name, cursors_by_slot(cursors))
         found[name] = MirroredGroup(
-            group.summary.group, streams, cursors, has_same_slots, is_changing=is_changing
+            group.summary.group,
+            mirrored,
+            cursors,
+            has_same_slots,
+            is_changing=_is_changing(inputs, cursors_by_slot(cursors)),
+            omitted=tuple(sorted(missing | removed)),
         )
     return found
 
 
-async def _is_changing(source: LogClient, name: str, cursors: Sequence[Position]) -> bool:
-    request = source.endpoint.new_request()
-    reply = await group_inputs(source.directory, request, name, request_deadline(source))
-    if reply is None:
-        return False
-    ahead = set(cursors_ahead(reply.inputs, min(cursors)).values())
-    return bool(reply.inputs.previous) or any(any(map(gt, by_slot(e), cursors)) for e in ahead)
+def _is_changing(inputs: GroupInputs, cursors: Sequence[Position]) -> bool:
+    ahead = set(cursors_ahead(inputs, min(cursors)).values())
+    return bool(inputs.previous) or any(any(map(gt, by_slot(each), cursors)) for each in ahead)
+
+
+def change_problem(group: MirroredGroup) -> str:
+    """Return what a promoted group lacks because its streams have changed, or ""."""
+    omitted = f"it has added or removed {', '.join(group.omitted)}, and has no progress there"
+    return "; ".join([STREAMS_CHANGING] * group.is_changing + [omitted] * bool(group.omitted))
 
 
 async def groups_reading(log: LogClient, streams: Iterable[str]) -> list[GroupSummary]:
@@ -157,7 +173,7 @@ async def promote_group(
     if mirror.state.is_in_history and not problem:
         # Also without done rows: compaction may have removed all that were due.
         problem = "it may repeat records, because the mirror was reading the source's archive"
-    problem = problem or STREAMS_CHANGING * group.is_changing
+    problem = problem or change_problem(group)
     group_id = await create_group(log, own, streams, cursors)
     if done:
         if not rows and start != BEGINNING:

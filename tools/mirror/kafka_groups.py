@@ -11,6 +11,7 @@ from msgspec import msgpack
 from corfu.formats.generations import GENERATION_STEP
 from corfu.formats.labels import BATCH_COPY, batch_labels
 from corfu.formats.value import Value
+from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.gateway.kafka.state.commands import UpdateGroup
 from corfu.gateway.kafka.state.groups import CommittedOffset, OffsetsCommitted
 from corfu.gateway.kafka.state.model import GatewayState
@@ -19,7 +20,6 @@ from corfu.gateway.kafka.state.topics import Topic
 from corfu.table_reader import Rows
 from corfu.types import Position
 
-from .kafka_state import KafkaState
 from .positions import scan_kept
 from .promoted import PromotedGroup, PromotedMirror
 from .state import BEGINNING, KAFKA_PREFIX, MirrorState, decode_stream, row_key, rows_under

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text, retention_text
 from corfu.errors import ChangedError, NotMarkedError, OldReplicaError
@@ -44,6 +46,13 @@ def source_policy(
     )
 
 
+def before_promotion(stream: MirroredStream) -> MirroredStream:
+    """Keep a copy's finished records: the consumers that a promotion creates may need them."""
+    if not stream.policy.deletes_finished:
+        return stream
+    return replace(stream, policy=replace(stream.policy, tombstones_s=0))
+
+
 async def target_states(log: LogClient, spec: MirrorSpec) -> dict[str, StreamState]:
     """Return the states of the copies by their source's names; none if the archive is off."""
     if not await log.archive.is_on(fresh=False):
@@ -56,7 +65,7 @@ async def target_states(log: LogClient, spec: MirrorSpec) -> dict[str, StreamSta
 
 def is_own_choice(stream: MirroredStream, state: StreamState) -> bool:
     """Return True if an admin of the target has given a copy another policy, which must stay."""
-    is_copied = state.policy in (stream.policy, stream.replaceable)
+    is_copied = state.policy in (stream.policy, before_promotion(stream).policy, stream.replaceable)
     return state.owner is PolicyOwner.ADMIN and not is_copied
 
 

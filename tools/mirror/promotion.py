@@ -19,7 +19,7 @@ from corfu.transactions import Transaction
 
 from .groups import promote_group, remove_stale_group
 from .kafka_groups import promote_kafka_groups
-from .policies import copy_policy, policy_difference, target_states
+from .policies import before_promotion, copy_policy, policy_difference, target_states
 from .promoted import PromotedGroup, PromotedMirror
 from .queues import NO_TOPIC, MirroredQueue, QueueName, decode_queues, promote_queue
 from .state import (
@@ -83,7 +83,7 @@ async def _set_policies(mirror: PromotedMirror) -> None:
         return
     for name, state in (await target_states(log, mirror.spec)).items():
         stream = decode_stream(mirror.rows, name)
-        text = policy_difference(log, stream, state, mirror.options)
+        text = policy_difference(log, before_promotion(stream), state, mirror.options)
         if (
             not state.is_hidden
             and await copy_policy(log, stream, state, mirror.options, is_admin=True) != state

@@ -11,13 +11,15 @@ from typing import NamedTuple
 from msgspec import msgpack
 
 from corfu.client.log_client import LogClient
-from corfu.messages import GROUP_SLOTS, QUEUE_GROUP_SUFFIX, QUEUE_PREFIX
+from corfu.messages import GROUP_SLOTS, QUEUE_GROUP_SUFFIX, QUEUE_PREFIX, LetterHold
+from corfu.queues.letter_rows import LetterRows
 from corfu.queues.ranges import (
     FENCE_KEY,
     UNSET,
     position_slot,
     reset_ranges,
 )
+from corfu.queues.reading import existing_streams
 from corfu.queues.rows import Row, due_time, encode_parked
 from corfu.queues.state import PARKED_MAX, QueueCursor, QueueWrite, Unfinished
 from corfu.queues.view import ALL_SLOTS, QueueView
@@ -27,11 +29,10 @@ from corfu.transactions import Transaction
 from corfu.types import Position
 
 from .dead_letters import promoted_letter_rows
-from .groups import create_group, cursors_by_slot
+from .groups import change_problem, create_group, cursors_by_slot
 from .positions import records_at
 from .promoted import (
     POSITIONS_DELETED,
-    STREAMS_CHANGING,
     FencedWrite,
     PromotedGroup,
     PromotedMirror,
@@ -138,10 +139,18 @@ async def promote_queue(
         if queue is None
         else await _translate(mirror, streams, queue)
     )
-    problem = problem or STREAMS_CHANGING * group.is_changing
-    await create_group(log, own, streams, [(0, GROUP_SLOTS, cursor)])
+    problem = problem or change_problem(group)
+    # Rule `jobs-hold-retention`.
+    first = min([cursor, *parked])
+    await create_group(log, own, streams, [(0, GROUP_SLOTS, first)])
     table = internal_table(log, _table_name(own))
     letter_rows = await promoted_letter_rows(mirror, name)
+    dead = await existing_streams(log.internals, LetterRows(own, streams, letter_rows).streams)
+    if dead and (letters := await records_at(log, dead, sorted(parked))):
+        backend, deadline = log.internals.backend, log.internals.deadline
+        await table.create()
+        await backend.hold_letters(own, LetterHold(tuple(dead), max(letters)), deadline(None))
+        await backend.hold_jobs(own, first, deadline(None))
 
     async def reset(tx: Transaction) -> None:
         rows = dict(await tx.items(table))

@@ -10,13 +10,14 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.messages import COMMANDS_STREAM, GuardedKind, Retention, StreamState
 from corfu.types import Offset, Position, StreamId
 
 from .catalogs import catalog_differences, copy_catalogs
 from .deletions import DeletionCopier
-from .kafka_state import KafkaState
 from .policies import (
+    before_promotion,
     copy_policy,
     is_own_choice,
     limits_text,
@@ -122,12 +123,14 @@ class SettingsCopier:
                     row = replace(row, replaceable=state.policy)
                 if self._is_new(name, "policy", row, state):
                     state = await copy_policy(
-                        log, row, state, store.options, is_admin=self._is_admin
+                        log, before_promotion(row), state, store.options, is_admin=self._is_admin
                     )
                 if not is_own_choice(row, state):
                     row = replace(row, replaceable=state.policy)
             rows[name] = row
-            self._results[name]["policy"] = [policy_difference(log, row, state, store.options)]
+            self._results[name]["policy"] = [
+                policy_difference(log, before_promotion(row), state, store.options)
+            ]
         await store.put_streams(rows)
 
     async def copy_deletions(self, snapshot: SourceSnapshot) -> None:

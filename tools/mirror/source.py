@@ -9,8 +9,10 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.messages import (
     DONE_PREFIX,
+    MIRROR_GROUP_SUFFIX,
     QUEUE_GROUP_SUFFIX,
     GuardedInfo,
     Retention,
@@ -24,7 +26,6 @@ from .catalogs import CatalogReader, Catalogs
 from .dead_letters import read_letter_rows
 from .groups import groups_reading, read_groups
 from .kafka_groups import KafkaGroupReader, KafkaPositions, groups_of
-from .kafka_state import KafkaState
 from .queues import NO_TOPIC, MirroredQueue, QueueName, read_queue
 from .state import MirroredGroup, MirrorOptions, MirrorSpec
 from .subscriptions import SubscriptionReader
@@ -127,10 +128,10 @@ class SourceReader:
         if await log.archive.is_on(fresh=False):
             found = await log.archive.states_of([*self._ids.values()], request_deadline(log))
             states = dict(zip(self._ids, found, strict=True))
-        readers = await groups_reading(log, spec.streams)
+        readers = [each.name for each in await groups_reading(log, spec.streams)]
         return SourceSnapshot(
             groups,
-            [each.name for each in readers if each.name not in spec.groups],
+            [n for n in readers if n not in spec.groups and not n.endswith(MIRROR_GROUP_SUFFIX)],
             queues,
             pulsar_rows,
             unknown_pulsar_keys,

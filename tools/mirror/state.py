@@ -180,6 +180,7 @@ class MirroredGroup(Struct, frozen=True):
         has_same_slots: Whether its records have the same slots in the target.
         is_translated: Whether a promotion has created it in the target.
         is_changing: Whether its cursors are inexact, because its streams have just changed.
+        omitted: Its streams that are not mirrored, and the mirrored ones that it has removed.
     """
 
     id: int
@@ -188,6 +189,7 @@ class MirroredGroup(Struct, frozen=True):
     has_same_slots: bool
     is_translated: bool = False
     is_changing: bool = False
+    omitted: tuple[str, ...] = ()
 
 
 def checked_mirror_name(name: str) -> str:

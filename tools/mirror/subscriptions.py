@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
-from functools import partial
 from itertools import groupby
 from typing import NamedTuple, assert_never
 
 from msgspec.json import encode
 
-from corfu.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError, UsageError
-from corfu.gateway.core.json_rows import decode_json_row
 from corfu.gateway.core.pulsar_rows import (
     StateRange,
     StateRowKind,
@@ -26,12 +22,12 @@ from corfu.gateway.core.pulsar_rows import (
     tenant_key,
     topic_key,
 )
+from corfu.gateway.core.pulsar_tables import StateTableReader, decode_range
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.messages import GROUP_SLOTS, PULSAR_CATALOG
 from corfu.queues.rows import Row, encode_write, load_queues
 from corfu.queues.state import QueueCursor, QueueWrite, Unfinished
-from corfu.stream_records import StreamRecord
-from corfu.table_reader import GAP_ERRORS, Rows, TableReader
+from corfu.table_reader import Rows
 from corfu.tables import read_rows
 from corfu.transactions import Transaction
 from corfu.types import Offset, Position, StreamId
@@ -96,75 +92,20 @@ def _unknown_catalog_keys(catalog: Rows, streams: Container[str]) -> dict[str, l
 
 
 class SubscriptionReader:
-    """Follows the state tables of the source's Pulsar topics, in one scan."""
+    """Follows the state of the source's Pulsar topics."""
 
     def __init__(self, log: LogClient) -> None:
-        self._log = log
-        self._tables: dict[str, dict[bytes, tuple[Offset, bytes]]] = {}
-        self._offset = Offset(0)
+        self._log = log.internals
+        self._tables = StateTableReader(log)
 
     async def read(self, streams: Mapping[str, StreamId]) -> PulsarState:
         """Return the state of the topics of these streams."""
-        log = self._log.internals
-        catalog = await read_rows(log, PULSAR_CATALOG, "skip", log.deadline(None))
+        topics = await self._tables.read(streams)
+        catalog = await read_rows(self._log, PULSAR_CATALOG, "skip", self._log.deadline(None))
         found = PulsarState({}, {}, _unknown_catalog_keys(catalog, streams))
-        names = {state_table(id_): n for n, id_ in streams.items() if state_key(n) in catalog}
-        ranges = {
-            table: _decode_range(catalog[state_key(name)], name) for table, name in names.items()
-        }
-        try:
-            await self._advance(ranges, log.tables.offset)
-        except GAP_ERRORS as error:
-            self._tables = {}
-            raise UnavailableError(f"Pulsar's subscriptions are read again: {error}") from error
-        for table, name in names.items():
-            # Rows below the range belong to a deleted topic.
-            start = ranges[table].start
-            found.add_topic(
-                name, {k: v for k, (at, v) in self._tables[table].items() if at >= start}
-            )
+        for name, rows in topics.items():
+            found.add_topic(name, rows)
         return found
-
-    async def _advance(self, ranges: Mapping[str, StateRange], offset: Offset) -> None:
-        """Read the tables up to the tail. `ranges` are those of the catalog at `offset`."""
-        log, scanner, guarded = self._log, self._log.internals.scanner, self._log.directory.guarded
-        self._tables = {name: rows for name, rows in self._tables.items() if name in ranges}
-        if not ranges:
-            return
-        await log.guarded.find(list(ranges), request_deadline(log))
-        self._offset = self._offset if self._tables else offset
-        for name, range_ in ranges.items():
-            if name not in self._tables:
-                new: dict[str, dict[bytes, tuple[Offset, bytes]]] = {name: {}}
-                reader = TableReader(
-                    scanner, [guarded[name]], range_.start, TombstoneCheck.SINCE_FIRST_PAGE, "skip"
-                )
-                await reader.read(min(range_.end or offset, self._offset), partial(_apply, new))
-                self._tables |= new
-        reader = TableReader(
-            scanner, [guarded[name] for name in ranges], self._offset, TombstoneCheck.ALL, "skip"
-        )
-        await reader.read_snapshot(await log.tail(), partial(_apply, self._tables))
-        self._offset = reader.offset
-
-
-def _decode_range(data: bytes, stream: str) -> StateRange:
-    if (range_ := decode_json_row(StateRange, data)) is None:
-        raise UsageError(
-            f"the Pulsar state of stream {stream} is unreadable: a newer version may have written "
-            "it, so upgrade this program"
-        )
-    return range_
-
-
-def _apply(
-    tables: Mapping[str, dict[bytes, tuple[Offset, bytes]]], records: list[StreamRecord]
-) -> None:
-    for each in records:
-        if each.data is None:
-            tables[each.stream].pop(each.key or b"", None)
-        else:
-            tables[each.stream][each.key or b""] = each.position.offset, each.data
 
 
 async def promote_subscriptions(
@@ -192,7 +133,7 @@ async def promote_subscriptions(
     async def take_fence(tx: Transaction) -> None:
         await increment_fence(tx, catalog, own)
         old = await tx.get(catalog, state_key(own))
-        start = log.internals.tables.offset if old is None else _decode_range(old, own).start
+        start = log.internals.tables.offset if old is None else decode_range(old, own).start
         tx.put(catalog, state_key(own), encode(StateRange(start, None)))
 
     (id_,) = await log.directory.stream_ids([own], request_deadline(log), create=False)

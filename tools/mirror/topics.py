@@ -15,6 +15,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import NotMarkedError
 from corfu.formats.generations import GENERATION_STEP
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
+from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.gateway.kafka.broker.topic_policies import policy_of
 from corfu.gateway.kafka.broker.topic_retention import is_compacted
 from corfu.gateway.kafka.broker.upgrade import append_command
@@ -22,8 +23,6 @@ from corfu.gateway.kafka.state.commands import ConfigureTopic, CreatePartitions,
 from corfu.gateway.kafka.state.topics import NATIVE_PARTITIONS
 from corfu.messages import COMMANDS_STREAM, KeyHash, Shape, TopicPolicy
 from corfu.types import Offset
-
-from .kafka_state import KafkaState
 
 
 class SourceTopic(Struct, frozen=True):

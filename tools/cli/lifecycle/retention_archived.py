@@ -5,10 +5,13 @@ from __future__ import annotations
 import dataclasses
 import json
 from dataclasses import dataclass
+from functools import partial
 
 import click
 from msgspec.structs import replace
 
+from corfu.archiver.kafka_offsets import CheckpointReader
+from corfu.archiver.reader_holds import ReaderHolds
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
 from corfu.client.trim_holds import read_trim_holds
@@ -16,7 +19,9 @@ from corfu.display import retention_text, size_text
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.messages import (
+    AgesAre,
     ArchiveStatus,
+    GetAges,
     PolicyOwner,
     Retention,
     RetentionIs,
@@ -38,6 +43,7 @@ from corfu.tools.cli.common.common_options import CommonOptions, request_deadlin
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted
+from corfu.types import Offset, StreamId
 
 
 def _archive_notes(status: ArchiveStatus) -> list[str]:
@@ -62,6 +68,7 @@ class StreamPlan:
     size: StreamBytes
     log_retention: Retention
     status: ArchiveStatus
+    holds: dict[str, Offset] = dataclasses.field(default_factory=dict)
 
     @property
     def starts_compaction(self) -> bool:
@@ -109,7 +116,17 @@ async def plan_stream(
     size = StreamBytes.of(await measure(log, new), old.stream)
     retention = (await log.directory.retention(request_deadline(log))).retention
     status = await log.archive.planned_status(request_deadline(log))
-    return StreamPlan(name, old, new, size, retention, status)
+    holds = await _reader_holds(log, name, old.stream) if policy.deletes_finished else {}
+    return StreamPlan(name, old, new, size, retention, status, holds)
+
+
+async def _reader_holds(log: LogClient, name: str, stream: StreamId) -> dict[str, Offset]:
+    """Return the lowest offset of each reader that is not a native group."""
+    checkpoints = CheckpointReader(log, log.internals.backend.codec, partial(click.echo, err=True))
+    message = GetAges(log.endpoint.new_request())
+    ages = await log.directory.expect(AgesAre, message, request_deadline(log), "read the ages")
+    holds = await ReaderHolds(log, checkpoints).read({name: stream}, ages)
+    return {each.reader: each.offset for each in sorted(holds, reverse=True)}
 
 
 async def apply_stream_plan(log: LogClient, plan: StreamPlan) -> None:
@@ -192,8 +209,8 @@ def _print_stream(plan: StreamPlan, output: str, *, dry_run: bool) -> None:
         f"{'would delete' if dry_run else 'deletes'} from the archive: {plan.deletes_text()}"
     )
     notes = _archive_notes(plan.status)
-    if plan.new.policy.deletes_finished:
-        notes.append("this does not wait for mirrors, or for Kafka, Kinesis and Pulsar consumers")
+    for reader, offset in plan.holds.items():
+        notes.append(f"finished records from offset {offset:,} on are kept for {reader}")
     if plan.new.owner is PolicyOwner.UNADOPTED:
         notes.append(f"these configs delete nothing until you run corfu archive adopt {plan.name}")
     if plan.old.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED) and plan.new != plan.old:

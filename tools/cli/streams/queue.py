@@ -13,6 +13,7 @@ from corfu.errors import AccessError
 from corfu.keys import Role
 from corfu.messages import GroupIs, GroupSummary
 from corfu.queues.context import queue_group
+from corfu.queues.stream_change import RemovedStream, removed_streams
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.queue_client import (
     Progress,
@@ -133,19 +134,28 @@ def show(name: str, jobs: int, count_s: int, opts: CommonOptions) -> None:
 
     The jobs that have run longest come first, each with its duration.
     """
+
+    async def find(groups: GroupClient) -> tuple[GroupIs, QueueStatus, list[RemovedStream]]:
+        log, found = groups.log.internals, await _find(groups, name, jobs, count_s)
+        return *found, await removed_streams(log, name, log.now() + count_s)
+
     with spinner("counting jobs"):
-        info, status = run_with_groups(opts, lambda groups: _find(groups, name, jobs, count_s))
+        info, status, removed = run_with_groups(opts, find)
     warn_if_incomplete(f"queue {name}", status.problem)
     names: dict[int, str] = {each.member: each.label for each in info.members}
     if not opts.as_json:
         _print_queue(info, status, names)
+        for stream in removed:
+            click.echo(f"note: {stream.text}")
         return
     workers = [
         {"name": each.label, "slots": each.target._asdict(), "silent_s": each.silent_ms / 1000}
         for each in info.members
     ]
     parked = [each.as_json(names) for each in status.first_due]
-    click.echo(json.dumps({**status.as_json(), "workers": workers, "jobs": parked}))
+    left = {each.name: each.unfinished for each in removed}
+    details = {"workers": workers, "jobs": parked, "removed_streams": left}
+    click.echo(json.dumps(status.as_json() | details))
 
 
 async def _find(
