@@ -229,13 +229,19 @@ def head_of(data: bytes) -> bytes:
 
 def has_valid_head(data: bytes) -> bool:
     """Return True if the head is plausible. An entry and its `head_of` give the same result."""
+    return checked_contents(data) is not None
+
+
+def checked_contents(data: bytes) -> tuple[int, int] | None:
+    """Like `contents_of`, but return None unless the head is plausible."""
     if len(data) < ENTRY_HEAD_BYTES:
-        return False
-    _, _, _, headers, _, count, _ = _HEAD.unpack_from(data)
-    at = ENTRY_HEAD_BYTES + headers
+        return None
+    _, codec, _, headers, _, count, _ = _HEAD.unpack_from(data)
+    at, lengths = ENTRY_HEAD_BYTES + headers, RECORD_LENGTH_BYTES * count
     if len(data) < at + _EXPANDED.size:
-        return False
-    return 0 < RECORD_LENGTH_BYTES * int(count) <= uncompressed_bytes(data) - at < ENTRY_BYTES_MAX
+        return None
+    size = len(data) - at if codec == CODEC_NONE else _EXPANDED.unpack_from(data, at)[0]
+    return (count, size - lengths) if 0 < lengths <= size < ENTRY_BYTES_MAX else None
 
 
 def timestamp_us_of(data: bytes) -> int:

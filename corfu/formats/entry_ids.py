@@ -38,7 +38,9 @@ class EntryIds:
 
     def new(self) -> EntryId:
         """Return a new unique entry id."""
-        return EntryId(self.several(1))
+        count = self._count
+        self._count += 1
+        return EntryId(self._client + self._entropy(_RANDOM_BYTES) + count.to_bytes(_COUNT_BYTES))
 
     def several(self, count: int) -> bytes:
         """Return `count` new entry ids, concatenated."""

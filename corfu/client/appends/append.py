@@ -186,7 +186,7 @@ class Appender:
                 self._tokens,
                 names,
                 here=here,
-                new_ids=ids.several,
+                ids=ids,
                 wall_us=wall_us,
                 bytes_target=self._entry_bytes_target,
                 resolve=partial(self._resolver.prefetch, on_failure=self._take_over_queue),

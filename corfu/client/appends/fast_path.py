@@ -20,7 +20,8 @@ from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
 from corfu.config import BURST_BYTES_MAX, LinkSettings
 from corfu.formats.conditions import Condition
-from corfu.formats.entry import contents_of, has_valid_head
+from corfu.formats.entry import checked_contents
+from corfu.formats.entry_ids import EntryIds
 from corfu.formats.labels import new_record
 from corfu.formats.token_streams import (
     streams_of_entry,
@@ -115,7 +116,7 @@ class FastPathAppender:
         directory: DirectoryClient,
         *,
         here: Callable[[], bool],
-        new_ids: Callable[[int], bytes],
+        ids: EntryIds,
         wall_us: Callable[[], int],
         bytes_target: Callable[[], int],
         resolve: Callable[[str, float], None],
@@ -134,7 +135,7 @@ class FastPathAppender:
             tokens: Python's token fetcher, which shares request numbers and statistics.
             directory: Source of stream ids.
             here: Returns True if the caller runs in the log's event loop.
-            new_ids: Returns the given number of entry ids.
+            ids: Generator of entry ids.
             wall_us: Returns Unix time in microseconds.
             bytes_target: Returns the size of the next entry, before compression.
             resolve: Starts to look up or create a stream, with a deadline.
@@ -151,7 +152,7 @@ class FastPathAppender:
         self._cluster = cluster
         self._tokens = tokens
         self._bytes_target = bytes_target
-        self._new_ids = new_ids
+        self._ids = ids
         self._wall_us = wall_us
         self._on_sent = on_sent
         self._on_completed = on_completed
@@ -237,7 +238,7 @@ class FastPathAppender:
         Returns False if only Python can send the entry.
         """
         client = self.client
-        if not (self._can_send and has_valid_head(body)):
+        if not self._can_send or (contents := checked_contents(body)) is None:
             return False
         if self._cluster.settings.compression.codec and streams_of_entry(body) is None:
             # Its streams are listed only in a compressed column.
@@ -246,7 +247,7 @@ class FastPathAppender:
             is_allowed = condition is None or self._has_long_bursts
             if not (is_allowed and client.is_near() and self._bursts.take()):
                 return False
-        client.put_entry(self._new_ids(1), body, contents_of(body), deadline, future, condition)
+        client.put_entry(self._ids.new(), body, contents, deadline, future, condition)
         return True
 
     def look(self) -> None:
@@ -277,7 +278,7 @@ class FastPathAppender:
         oldest = min(pending) if pending else None
         while (asked := client.pump(now, self._wall_us(), bytes_target, oldest)) is None:
             first = self._endpoint.new_request(2 * _IDS)
-            client.refill(self._new_ids(_IDS), first.sequence)
+            client.refill(self._ids.several(_IDS), first.sequence)
         if asked:
             self._endpoint.release(self._fast_handler)
             if self._names_streams is None:

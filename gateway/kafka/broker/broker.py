@@ -281,7 +281,7 @@ class Broker:
     @property
     def trim_mark(self) -> Offset:
         """The lowest log offset on the units. Without an archive, `catch_up` updates it."""
-        return self._replayer.trim_mark
+        return self.log.internals.backend.archived_until
 
     @property
     def has_evicted(self) -> bool:
