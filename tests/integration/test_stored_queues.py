@@ -55,3 +55,11 @@ def test_stored_progress_in_a_removed_stream_still_applies(log):
     with log.group("g", streams=["a", "b"], idle_timeout=DEADLINE_S) as member:
         member.process(copy)
     assert [each.data for each in log.stream("out").scan()] == [b"a1", b"b1", b"a2", b"b2"]
+
+
+@pytest.mark.parametrize("commit", ["0176c763"])
+def test_stored_hold_on_a_dead_letter_and_cursor_of_a_removed_stream_still_apply(log):
+    """Job a1 was trimmed and then replayed, and its dead letter has a retention of a second."""
+    log.purge("dead", timeout=DEADLINE_S)
+    with log.queue("q", streams=["a", "b"], idle_timeout=DEADLINE_S) as queue:
+        assert {next(iter(queue)).data for _ in range(2)} == {b"a1", b"b2"}
