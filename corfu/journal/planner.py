@@ -420,6 +420,14 @@ class Journal:
         for serial in pinned:
             self.release(serial)
 
+    def widen_doubt(self) -> None:
+        """Replace the doubt by one about unidentified records, which pins no file.
+
+        One state record makes both this and the releases of the pinned files durable.
+        """
+        self.doubt_settled()
+        self._doubt = InDoubtTail(unknown=True)
+
     # Reading records.
 
     def locate(self, place: Location) -> tuple[str, int, int]:

@@ -32,4 +32,6 @@ class JournalPurge:
 
     def advance(self) -> None:
         """Continue a purge, even if its client has gone."""
-        self._store.appended |= self._store.journal.advance_purge()
+        if self._store.journal.advance_purge():
+            self._store.appended = True
+            self._store.unpin_files()

@@ -179,6 +179,12 @@ class UnitState(Struct):
         """Whether the unit was sealed before this process started and awaits a newer epoch."""
         return self.recovered_epoch > 0 and not self.served
 
+    @property
+    def is_spare(self) -> bool:
+        """Whether this incarnation is in no chain of the last layout that it knows."""
+        layout = self.layout
+        return layout is None or not chain_positions_of(layout, self.unit, self.incarnation)
+
     def install_layout(self, layout: Layout) -> None:
         """Install the layout of the sealed epoch, and compute the unit's chain positions."""
         self.layout = layout

@@ -419,12 +419,31 @@ class Store:
         if not damage.unknown:
             return
         damage.unknown = False
+        self._unpin_damaged_files()
+        self._clear_doubt_if_settled(dropped=True)
+
+    def unpin_files(self) -> None:
+        """Stop keeping files for a doubt that no leader will resolve. Call it in a new file.
+
+        A spare stays in doubt until it joins a chain, so the journal's state records that instead.
+        """
+        damage = self.damage
+        if (damage.unknown or damage.doubtful) and self.unit_state.is_spare:
+            damage.unknown = self.appended = True
+            self.journal.widen_doubt()
+            # An index file hides the damage from recovery, so the doubt must be durable first.
+            self.files.replaced()
+            self._unpin_damaged_files()
+        # A torn control record, or a torn entry that was trimmed, has no offset to resolve.
+        self._clear_doubt_if_settled(dropped=True)
+
+    def _unpin_damaged_files(self) -> None:
+        damage = self.damage
         for serial in damage.missing:
             self.files.release(serial)
             self.appended = True
         damage.missing = ()
         damage.serials.clear()
-        self._clear_doubt_if_settled(dropped=True)
 
     def bound_doubt(self, first_offset: Offset) -> None:
         """Limit unidentified damage to the offsets below T of the newly installed epoch."""
