@@ -240,13 +240,6 @@ class Network(Protocol):
         """
         ...
 
-    async def ask_once(self, to: Address, message: Message, wait_s: float) -> Message | None:
-        """Send a request once, and return its first reply, or None after `wait_s` seconds.
-
-        This costs far less than `ask`, which must follow a None to retransmit and report errors.
-        """
-        ...
-
     async def ask_parts(
         self, to: Address, message: Message, budget_s: float, gap_s: float, on_reply: ReplyHandler
     ) -> bool:

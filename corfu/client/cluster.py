@@ -20,6 +20,7 @@ from msgspec import Struct
 from corfu.addresses import UDP_HINT, format_tried
 from corfu.client.server_features import ResolvingEndpoint, ServerFeatures
 from corfu.client.settings import ClientSettings
+from corfu.codec import Encoded
 from corfu.config import LAYOUT_POLL_S
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.formats.compression import EntryCodec
@@ -39,7 +40,7 @@ from corfu.messages import (
 from corfu.ports import DeniedError, OtherClusterError, UnansweredError
 from corfu.runtime.event_loop import background_task, shielded
 from corfu.runtime.loggers import LOG
-from corfu.types import Address, ClusterId, Epoch, Offset
+from corfu.types import Address, ClusterId, Epoch, Offset, RequestId
 
 Spawn = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task."""
@@ -70,6 +71,17 @@ _LATENCY_REPORT_S = 5.0
 
 class Endpoint(ResolvingEndpoint, Protocol):
     """The network and the clock: everything that a client needs from its environment."""
+
+    def ask_once(self, to: Address, wire: Encoded) -> asyncio.Future[object]:
+        """Send a short request once, and return a future of its first reply or an error notice.
+
+        This costs far less than `ask`, but has no timeout. The caller must call `abandon`.
+        """
+        ...
+
+    def abandon(self, request: RequestId) -> None:
+        """Stop expecting a reply to `ask_once`."""
+        ...
 
     def keep_alive(self, addresses: Iterable[Address]) -> None:
         """Send keep-alives to exactly these addresses, so that they can reach this client.

@@ -189,6 +189,10 @@ class Link:
         if type(message) not in REPLIES or self._validator.admit(to, wire, now):
             self._sender.send(to, wire, now, burst=burst)
 
+    def send_request(self, to: Address, wire: Encoded, now: float) -> None:
+        """Send a request that is already encoded; see `send`."""
+        self._sender.send(to, wire, now)
+
     def send_reply(self, to: Address, wire: Encoded, now: float) -> None:
         """Send a reply that is already encoded; see `send`."""
         if self._validator.admit(to, wire, now):

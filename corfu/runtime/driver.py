@@ -521,19 +521,22 @@ class Driver:
             raise OtherClusterError(to, reply.cluster)
         raise DeniedError(reply.text, certain=reply.certain)
 
-    async def ask_once(self, to: Address, message: Message, wait_s: float) -> Message | None:
-        """See `Network.ask_once`."""
-        future = self._asks[message.request] = self._loop.create_future()
-        self.send(to, message)
-        timer = self._loop.call_later(
-            wait_s, lambda: None if future.done() else future.set_result(None)
-        )
-        try:
-            reply = await future
-        finally:
-            timer.cancel()
-            self._asks.pop(message.request, None)
-        return reply if isinstance(reply, Message) else None
+    def ask_once(self, to: Address, wire: Encoded) -> asyncio.Future[object]:
+        """Send a short request once, and return a future of its reply. Call `abandon` later."""
+        future = self._loop.create_future()
+        at = self._names.numeric.get(to) or self.addresses.destination(to)
+        if at is not None and not self._stopped:
+            self._asks[wire.request] = future
+            if self._fast_path is not None and self._fast_path.send_request(at, wire):
+                self._flush_fast_path()
+            else:
+                self.link.send_request(at, wire, self._loop.time())
+                self._schedule_flush()
+        return future
+
+    def abandon(self, request: RequestId) -> None:
+        """Stop expecting a reply to `ask_once`."""
+        self._asks.pop(request, None)
 
     async def _wait_resolved(self, to: Address, budget_s: float) -> Address:
         """Wait until the host name is resolved, and return the numeric address.

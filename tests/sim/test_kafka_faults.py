@@ -3,6 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
+from corfu.client.reads.poll import HeadPoller
+from corfu.gateway.kafka.broker import broker
 from corfu.tools.lab.sim.features import draw_with_gateways
 from corfu.tools.lab.sim.options import GATEWAY_KINDS
 from corfu.tools.lab.sim.simulate_command import simulate
@@ -29,6 +31,21 @@ def test_simulate_gateways_with_one_kind_of_fault_breaks_no_rule(kind):
     options = gateway_options(kind, seconds=4.0, fault_gap_s=1.0)
     reports = [passing_run(seed, options) for seed in range(sized(1, 1, 10))]
     assert any(kind in each.faults and each.handled > 10 for each in reports)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("chains", "keys"), [(1, "on"), (2, "off")])
+def test_simulate_gateways_that_prefetch_breaks_no_rule(monkeypatch, chains, keys):
+    # Otherwise the native writers would keep the gateways from polling.
+    monkeypatch.setattr(broker, "_FOLLOW_S", 0)
+    taken, take = [], HeadPoller.take_prefetched
+    monkeypatch.setattr(HeadPoller, "take_prefetched", lambda p: taken.append(take(p)) or taken[-1])
+    load = {"seconds": 1.5, "fault_gap_s": 0.6, "produce_gap_s": 0.04, "append_gap_s": 0.05}
+    options = gateway_options(*GATEWAY_KINDS, gateways=3, chains=chains, keys=keys, **load)
+    for seed in range(10, 10 + sized(4, 4, 20)):
+        passing_run(seed, options)
+    assert any(taken)
 
 
 @pytest.mark.more

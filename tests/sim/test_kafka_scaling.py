@@ -11,13 +11,14 @@ from corfu.archiver import cutter
 from corfu.client.reads.poll import HeadPoller
 from corfu.client.reads.subscription import ChainSubscription
 from corfu.formats.labels import BatchLabel
-from corfu.gateway.kafka.broker import checkpoints
+from corfu.gateway.kafka.broker import checkpoints, replay
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.state.commands import ClaimSlots, DeleteTopic
 from tests.sim.archive import archive_test
 from tests.sim.archived_topics import consume
 from tests.sim.gateways import scenario_test
 from tests.sim.held_offsets import hold_offset
-from tests.sim.kafka_partitions import batch, broker_of, produce
+from tests.sim.kafka_partitions import batch, broker_of, numbered, produce
 
 
 def record_calls(monkeypatch, owner, name):
@@ -59,17 +60,62 @@ async def test_any_number_of_gateways_share_partitions_evenly(scenario):
 async def test_busy_gateway_reads_once_for_each_own_append(scenario, monkeypatch):
     await scenario.create("t", 3)
     polls = record_calls(monkeypatch, HeadPoller, "poll")
+    prefetches = record_calls(monkeypatch, HeadPoller, "take_prefetched")
     pushes = record_calls(monkeypatch, ChainSubscription, "_on_reply")
     await produce_in_turn(scenario, range(10))
     polls.clear()
+    prefetches.clear()
     pushes.clear()
     await produce_in_turn(scenario, range(10, 30))
-    assert 50 <= len(polls) + len(pushes) <= 75
+    assert 50 <= len(prefetches) <= 60
+    assert len(polls) + len(pushes) <= 15
     await asyncio.sleep(0.3)
     polls.clear()
     await asyncio.sleep(1)
     assert not polls
     assert len({host.gateway.broker.state.pack() for host in scenario.gateways}) == 1
+
+
+async def pause_replay(scenario):
+    """Return a connection to the leader of partition 0, and its broker, which is between polls."""
+    await scenario.create("t", 3)
+    host = await scenario.leader("t", 0)
+    await produce_in_turn(scenario, range(10))
+    return host.connect(), host.gateway.broker
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("change", ["native record", "claim", "deletion"])
+@scenario_test(3)
+async def test_result_reflects_prefetched_entries(scenario, monkeypatch, change):
+    line, broker = await pause_replay(scenario)
+    monkeypatch.setattr(replay, "_NEEDED_POLL_S", 1.0)
+    await produce_in_turn(scenario, [10])
+    other, topic = (await scenario.leader("t", 1)).gateway.broker, broker.state.topic("t")
+    slot, read_until, data = topic.slot(0), broker.state.at, numbered(0)
+    if change == "native record":
+        for number in range(8):
+            await other.log.stream("t").append(b"native", key=b"%d" % number)
+        await other.catch_up()
+        assert (expected := other.state.topic("t").partitions[0].end) > 11
+    elif change == "claim":
+        await other.write(ClaimSlots(other.node, other.member, ((slot, slot + 1, 1 << 62),)))
+        expected = "NOT_LEADER_OR_FOLLOWER"
+    else:
+        await other.write(DeleteTopic(topic.generation))
+        expected = "UNKNOWN_TOPIC_OR_PARTITION"
+    prefetches = record_calls(monkeypatch, HeadPoller, "take_prefetched")
+    assert broker.state.at == read_until
+    assert await produce(line, data) == [expected]
+    assert prefetches
+
+
+@pytest.mark.more
+@scenario_test(3)
+async def test_lost_prefetch_is_read_again(scenario, monkeypatch):
+    _, broker = await pause_replay(scenario)
+    monkeypatch.setattr(broker.log.endpoint, "ask_once", lambda *_: asyncio.Future())
+    await produce_in_turn(scenario, range(10, 20))
 
 
 @pytest.mark.more

@@ -1,29 +1,43 @@
 """A single filtered Read from each chain, for a reader that chooses when to look for entries.
 
 A follow wakes its process for every entry, and starting a scan costs several tasks. A poll has
-neither cost, but leaves holes, failures and new layouts to a scan.
+neither cost, but leaves holes, failures and new layouts to a scan. A prefetch is a poll that no
+task waits for: its caller takes the replies later, if they have arrived.
 """
 
 from __future__ import annotations
 
 import asyncio
 
+from msgspec import Struct
+
 from corfu.chain_span import ChainSpan, spans_of
 from corfu.client.cluster import Cluster
 from corfu.client.reads.chain_reader import ChainReader, EvictedError, ReadResult, Retry
+from corfu.codec import Encoded, encode
 from corfu.config import PART_BYTES_MAX
 from corfu.formats.filters import ALL_SLOTS
 from corfu.formats.value import Value
 from corfu.layout import Layout
 from corfu.messages import FEATURE_HEADS, READ_HEADS, Entries, Message, ReadFiltered
 from corfu.ports import UnansweredError
-from corfu.types import OFFSET_MAX, Address, Offset, State, StreamId
+from corfu.runtime.event_loop import wait_until_done
+from corfu.types import OFFSET_MAX, Epoch, Offset, RequestId, State, StreamId
 
 _NEAR_S = 0.01
 """While units reply well within this time, retransmissions are set up only after it."""
 
 _ChainResult = tuple[dict[Offset, Value], Offset]
 """A chain's entries in offset order, and its first offset that has not been scanned."""
+
+
+class _SentRead(Struct, frozen=True):
+    """A Read that was sent once. `start` is an offset of the chain."""
+
+    span: ChainSpan
+    start: Offset
+    request: RequestId
+    reply: asyncio.Future[object]
 
 
 class HeadPoller:
@@ -36,6 +50,10 @@ class HeadPoller:
         self._layout: Layout | None = None
         self._spans: list[ChainSpan] = []
         """The chains of that layout's open segment, all of whose tail units support the Read."""
+        self._first_reads: dict[StreamId, Encoded] = {}
+        """Later Reads reuse these bodies, because they differ only in their frame headers."""
+        self._prefetched: list[_SentRead] = []
+        self._prefetched_from = Offset(0)
 
     async def poll(self, start: Offset, whole: StreamId) -> list[Value]:
         """Return the first values that a scan from `start` would yield, as far as all are DATA.
@@ -45,20 +63,42 @@ class HeadPoller:
         """
         if self._cluster.layout is not self._layout and not await self._learn_layout():
             return []
-        spans = self._spans
-        if start < spans[0].segment.start or start < self._cluster.archived_until:
+        if not self._can_read(start):
             return []
-        if len(spans) == 1:
-            found, end = await self._poll_chain(spans[0], start, whole)
-        else:
-            reads = [self._poll_chain(span, span.first_from(start), whole) for span in spans]
-            chains = await asyncio.gather(*reads)
-            end = min([reached for _, reached in chains])
-            found = dict(sorted([e for own, _ in chains for e in own.items() if e[0] < end]))
-        values = list(found.values())
-        if start < end and end - 1 not in found:
-            values.append(Value(Offset(end - 1), State.DATA))
-        return values
+        reads = [self._poll_chain(span, span.first_from(start), whole) for span in self._spans]
+        return _merge(start, [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads))
+
+    def prefetch(self, start: Offset, whole: StreamId) -> bool:
+        """Send the Reads of a poll, unless some are pending. Return False if that is impossible."""
+        if self._cluster.layout is not self._layout or not self._can_read(start):
+            return False
+        if not self._prefetched:
+            self._prefetched_from = start
+            for span in self._spans:
+                self._prefetched.append(self._send(span, span.first_from(start), whole))
+        return True
+
+    @property
+    def has_prefetch(self) -> bool:
+        """Whether a prefetch is pending."""
+        return bool(self._prefetched)
+
+    def take_prefetched(self) -> list[Value]:
+        """End the prefetch, and return its values as `poll` does, as far as they have arrived."""
+        chains = []
+        for read in self._prefetched:
+            reply = read.reply.result() if read.reply.done() else None
+            chains.append(self._decode(read.span, read.start, reply))
+        self.cancel_prefetch()
+        return _merge(self._prefetched_from, chains)
+
+    def cancel_prefetch(self) -> None:
+        """Discard the pending prefetch, if there is one."""
+        while self._prefetched:
+            self._cluster.endpoint.abandon(self._prefetched.pop().request)
+
+    def _can_read(self, start: Offset) -> bool:
+        return start >= self._spans[0].segment.start and start >= self._cluster.archived_until
 
     async def _learn_layout(self) -> bool:
         """Return True if the current layout can be polled."""
@@ -75,33 +115,45 @@ class HeadPoller:
         return True
 
     async def _poll_chain(self, span: ChainSpan, start: Offset, whole: StreamId) -> _ChainResult:
-        cluster, chains = self._cluster, self._chains
+        chains = self._chains
         if chains.router.timeouts and chains.router.is_unreachable(span):
             return {}, start
-        epoch, unit = span.layout.epoch, span.tail_unit
-        message = ReadFiltered(
-            cluster.endpoint.new_request(), epoch, start, OFFSET_MAX, PART_BYTES_MAX, 0,
-            READ_HEADS, ALL_SLOTS, (whole,),
-        )  # fmt: skip
         try:
-            reply = await self._ask(unit.address, message)
+            return self._decode(span, start, await self._ask(span, start, whole))
         except UnansweredError:
-            chains.timed_out(span, unit)
+            chains.timed_out(span, span.tail_unit)
             return {}, start
-        if type(reply) is not Entries or reply.epoch != epoch or reply.offset != start:
-            return {}, start
-        if decoded := chains.decode_intact(reply, accepts_partial=False):
-            return decoded[0], span.first_from(reply.end)
-        return self._decode_prefix(span, reply)
 
-    async def _ask(self, unit: Address, message: ReadFiltered) -> Message:
-        endpoint = self._cluster.endpoint
-        if self._is_near and (reply := await endpoint.ask_once(unit, message, _NEAR_S)):
-            return reply
+    async def _ask(self, span: ChainSpan, start: Offset, whole: StreamId) -> Message:
+        endpoint, budget_s = self._cluster.endpoint, self._cluster.settings.unit_budget_s
+        if self._is_near:
+            read = self._send(span, start, whole)
+            try:
+                is_answered = await wait_until_done(read.reply, _NEAR_S)
+            finally:
+                endpoint.abandon(read.request)
+            if is_answered and isinstance(reply := read.reply.result(), Message):
+                return reply
         asked_at = endpoint.now()
-        reply = await endpoint.ask(unit, message, self._cluster.settings.unit_budget_s)
+        message = _read_heads(endpoint.new_request(), span.layout.epoch, start, whole)
+        reply = await endpoint.ask(span.tail_unit.address, message, budget_s)
         self._is_near = endpoint.now() - asked_at < _NEAR_S / 2
         return reply
+
+    def _send(self, span: ChainSpan, start: Offset, whole: StreamId) -> _SentRead:
+        endpoint = self._cluster.endpoint
+        request, epoch = endpoint.new_request(), span.layout.epoch
+        if (first := self._first_reads.get(whole)) is None:
+            first = self._first_reads[whole] = encode(_read_heads(request, epoch, start, whole))
+        wire = Encoded(first.kind, request, epoch, start, first.parts, first.size)
+        return _SentRead(span, start, request, endpoint.ask_once(span.tail_unit.address, wire))
+
+    def _decode(self, span: ChainSpan, start: Offset, reply: object) -> _ChainResult:
+        if type(reply) is not Entries or reply.epoch != span.layout.epoch or reply.offset != start:
+            return {}, start
+        if decoded := self._chains.decode_intact(reply, accepts_partial=False):
+            return decoded[0], span.first_from(reply.end)
+        return self._decode_prefix(span, reply)
 
     def _decode_prefix(self, span: ChainSpan, reply: Entries) -> _ChainResult:
         """Decode a reply up to its first offset that is damaged, lost, trimmed or evicted."""
@@ -114,3 +166,21 @@ class HeadPoller:
         unreadable = [each.offset for each in values if each.state is not State.DATA]
         end = min([end, *unreadable, *(each.offset for each in found.damaged)])
         return {each.offset: each for each in values if each.offset < end}, span.first_from(end)
+
+
+def _read_heads(request: RequestId, epoch: Epoch, start: Offset, whole: StreamId) -> ReadFiltered:
+    return ReadFiltered(
+        request, epoch, start, OFFSET_MAX, PART_BYTES_MAX, 0, READ_HEADS, ALL_SLOTS, (whole,)
+    )
+
+
+def _merge(start: Offset, chains: list[_ChainResult]) -> list[Value]:
+    """Return the values below the first unscanned offset. The last may only mark that progress."""
+    found, end = chains[0]
+    if len(chains) > 1:
+        end = min([reached for _, reached in chains])
+        found = dict(sorted([e for own, _ in chains for e in own.items() if e[0] < end]))
+    values = list(found.values())
+    if start < end and end - 1 not in found:
+        values.append(Value(Offset(end - 1), State.DATA))
+    return values

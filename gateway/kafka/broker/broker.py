@@ -115,7 +115,7 @@ _LEASE_POLL_S = 0.02
 _FOLLOW_S = 5.0
 """Replay does not poll for this long after another writer appends to a partition led here."""
 
-_OTHER_WRITERS_S = 0.05
+_OTHER_WRITERS_S = 0.1
 """For this long after another writer's entry, further ones are expected."""
 
 _POLL_LAG_MS = 100
@@ -462,6 +462,8 @@ class Broker:
             or partition.validate(label) is not None
         ):
             return None
+        if now - self._others_at < _OTHER_WRITERS_S:
+            self._replayer.prefetch()
         labels = [label]
         sent = self._track([batch], encode_batch_headers(labels), labels)
         assert sent.entry is not None
@@ -470,21 +472,26 @@ class Broker:
         except BaseException:
             self._untrack(sent)
             raise
-        if now - self._others_at < _OTHER_WRITERS_S:
-            self._replayer.poll_soon()
         return DirectAppend(sent, appended, self._replayer.state, self.applied_count, partition.end)
 
     def is_accepted(self, sent: DirectAppend) -> bool:
         """Return True if an appended batch can be applied now, and then gets its `base_offset`.
 
-        That is certain if its entry directly follows the state that it was validated against.
+        That is certain if its entry directly follows a state that it was validated against. The
+        prefetched entries are applied first, and the batch is validated again after any entry.
         """
-        replayer = self._replayer
-        return (
-            replayer.state is sent.state
-            and self.applied_count == sent.applied_count
+        replayer, state, label = self._replayer, sent.state, sent.entry.batches[0]
+        replayer.apply_prefetched()
+        if not (
+            replayer.state is state
             and self.is_loaded()
-            and replayer.can_apply(sent.appended.result().offset, sent.entry.batches[0].count)
+            and replayer.can_apply(sent.appended.result().offset, label.count)
+        ):
+            return False
+        return self.applied_count == sent.applied_count or (
+            sent.entry.results is None
+            and state.validate(label) is None
+            and state.topics[label.generation].partitions[label.partition].end == sent.base_offset
         )
 
     def apply_accepted(self, sent: DirectAppend) -> None:
@@ -649,7 +656,7 @@ class Broker:
         """Append an entry, and wait for its results; see `_wait_for_replay`."""
         if self.now() - self._others_at < _OTHER_WRITERS_S:
             # The result depends on all earlier entries, so read them during the append.
-            self._replayer.poll_soon()
+            self._replayer.prefetch()
         if sent.entry is None:
             value = sent.value
             appending = self.log.append_large(
@@ -675,6 +682,7 @@ class Broker:
                 raise
             await retry_until_available(self.log, self.catch_up)
         else:
+            self._replayer.apply_prefetched()
             value = replace(sent.value, offset=offset)
             if sent.entry is None:
                 await self._replayer.wait_for_entry(offset)

@@ -86,6 +86,8 @@ class StateReplayer:
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
         self.may_poll: Callable[[], bool] = lambda: False
         self._pause: asyncio.Future[bool] | None = None
+        self._pause_timer: asyncio.TimerHandle | None = None
+        self._poller = log.internals.backend.head_poller
         self._current_at = 0.0
         """When a poll last found an entry, or an own entry was applied without being read."""
         self.checkpoints = CheckpointStore(log)
@@ -160,9 +162,37 @@ class StateReplayer:
         self._target = max(self._target, tail)
         self._has_target.set()
 
-    def poll_soon(self) -> None:
-        """End the pause between polls, because new entries are about to be needed."""
-        self._end_pause(is_needed=True)
+    def prefetch(self) -> None:
+        """During a pause between polls, request the new entries for `apply_prefetched`."""
+        if self._pause is None or self._pause.done():
+            return
+        if not self._poller.prefetch(self.state.at, self.state.streams.notes):
+            self._end_pause(is_needed=True)
+
+    def apply_prefetched(self) -> None:
+        """Apply the prefetched entries that need no wait. A later poll reads the others again."""
+        state, pause = self.state, self._pause
+        if pause is None or pause.done() or not self._poller.has_prefetch:
+            return
+        try:
+            for value in self._poller.take_prefetched()[:_YIELD_EVERY_ENTRIES]:
+                if value.offset >= state.at and not (
+                    self.is_replaying and self._apply(state.parse_entry(value, self._codec))
+                ):
+                    break
+        except Exception as error:  # noqa: BLE001 - `run` raises it, as after a poll
+            pause.set_exception(error)
+            return
+        if self.is_replaying and self.may_poll():
+            self._end_pause_after(_NEEDED_POLL_S)
+        else:
+            self._end_pause(is_needed=True)
+
+    def _end_pause_after(self, delay_s: float) -> None:
+        assert self._pause is not None
+        if self._pause_timer is not None:
+            self._pause_timer.cancel()
+        self._pause_timer = self._pause.get_loop().call_later(delay_s, self._end_pause)
 
     def _end_pause(self, *, is_needed: bool = False) -> None:
         if self._pause is not None and not self._pause.done():
@@ -186,7 +216,7 @@ class StateReplayer:
         if not self.is_replaying or self.state.at < end:
             future = asyncio.get_running_loop().create_future()
             heapq.heappush(self._waiting, (end, next(self._numbers), future))
-            self.poll_soon()
+            self._end_pause(is_needed=True)
             await future
 
     async def _load_state(self) -> None:
@@ -259,16 +289,19 @@ class StateReplayer:
     async def _poll_while_busy(self) -> None:
         """Read only when entries are needed, or after a pause, until that makes no progress."""
         state, now = self.state, self.log.endpoint.now
-        poll = self.log.internals.backend.head_poller.poll
         values: list[Value] = []
         is_needed = False
         self._current_at = now()
         while self.is_replaying and self.may_poll():
             if len(values) < _BACKLOG_ENTRIES:
-                is_needed = await self._pause_polls(_NEEDED_POLL_S if is_needed else _POLL_S)
+                try:
+                    is_needed = await self._pause_polls(_NEEDED_POLL_S if is_needed else _POLL_S)
+                finally:
+                    # A prefetch is valid only for this state, and the next poll supersedes it.
+                    self._poller.cancel_prefetch()
             start = state.at
             is_awaited = bool(self._waiting)
-            values = await poll(start, state.streams.notes)
+            values = await self._poller.poll(start, state.streams.notes)
             await self._apply_all(values)
             if state.at > start:
                 self._current_at = now()
@@ -285,12 +318,9 @@ class StateReplayer:
             if left_s < _POLL_S / 10 or not self.is_replaying:
                 return False
             self._pause = loop.create_future()
-            timer = loop.call_later(left_s, self._end_pause)
-            try:
-                if await self._pause:
-                    break
-            finally:
-                timer.cancel()
+            self._end_pause_after(left_s)
+            if await self._pause:
+                break
         return True
 
     async def _apply_all(self, values: list[Value]) -> bool:

@@ -21,6 +21,14 @@ use crate::link::outbox::Datagram;
 use crate::link::reassembly::Reassembler;
 use crate::link::socket;
 
+/// A `corfu.codec.Encoded`.
+type Wire = (u8, Request, u64, u64, Vec<PyBackedBytes>, usize);
+
+fn split_wire((kind, request, epoch, offset, parts, _): Wire) -> (Head, Vec<Bytes>) {
+    let head = Head { kind, request, epoch, offset, ..Head::default() };
+    (head, parts.into_iter().map(Bytes::from_owner).collect())
+}
+
 /// After a part of a reply of at least this size, the socket is checked for the next part.
 const LARGE_PART_BYTES: usize = BURST_BYTES_MAX / 2;
 
@@ -248,20 +256,23 @@ impl Endpoint {
             .transpose()
     }
 
+    /// Queues a short request. `wire` is the result of `corfu.codec.encode`. Returns false, without
+    /// queueing, if the address is not numeric.
+    fn send_request(&mut self, to: &Bound<'_, PyAny>, wire: Wire) -> PyResult<bool> {
+        let Some(to) = address::from_python(to)? else { return Ok(false) };
+        let (head, parts) = split_wire(wire);
+        self.endpoint.outbox.send_pieces(to, &head, &parts.iter().collect::<Vec<_>>());
+        Ok(true)
+    }
+
     /// Queues a reply of any size as one burst. `wire` is the result of `corfu.codec.encode`.
     /// Returns false, without queueing, if the address is not proven.
-    fn send_reply(
-        &mut self,
-        to: &Bound<'_, PyAny>,
-        wire: (u8, Request, u64, u64, Vec<PyBackedBytes>, usize),
-        now: f64,
-    ) -> PyResult<bool> {
-        let (outbox, (kind, request, epoch, offset, parts, _)) = (&mut self.endpoint.outbox, wire);
+    fn send_reply(&mut self, to: &Bound<'_, PyAny>, wire: Wire, now: f64) -> PyResult<bool> {
+        let outbox = &mut self.endpoint.outbox;
         let Some(to) = address::from_python(to)?.filter(|to| outbox.proven.has(*to, now)) else {
             return Ok(false);
         };
-        let parts: Vec<_> = parts.into_iter().map(Bytes::from_owner).collect();
-        let head = Head { kind, request, epoch, offset, ..Head::default() };
+        let (head, parts) = split_wire(wire);
         outbox.send_pieces(to, &head, &parts.iter().collect::<Vec<_>>());
         Ok(true)
     }
