@@ -5,6 +5,8 @@
 
 The suites expect three brokers, and 4 partitions for a topic that is made by its first use.
 librdkafka skips 0098, its test of consumers of transactions, unless it is built with RapidJSON.
+Its 0045 with --no-auto-create expects eager rebalances, so it fails with --protocol consumer.
+On a busy machine, 0113/v_commit_during_rebalance may get REBALANCE_IN_PROGRESS; run it again.
 Exit status 1: a test failed for which left_out.toml has no reason.
 """
 
