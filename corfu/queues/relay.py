@@ -43,7 +43,7 @@ from corfu.runtime.loggers import LOG
 from corfu.types import Address
 
 _BUSY_REPEAT_S, _IDLE_REPEAT_S = 0.15, 1.0
-"""The intervals at which a write or a poll is repeated, and a wait or a poll without callers."""
+"""The intervals at which a poll or a new write is repeated, and a wait or an idle poll."""
 
 _TIMEOUT_S, _TIMEOUT_ROUND_TRIPS = 0.5, 2
 """The silence after which the leader replaces a dispatcher: this time plus these round trips."""
@@ -92,6 +92,8 @@ class QueueRelay:
                 break
             if reply.state is not CallState.PENDING:
                 return decode(REPLY_DECODER, reply.body) if reply.body else None
+            # The repetitions of many workers must not add to an overload.
+            repeat_s = min(1.5 * repeat_s, _IDLE_REPEAT_S)
         return None
 
     async def ask(
