@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from corfu.errors import UsageError
+from corfu.errors import PortableError, UsageError
 from corfu.formats.labels import Headers
 from corfu.groups.reader_state import no_op
 from corfu.policy_arguments import Duration, checked_delay
@@ -151,7 +151,7 @@ class Job(Struct, gc=False, eq=False):
         return outcomes
 
 
-class RemoteHandlerError(Exception):
+class RemoteHandlerError(PortableError):
     """The error of a handler in another process: its `error_text`, with its traceback as a note."""
 
     def __init__(self, text: str, traceback: str) -> None:

@@ -25,7 +25,7 @@ def options_of(command):
     context = pulsar.context_class(pulsar)
     options, rest, _ = pulsar.make_parser(context).parse_args(command[3:])
     assert not rest
-    return options
+    return {k: " ".join(v) if k.startswith("tls_") else v for k, v in options.items()}
 
 
 def test_systemd_gives_a_pulsar_gateway_the_gateway_key_and_a_certificate(tmp_path):
