@@ -29,7 +29,7 @@ from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.heartbeat import ThreadSafeEvent
-from corfu.groups.input_reader import read_inputs
+from corfu.groups.input_reader import follow_streams
 from corfu.handler_calls import check_handler, start_in_context
 from corfu.log_internals import JoinedMember, LogInternals
 from corfu.messages import GROUP_SLOTS, SlotMapping
@@ -341,7 +341,7 @@ class Member:
         log.enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
         read = partial(
-            read_inputs, log.scanner, options.streams, options.on_lost, joiner.present_inputs
+            follow_streams, log.scanner, options.streams, options.on_lost, joiner.present_inputs
         )
         readers = GroupReaders(options.group, self._assignment, read, options.on_trimmed)
         self._reader_task = background_task(loop, readers.run())

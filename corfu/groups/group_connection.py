@@ -131,8 +131,8 @@ class ClusterGroupConnection:
         except UnavailableError:
             await self._directory.require_support(ClusterFeature.CHAINS)
             raise
-        passing = GroupRefusal.HAS_MEMBERS, GroupRefusal.OLD_FENCE
-        if isinstance(answer, GroupRefused) and answer.reason not in passing:
+        transient = GroupRefusal.HAS_MEMBERS, GroupRefusal.OLD_FENCE
+        if isinstance(answer, GroupRefused) and answer.reason not in transient:
             raise error_of(answer)
         return isinstance(answer, GroupDone)
 

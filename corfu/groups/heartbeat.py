@@ -89,7 +89,7 @@ class ThreadSafeEvent(asyncio.Event):
 
 
 class StreamsChangedError(UsageError):
-    """The streams of a group have changed since a member has opened it."""
+    """The streams of a group have changed since a member opened it."""
 
 
 def error_of(refused: GroupRefused) -> UsageError:

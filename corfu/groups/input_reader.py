@@ -15,7 +15,7 @@ from corfu.stream_records import StreamBatch
 from corfu.types import Position
 
 
-async def read_inputs(
+async def follow_streams(
     scanner: Scanner,
     streams: Sequence[str],
     on_lost: OnLost,

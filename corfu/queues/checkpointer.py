@@ -32,6 +32,7 @@ _WRITER_IDLE_S = 1.0
 """An incomplete checkpoint counts as abandoned after this long without a new part."""
 
 _RETRY_S = 5.0
+"""The pause after a checkpoint has failed."""
 
 _FINISH_S = 1.0
 """A closing worker waits at most this long for its checkpoint."""

@@ -97,7 +97,7 @@ class QueueDispatcher:
         self._window = RecordWindow()
         self._reading: asyncio.Task[None] | None = None
         self._read_error: CorfuError | None = None
-        """Why the window ends. The program gets it after the jobs before that."""
+        """The error that has stopped the reading of the streams."""
         self._liveness = WorkerLiveness(context.worker)
         self._writes: dict[int, WriteRequest] = {}
         self._waiting = WaitingWorkers()
@@ -295,7 +295,7 @@ class QueueDispatcher:
                 self._answer(request, reply)
 
     def _report_read_error(self) -> None:
-        """End the loops of the dispatcher's own worker, once they wait in vain."""
+        """Pass a read error to the dispatcher's own worker, once no earlier job is left for it."""
         own = self._waiting.requests.get(self._context.worker)
         if self._read_error is not None and own is not None and own.demand.waiting:
             self._context.buffer.fail(self._read_error)

@@ -42,8 +42,11 @@ from corfu.runtime.event_loop import background_task, retrieve_error
 from corfu.runtime.loggers import LOG
 from corfu.types import Address
 
-_BUSY_REPEAT_S, _IDLE_REPEAT_S = 0.15, 1.0
-"""The intervals at which a poll or a new write is repeated, and a wait or an idle poll."""
+_BUSY_REPEAT_S = 0.15
+"""The first retry interval of a `WriteRequest`, and the poll interval while other workers call."""
+
+_IDLE_REPEAT_S = 1.0
+"""The retry interval of a `WaitRequest`, and the poll interval while no other worker calls."""
 
 _TIMEOUT_S, _TIMEOUT_ROUND_TRIPS = 0.5, 2
 """The silence after which the leader replaces a dispatcher: this time plus these round trips."""

@@ -132,7 +132,7 @@ class WorkerRequest(Struct, frozen=True, array_like=True):
     """Base class of the requests. A worker has one at a time.
 
     Attributes:
-        streams: The `streams_digest` of its streams. It would drop the jobs of other streams.
+        streams: The `streams_digest` of its streams, which must equal the dispatcher's.
         status: The latest status that the worker has.
         leased: The unshared slots for which it had a lease after it had received `status`.
     """

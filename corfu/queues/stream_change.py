@@ -50,8 +50,8 @@ _SUSPENDED_PER_CHANGE = 100
 _FINISHED = Unfinished(mask=2)
 """The suspended form of a job that was finished ahead of the cursor."""
 
-
 _COUNT_S = 2.0
+"""The time limit for counting the jobs of removed streams, which only a warning needs."""
 
 
 class RemovedStream(NamedTuple):

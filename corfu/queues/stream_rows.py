@@ -16,7 +16,7 @@ from corfu.queues.view import QueueView
 from corfu.types import Position
 
 STREAMS_KEY = b"T"
-"""With a removed stream's name, this is the key of the position where that would continue."""
+"""The key of the `StreamsRow`. Followed by a removed stream's name, it is the key of its cursor."""
 
 SUSPENDED_PREFIX = b"Z"
 """A job of a removed stream, as a parked row with the stream's name. No worker claims it."""

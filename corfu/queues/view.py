@@ -186,7 +186,7 @@ class QueueView:
         self._due: list[tuple[float, Position]] = []
         """A heap of the jobs that may be claimed. It may also hold others, and duplicates."""
         self._by_position: list[Position] = []
-        """A heap of the parked jobs, with the same surplus."""
+        """A heap of the parked jobs. It may also hold others, and duplicates."""
         self._index(self.rows)
 
     def _index(self, rows: Mapping[bytes, bytes | None]) -> None:

@@ -133,7 +133,7 @@ class GroupSessions:
         return self.streams, self.frontier.offset
 
     def has_same_streams(self, heartbeat: GroupHeartbeat) -> bool:
-        """Return False if the group's streams have changed since a member has opened it."""
+        """Return False if the group's streams have changed since a member opened it."""
         difference = heartbeat.number >> INPUTS_VERSION_SHIFT ^ self.inputs_version
         return not (self.inputs_version and difference & INPUTS_VERSION_MASK)
 
