@@ -61,12 +61,14 @@ class StalledWriters:
         """Create the streams, and start the writers and the followers."""
         if not self._world.options.stalled_writers:
             return
+        # A scan yields every trimmed offset, and a log may start above 2^40.
+        first = Offset(self._world.options.first_offset)
         async with await open_log(self._world) as log:
             for name in STREAMS:
                 await until_available(log.stream(name).create)
                 own = Filter(frozenset([log.directory.known[name]]))
                 variants = own, own._replace(lists_open=True), Filter(own.streams | _UNUSED_IDS)
-                self._followers.append(_Follower(self._rng.choice(variants), Offset(0)))
+                self._followers.append(_Follower(self._rng.choice(variants), first))
         for follower in self._followers:
             self._readers.start(partial(self._follow, follower))
         for _ in range(self._world.options.stalled_writers):
