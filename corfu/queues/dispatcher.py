@@ -110,6 +110,7 @@ class QueueDispatcher:
         self._commit_s = 0.0
         self._conflicts = 0
         self._is_stopping = False
+        self._kept: Request | None = None
 
     @property
     def is_healthy(self) -> bool:
@@ -136,9 +137,18 @@ class QueueDispatcher:
         self._heartbeat.notify()
 
     def stop(self) -> None:
-        """End `run` once the dispatcher's own worker has no unanswered write."""
+        """End `run` once the dispatcher's own worker has no unanswered write or kept request."""
         self._is_stopping = True
         self._changed.set()
+
+    def keep(self, request: Request) -> None:
+        """Serve a request of the dispatcher's own worker to its end, even after `stop`."""
+        assert request.worker == self._context.worker
+        self._kept = request
+
+    def _is_needed_by_own_worker(self) -> bool:
+        request, _ = self._answers.get(self._context.worker, (None, None))
+        return isinstance(request, WriteRequest) or (request is not None and request is self._kept)
 
     async def run(self) -> None:
         """Serve until `stop`. Raises the table's errors. The caller must call `aclose`."""
@@ -146,7 +156,7 @@ class QueueDispatcher:
         self._tasks.start(self._retrying(self._table.follow))
         self._tasks.start(self._table.checkpointer.run())
         self._tasks.start(self._watch_group())
-        while not self._is_stopping or self._context.worker in self._writes:
+        while not self._is_stopping or self._is_needed_by_own_worker():
             self._busy_since = self._context.now()
             await self._retrying(self._step)
 

@@ -47,11 +47,16 @@ class DispatcherRouter:
 
         This waits through outages, and raises the errors of the queue's table.
         """
+        is_repeated = False
         while True:
             if self._own is None:
                 if self._relay and (reply := await self._relay.call(request, self._on_status)):
                     return reply
                 new = QueueDispatcher(self._context, self._log, self._connection, self._on_status)
+                if is_repeated:
+                    # The leader has another dispatcher, but cannot relay this request to it.
+                    new.keep(request)
+                is_repeated = True
                 self._own = new, self._tasks.start(self._dispatch(new))
             dispatcher, task = self._own
             answer: asyncio.Future[DispatcherReply | UsageError] = task.get_loop().create_future()

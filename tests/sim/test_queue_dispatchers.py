@@ -154,3 +154,16 @@ async def test_worker_reads_the_spans_that_another_dispatcher_claims_for_it(scen
         async with worker(await scenario.log(), idle_timeout=1) as queue:
             assert await ack_all(queue) == list(range(5000))
     assert await log.tail() - tail < 150
+
+
+@cluster_test
+async def test_idle_worker_keeps_its_dispatcher_while_the_leader_cannot_relay(
+    scenario, dispatchers, monkeypatch
+):
+    monkeypatch.setattr("corfu.sequencer.handlers.queue_calls.CALL_BYTES_MAX", 0)
+    log, started = await with_jobs(scenario, 0), asyncio.Queue()
+    await start_workers(scenario, 2, started)
+    first, second = dispatchers
+    await asyncio.sleep(1)
+    assert dispatchers == [first, second]
+    assert await seconds_until_start(scenario, log, started) < 0.1
