@@ -20,7 +20,7 @@ from tests.integration.running import background, environment, eventually, small
 from tests.kafka import downloads
 
 pytestmark = [
-    pytest.mark.long,
+    pytest.mark.more,
     pytest.mark.processes,
     pytest.mark.timeout(900),
     pytest.mark.skipif(not shutil.which("mvn"), reason="needs Java and Maven"),
