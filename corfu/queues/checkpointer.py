@@ -73,7 +73,7 @@ class QueueCheckpointer:
         self._idle.set()
 
     def on_change(self) -> None:
-        """Start a checkpoint if the records that the worker has just applied make one due."""
+        """Start a checkpoint if it is due after the records that the worker has just applied."""
         if self._snapshot().is_checkpoint_due:
             self._due.set()
             self._idle.clear()

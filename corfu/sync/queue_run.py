@@ -19,7 +19,7 @@ from corfu.sync.member import BlockingEvent
 from corfu.sync.thread import LogThread
 
 _WAIT_S_MAX = 1.0
-"""The limit of each wait between the threads, since Ctrl-C can make one miss a message."""
+"""The limit of each wait between the threads, since a thread can miss a message at Ctrl-C."""
 
 
 class BlockingRun:
