@@ -14,7 +14,7 @@ from corfu.gateway.core.pulsar_tables import StateTableReader
 from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.messages import AgesAre, CountsAre, GetCounts
 from corfu.queues.rows import load_queues
-from corfu.tables import read_rows
+from corfu.transactional.tables import read_rows
 from corfu.types import Offset, StreamId
 
 from .ages import older_than

@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     )
     from corfu.formats.compression import Compression
     from corfu.formats.labels import NewRecord
-    from corfu.guarded import GuardedStream
     from corfu.keys import AccessKey
     from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, Place
     from corfu.member import Member
@@ -62,8 +61,9 @@ if TYPE_CHECKING:
     from corfu.queues.work_queue import WorkQueue
     from corfu.read_batch import Batch
     from corfu.streams import Stream, StreamRecord
-    from corfu.tables import Change, Table
-    from corfu.transactions import Transaction
+    from corfu.transactional.guarded import GuardedStream
+    from corfu.transactional.tables import Change, Table
+    from corfu.transactional.transactions import Transaction
     from corfu.types import Position, Record, State
 
 __all__ = [
@@ -161,10 +161,10 @@ _HOMES = {
     "ChangedError": "corfu.errors",
     "TableDroppedError": "corfu.errors",
     "TooLargeError": "corfu.errors",
-    "GuardedStream": "corfu.guarded",
-    "Change": "corfu.tables",
-    "Table": "corfu.tables",
-    "Transaction": "corfu.transactions",
+    "GuardedStream": "corfu.transactional.guarded",
+    "Change": "corfu.transactional.tables",
+    "Table": "corfu.transactional.tables",
+    "Transaction": "corfu.transactional.transactions",
     "Member": "corfu.member",
     "Job": "corfu.queues.jobs",
     "QueueStats": "corfu.backlog.statistics",

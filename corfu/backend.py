@@ -17,7 +17,6 @@ from corfu.formats.conditions import Condition
 from corfu.formats.filters import Filter
 from corfu.formats.partial import IndexRange
 from corfu.formats.value import Value
-from corfu.lock_queue import RowHashes
 from corfu.messages import (
     GuardedInfo,
     GuardedKind,
@@ -28,6 +27,7 @@ from corfu.messages import (
     not_guarded_refusal,
 )
 from corfu.stats import AppendStats
+from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Offset, Position, State, StreamId
 
 

@@ -29,7 +29,6 @@ from corfu.formats.labels import NewRecord
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
 from corfu.groups.group_connection import GroupConnection
-from corfu.guarded import GuardedStream
 from corfu.log_context import OTHER_LOOP
 from corfu.log_internals import LogInternals
 from corfu.member import GroupOptions, Member, OnSlots
@@ -60,8 +59,9 @@ from corfu.scans.whole_log import renumbered, slice_from
 from corfu.stats import AppendStats, LogStats, stats_of
 from corfu.stream_records import record_in_batch
 from corfu.streams import Stream, StreamRecord
-from corfu.tables import Table
-from corfu.transactions import Caller, Transaction, run_transaction
+from corfu.transactional.guarded import GuardedStream
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Caller, Transaction, run_transaction
 from corfu.types import Offset, Position, Record, State
 
 if TYPE_CHECKING:

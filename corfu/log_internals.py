@@ -14,7 +14,6 @@ from corfu.backlog.counter import RecordCounter
 from corfu.client.appends.large_limits import check_large, check_record_size
 from corfu.client.appends.packing import AnyRecord, chunks
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.contention import ClientLocks
 from corfu.errors import AppendError, UsageError
 from corfu.formats.labels import NewRecord
 from corfu.log_context import LogContext
@@ -22,8 +21,9 @@ from corfu.messages import SlotMapping
 from corfu.places import Edge, checked_offset, trim_end
 from corfu.queues.view_cache import ViewCache
 from corfu.scans.scanner import Scanner
-from corfu.table_cache import TableCache
-from corfu.table_follower import TableFollower
+from corfu.transactional.contention import ClientLocks
+from corfu.transactional.table_cache import TableCache
+from corfu.transactional.table_follower import TableFollower
 from corfu.types import Offset, Position
 
 

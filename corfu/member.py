@@ -34,15 +34,15 @@ from corfu.handler_calls import check_handler, start_in_context
 from corfu.log_internals import JoinedMember, LogInternals
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
-from corfu.processing import PROCESS_BATCH_SIZE, Handler, ProcessOptions, Processor
 from corfu.retries import RETRY_S_MAX, RETRY_S_MIN
 from corfu.runtime.event_loop import background_task, call_soon_if_open
 from corfu.runtime.interrupts import is_from_stop_signal
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
 from corfu.streams import Stream, StreamRecord
-from corfu.tables import Table
-from corfu.transactions import Caller, Transaction
+from corfu.transactional.processing import PROCESS_BATCH_SIZE, Handler, ProcessOptions, Processor
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Caller, Transaction
 from corfu.types import Position, StreamId
 
 RecordHandler = Callable[[StreamRecord], object]

@@ -20,11 +20,11 @@ from opentelemetry.util.types import AttributeValue
 from corfu.client.appends.packing import Submitted
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.guarded import GuardedStream
 from corfu.log import Log
 from corfu.places import checked_data
 from corfu.runtime.event_loop import background_task
 from corfu.streams import Stream
+from corfu.transactional.guarded import GuardedStream
 from corfu.types import Position, Record, State
 
 P = ParamSpec("P")

@@ -71,7 +71,6 @@ from corfu.groups.group_connection import ClusterGroupConnection
 from corfu.groups.heartbeat import HeartbeatRunner
 from corfu.keys import Role
 from corfu.link.access import role_text
-from corfu.lock_queue import RowHashes
 from corfu.messages import (
     FEATURE_KEYS,
     Fill,
@@ -103,6 +102,7 @@ from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.loggers import warn_always
 from corfu.shared_calls import SharedCalls
 from corfu.stats import AppendStats
+from corfu.transactional.lock_queue import RowHashes
 from corfu.trim_holds import tables_hold_text
 from corfu.types import Offset, Position, Range, State, StreamId
 

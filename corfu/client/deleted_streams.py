@@ -25,7 +25,7 @@ from corfu.messages import (
 )
 from corfu.runtime.loggers import LOG
 from corfu.shared_calls import SharedCalls
-from corfu.table_follower import TableFollower
+from corfu.transactional.table_follower import TableFollower
 from corfu.types import Offset, StreamId
 
 REMOVAL_DELAY_S = 3 * ID_VALID_S

@@ -8,7 +8,6 @@ from itertools import count
 
 from corfu.client.cluster import Cluster
 from corfu.errors import CorfuError, UnavailableError
-from corfu.lock_queue import RowHashes
 from corfu.messages import (
     LOCK_LEASE_S_MAX,
     LOCK_POLL_S,
@@ -21,6 +20,7 @@ from corfu.messages import (
 from corfu.ports import UnansweredError
 from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.loggers import LOG
+from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Offset
 
 

@@ -45,7 +45,7 @@ class GroupConnection(Protocol):
 
     @property
     def done_table(self) -> str:
-        """The name of the opened group's done table. See `corfu.processing`."""
+        """The name of the opened group's done table. See `corfu.transactional.processing`."""
 
     async def open_group(
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float

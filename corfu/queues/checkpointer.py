@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from corfu.backend import TombstoneCheck
-from corfu.contention import append_with_locks
 from corfu.errors import ChangedError, CorfuError, TableDroppedError
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import new_record
@@ -24,8 +23,9 @@ from corfu.messages import GuardedInfo
 from corfu.queues.rows import Row
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
-from corfu.table_loader import CheckpointState
-from corfu.table_reader import GAP_ERRORS, TableReader, TableSource
+from corfu.transactional.contention import append_with_locks
+from corfu.transactional.table_loader import CheckpointState
+from corfu.transactional.table_reader import GAP_ERRORS, TableReader, TableSource
 from corfu.types import Offset, Position
 
 _WRITER_IDLE_S = 1.0

@@ -8,11 +8,9 @@ from copy import deepcopy
 from functools import partial
 
 from corfu.backend import TombstoneCheck
-from corfu.contention import append_with_locks
 from corfu.errors import ChangedError, TableDroppedError, UsageError
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord, new_record
-from corfu.guarded import check_one_append
 from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_PREFIX, GuardedInfo
 from corfu.places import OnLost
@@ -21,8 +19,10 @@ from corfu.queues.ranges import RangeChange
 from corfu.queues.stream_rows import check_streams
 from corfu.queues.table import QueueTable
 from corfu.queues.view import QueueView
-from corfu.table_loader import CheckpointState
-from corfu.table_reader import GAP_ERRORS, TableReader
+from corfu.transactional.contention import append_with_locks
+from corfu.transactional.guarded import check_one_append
+from corfu.transactional.table_loader import CheckpointState
+from corfu.transactional.table_reader import GAP_ERRORS, TableReader
 from corfu.types import Offset, Position
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_PREFIX
 from corfu.queues.context import queue_group
-from corfu.tables import Table
+from corfu.transactional.tables import Table
 
 
 async def drop_queue(log: LogInternals, name: str, deadline: float) -> None:

@@ -24,9 +24,9 @@ from corfu.queues.rows import PARKED_PREFIX, rows_per_write
 from corfu.queues.stream_rows import STREAMS_KEY, SUSPENDED_PREFIX
 from corfu.queues.view import QueueView
 from corfu.retries import LASTING_ERRORS, ConsumerBackoff, retry
-from corfu.table_reader import Rows
-from corfu.tables import Table, read_rows
-from corfu.transactions import Caller, Transaction, run_transaction
+from corfu.transactional.table_reader import Rows
+from corfu.transactional.tables import Table, read_rows
+from corfu.transactional.transactions import Caller, Transaction, run_transaction
 from corfu.types import Position
 
 T = TypeVar("T")

@@ -15,7 +15,6 @@ from corfu.backlog.statistics import QueueStats
 from corfu.errors import UsageError
 from corfu.fastpath import native
 from corfu.formats.labels import NewRecord
-from corfu.guarded import GuardedStream
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.member import OnSlots
 from corfu.places import checked_record
@@ -32,7 +31,8 @@ from corfu.sync.submitter import Submitter
 from corfu.sync.tables import BlockingCaller, SyncTable, SyncTransaction
 from corfu.sync.thread import LogThread, run_blocking
 from corfu.sync.work_queue import SyncWorkQueue
-from corfu.transactions import run_transaction
+from corfu.transactional.guarded import GuardedStream
+from corfu.transactional.transactions import run_transaction
 from corfu.types import Offset, Position, Record, State
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream
 from corfu.sync.iterators import blocking
 from corfu.sync.thread import LogThread
-from corfu.tables import Change, Table
-from corfu.transactions import Caller, Transaction
+from corfu.transactional.tables import Change, Table
+from corfu.transactional.transactions import Caller, Transaction
 from corfu.types import Offset, Position
 
 T = TypeVar("T")

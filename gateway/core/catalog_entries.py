@@ -6,7 +6,7 @@ import enum
 from typing import NamedTuple
 
 from corfu.messages import PULSAR_CATALOG
-from corfu.table_reader import Rows
+from corfu.transactional.table_reader import Rows
 
 from .json_rows import decode_json_row
 from .kinesis_rows import TABLE, StreamRow

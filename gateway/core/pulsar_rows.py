@@ -14,8 +14,8 @@ from msgspec import Struct
 from corfu.messages import pulsar_state_table
 from corfu.messages.transactions import PULSAR_PREFIX
 from corfu.queues.rows import CURSOR_PREFIX, PARKED_PREFIX
-from corfu.tables import Table
-from corfu.transactions import Transaction
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Transaction
 from corfu.types import Offset, StreamId
 
 SCHEMAS_TABLE = f"{PULSAR_PREFIX}schemas"

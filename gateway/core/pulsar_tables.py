@@ -16,8 +16,8 @@ from corfu.gateway.core.pulsar_rows import (
 )
 from corfu.messages import PULSAR_CATALOG
 from corfu.stream_records import StreamRecord
-from corfu.table_reader import GAP_ERRORS, Rows, TableReader
-from corfu.tables import read_rows
+from corfu.transactional.table_reader import GAP_ERRORS, Rows, TableReader
+from corfu.transactional.tables import read_rows
 from corfu.types import Offset, StreamId
 
 

@@ -14,8 +14,8 @@ from corfu.cluster_features import ClusterFeature
 from corfu.errors import NotMarkedError, UnavailableError, UsageError
 from corfu.messages import ARCHIVE_IS_OFF, KEEP_FOREVER, PolicyOwner, StreamPolicy, StreamState
 from corfu.refusals import PolicyChangedError
-from corfu.table_follower import TableFollower
-from corfu.table_reader import Rows
+from corfu.transactional.table_follower import TableFollower
+from corfu.transactional.table_reader import Rows
 from corfu.types import Offset, StreamId
 
 from .catalog_entries import CATALOGS, Interface, catalog_entry

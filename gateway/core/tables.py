@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from corfu.client.log_client import LogClient
 from corfu.errors import LostError, TrimmedError
-from corfu.table_reader import explain_loss
+from corfu.transactional.table_reader import explain_loss
 
 from .tasks import retry_until_available
 

@@ -21,7 +21,7 @@ from corfu.messages import GuardedInfo
 from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error
 from corfu.stream_records import StreamRecord
-from corfu.table_reader import Rows, TableReader
+from corfu.transactional.table_reader import Rows, TableReader
 from corfu.types import Offset
 
 from .errors import ErrorType, KinesisError

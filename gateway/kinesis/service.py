@@ -14,9 +14,9 @@ from corfu.gateway.core.kinesis_rows import RETENTION_HOURS_MIN, TABLE, StreamRo
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.gateway.core.turn_budget import TurnBudget
-from corfu.guarded import open_guarded
 from corfu.messages import GuardedKind, NamedStream, StreamPolicy, name_problem
 from corfu.places import OnLost
+from corfu.transactional.guarded import open_guarded
 from corfu.types import Offset
 
 from .catalog import StreamCatalog

@@ -19,10 +19,10 @@ from corfu.gateway.core.pulsar_rows import TopicRow, state_table
 from corfu.gateway.core.reachability import ReachabilityMonitor
 from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.gateway.core.turn_budget import TurnBudget
-from corfu.guarded import open_guarded
 from corfu.messages import PULSAR_CATALOG, GuardedKind, PulsarCounters
 from corfu.places import OnLost
-from corfu.table_reader import TableSource
+from corfu.transactional.guarded import open_guarded
+from corfu.transactional.table_reader import TableSource
 from corfu.types import Offset
 
 from .delivery.subscriptions import TopicSubscriptions

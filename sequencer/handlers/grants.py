@@ -14,9 +14,9 @@ from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.formats.token_streams import (
     TokenStreams,
 )
-from corfu.lock_queue import RowHashes
 from corfu.messages import GetToken, GetTokenIf
 from corfu.sequencer.settings import STEADY_S, SequencerSettings
+from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
 from .conditions import ConditionBudget, WriteMarks

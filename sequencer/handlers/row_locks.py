@@ -11,7 +11,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from corfu.lock_queue import LockQueue, RowHashes
 from corfu.messages import (
     CONDITION_HASHES_MAX,
     LOCK_LEASE_S_MAX,
@@ -22,6 +21,7 @@ from corfu.messages import (
     MayHaveChanged,
     RowsLocked,
 )
+from corfu.transactional.lock_queue import LockQueue, RowHashes
 from corfu.types import Address, Incarnation, RequestId
 
 from .grants import Grants

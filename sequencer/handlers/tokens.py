@@ -19,7 +19,6 @@ from corfu.formats.conditions import stream_hashes
 from corfu.formats.token_streams import (
     TokenStreams,
 )
-from corfu.lock_queue import RowHashes
 from corfu.messages import (
     TABLE_WAS_DROPPED,
     TOKEN_STREAMS_MAX,
@@ -39,6 +38,7 @@ from corfu.messages import (
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.state.dropped_tables import DroppedTable
 from corfu.sequencer.units.planner import NO_OUTAGE
+from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Address, Epoch, Offset, RequestId
 
 from .capacity import FullChain

@@ -5,8 +5,6 @@ from __future__ import annotations
 from corfu.archiver import entries
 from corfu.archiver.indexed_reads import IndexedRead
 from corfu.client.settings import ClientSettings
-from corfu.row_cache import RowCache
-from corfu.row_versions import RowVersions
 from corfu.scans.last_record import LastRecordSearch
 from corfu.sequencer.handlers.conditions import WriteMarks
 from corfu.sequencer.replica import ReplicaCore
@@ -17,7 +15,9 @@ from corfu.storage_units.storage import terms
 from corfu.storage_units.storage.index_search import IndexSearch
 from corfu.storage_units.storage.stream_index import PostingIndex
 from corfu.tools.lab.sim.indexes import INDEX_FAULT
-from corfu.transaction_reads import TransactionReads
+from corfu.transactional.row_cache import RowCache
+from corfu.transactional.row_versions import RowVersions
+from corfu.transactional.transaction_reads import TransactionReads
 
 from .archive import archive_options
 from .bug import LOSSY, NEVER_S, sim_options

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from corfu import guarded
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Writer
 from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.settings import ClientSettings
 from corfu.formats.conditions import Condition
 from corfu.member import Worker
-from corfu.processing import Processor
 from corfu.sequencer.handlers import relay
 from corfu.sequencer.handlers.conditions import WriteMarks
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
-from corfu.table_follower import TableFollower
-from corfu.tables import Table
 from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.transaction_reads import TransactionReads
-from corfu.transactions import Transaction
+from corfu.transactional import guarded
+from corfu.transactional.processing import Processor
+from corfu.transactional.table_follower import TableFollower
+from corfu.transactional.tables import Table
+from corfu.transactional.transaction_reads import TransactionReads
+from corfu.transactional.transactions import Transaction
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit

@@ -2,10 +2,10 @@
 
 import pytest
 
-from corfu import row_cache
 from corfu.messages import DONE_PREFIX
-from corfu.processing import done_row
 from corfu.tools.mirror.state import internal_table
+from corfu.transactional import row_cache
+from corfu.transactional.processing import done_row
 from tests.sim.archive import archive_test, read
 
 pytestmark = pytest.mark.more

@@ -4,12 +4,12 @@ from collections import Counter
 
 import pytest
 
-from corfu import guarded
 from corfu.archiver import key_index_file
 from corfu.archiver.key_index_file import KeyIndex
-from corfu.row_cache import RowCache
 from corfu.storage_units.storage.index_search import IndexSearch
 from corfu.tools.lab.sim.indexes import index_constants
+from corfu.transactional import guarded
+from corfu.transactional.row_cache import RowCache
 from tests.planted.planting import edit, plant
 from tests.planted.registry import BUGS
 from tests.sim.indexed_reads import Comparison, new_scenario

@@ -7,7 +7,7 @@ import pytest
 from corfu.gateway.core.http_exchange import BODY_S, STALL_S
 from corfu.gateway.core.kinesis_rows import TABLE
 from corfu.messages import REPORT_VALID_S, GetKinesisGateways, StreamPolicy
-from corfu.tables import Table
+from corfu.transactional.tables import Table
 from tests.sim.kinesis import (
     CBOR,
     JSON,

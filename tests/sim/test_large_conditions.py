@@ -6,12 +6,12 @@ from itertools import count
 
 import pytest
 
-from corfu import row_cache, transactions
 from corfu.errors import ChangedError
 from corfu.formats import conditions
-from corfu.manual_transaction import ManualTransaction
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.disk_worker import DiskLatency
+from corfu.transactional import row_cache, transactions
+from corfu.transactional.manual_transaction import ManualTransaction
 from tests.sim.archive import archive_test
 
 pytestmark = pytest.mark.more

@@ -6,7 +6,7 @@ import pytest
 
 from corfu.client.appends.packing import OutgoingEntry
 from corfu.storage_units.handlers.token_queries import TokenQuerier
-from corfu.transaction_reads import TransactionReads
+from corfu.transactional.transaction_reads import TransactionReads
 from tests.integration.releases import RELEASES
 from tests.planted.planting import edit, plant
 from tests.sim.released_clients import released_clients, run_seed

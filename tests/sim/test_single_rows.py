@@ -7,7 +7,6 @@ import pytest
 from msgspec.structs import replace
 
 import corfu
-from corfu import row_cache, transaction_reads
 from corfu.client.settings import ClientSettings
 from corfu.errors import TrimmedError, UnavailableError
 from corfu.formats import conditions
@@ -23,6 +22,7 @@ from corfu.sequencer import replica
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import policies
 from corfu.storage_units import unit
+from corfu.transactional import row_cache, transaction_reads
 from tests.sim.archive import archive_test
 from tests.sim.harness import before_next_call, calls_of
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from corfu import contention
 from corfu.client.appends.packing import OutgoingEntry
 from corfu.link import sender
 from corfu.tools.lab.sim.invariants import RuleBroken
@@ -16,6 +15,7 @@ from corfu.tools.lab.sim.progress import check_progress
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.simulate_command import SeedChoices
 from corfu.tools.lab.sim.world import World
+from corfu.transactional import contention
 from tests.sim.harness import passing_run, play
 
 pytestmark = pytest.mark.more

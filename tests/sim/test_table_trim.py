@@ -9,9 +9,9 @@ from corfu.cluster_features import ClusterFeature
 from corfu.messages import Trim
 from corfu.sequencer.leader import table_trim
 from corfu.sequencer.state.table_trim import TrimStreams
-from corfu.tables import read_rows
 from corfu.tools.lab.sim.archive_table import TrimmedTable
 from corfu.tools.lab.sim.network import PathFault
+from corfu.transactional.tables import read_rows
 from tests.sim.archive import archive_test, fill, read, whole
 from tests.sim.backup import Restored, Source
 from tests.sim.cluster import FIRST_USE, report_version

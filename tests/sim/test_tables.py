@@ -10,8 +10,8 @@ from corfu.gateway.kafka import messages as m
 from corfu.messages import TABLE_POLICIES_VERSION
 from corfu.sequencer.handlers import features
 from corfu.sequencer.state import directory, dropped_tables
-from corfu.table_reader import DROP_MARKER_KEY
 from corfu.tools.mirror.state import MirrorSpec
+from corfu.transactional.table_reader import DROP_MARKER_KEY
 from tests.sim.archive import archive_test
 from tests.sim.backup import Restored, Source
 from tests.sim.mirrors import catch_up, data_of, mirror_test, promote, running

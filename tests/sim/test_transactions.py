@@ -13,7 +13,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.messages import GROUP_SLOTS, GroupRefused, RangeCursor, ResetGroup
 from corfu.sequencer.state import policies
-from corfu.tables import Change
+from corfu.transactional.tables import Change
 from corfu.types import Position
 from tests.sim.archive import archive_test
 

@@ -17,8 +17,8 @@ from corfu.errors import LostError, MissedTombstoneError, TrimmedError
 from corfu.messages import GuardedInfo
 from corfu.runtime.event_loop import background_task, retrieve_error
 from corfu.stream_records import StreamRecord
-from corfu.table_reader import GAP_ERRORS, TableReader, explain_loss
 from corfu.tools.cli.clients.table_client import find_table
+from corfu.transactional.table_reader import GAP_ERRORS, TableReader, explain_loss
 
 from .records import RECORDS_MAX, match_json
 from .search import Match, RecordFilter

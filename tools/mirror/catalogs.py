@@ -26,7 +26,7 @@ from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.pulsar.protocol.names import topic_of_stream
 from corfu.messages import PULSAR_CATALOG
 from corfu.stream_records import StreamRecord
-from corfu.table_reader import TableReader, TableSource
+from corfu.transactional.table_reader import TableReader, TableSource
 from corfu.types import Offset, Position
 
 from .state import BEGINNING, CATALOG_PREFIX, OFFSETS_KEY, internal_table, row_key, write_rows

@@ -31,7 +31,7 @@ from corfu.messages import (
 )
 from corfu.places import EARLIEST
 from corfu.stream_records import StreamRecord
-from corfu.table_reader import GAP_ERRORS
+from corfu.transactional.table_reader import GAP_ERRORS
 from corfu.types import Offset, Position, StreamId
 
 from .commit_queue import CommitQueue

@@ -13,10 +13,10 @@ from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.state_reader import KafkaState
-from corfu.guarded import open_guarded
 from corfu.messages import MIRROR_REGISTRY, GuardedKind
 from corfu.queues.rows import Row
-from corfu.transactions import Transaction
+from corfu.transactional.guarded import open_guarded
+from corfu.transactional.transactions import Transaction
 from corfu.types import Offset, Position
 
 from .groups import read_groups

@@ -10,7 +10,7 @@ from corfu.backlog.queue_lookup import queue_info_of_group
 from corfu.client.log_client import LogClient
 from corfu.position_ranges import merge_ranges
 from corfu.queues.letter_rows import Origin, dead_stream_row, origins_row, range_row
-from corfu.table_reader import Rows
+from corfu.transactional.table_reader import Rows
 from corfu.types import Position
 
 from .promoted import PromotedMirror

@@ -31,11 +31,16 @@ from corfu.messages import (
     ResetGroup,
     SlotMapping,
 )
-from corfu.processing import SINGLE_RECORDS_KEY, decode_done_rows, done_row, single_record_key
 from corfu.queues.rows import Row
-from corfu.table_reader import Rows
-from corfu.tables import Table
-from corfu.transactions import Transaction
+from corfu.transactional.processing import (
+    SINGLE_RECORDS_KEY,
+    decode_done_rows,
+    done_row,
+    single_record_key,
+)
+from corfu.transactional.table_reader import Rows
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Transaction
 from corfu.types import Offset, Position
 
 from .positions import after, records_at

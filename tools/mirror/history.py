@@ -18,8 +18,8 @@ from corfu.client.log_client import LogClient
 from corfu.messages import DONE_PREFIX, GuardedKind
 from corfu.queues.rows import Row
 from corfu.stream_records import StreamRecord
-from corfu.table_follower import TableFollower
-from corfu.table_reader import Rows, TableSource
+from corfu.transactional.table_follower import TableFollower
+from corfu.transactional.table_reader import Rows, TableSource
 from corfu.types import Offset, Position
 
 from .groups import groups_reading

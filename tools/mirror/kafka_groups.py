@@ -17,7 +17,7 @@ from corfu.gateway.kafka.state.groups import CommittedOffset, OffsetsCommitted
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.state.topics import Topic
-from corfu.table_reader import Rows
+from corfu.transactional.table_reader import Rows
 from corfu.types import Position
 
 from .positions import scan_kept

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from msgspec import msgpack
 
 from corfu.queues.rows import Row
-from corfu.tables import Table
-from corfu.transactions import Transaction
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Transaction
 from corfu.types import Position
 
 from .positions import PositionMap, Translation, records_at

@@ -14,8 +14,8 @@ from corfu.messages import (
     MIRROR_REGISTRY,
     QUEUE_GROUP_SUFFIX,
 )
-from corfu.table_reader import Rows
-from corfu.transactions import Transaction
+from corfu.transactional.table_reader import Rows
+from corfu.transactional.transactions import Transaction
 
 from .groups import promote_group, remove_stale_group
 from .kafka_groups import promote_kafka_groups

@@ -23,9 +23,9 @@ from corfu.queues.reading import existing_streams
 from corfu.queues.rows import Row, due_time, encode_parked
 from corfu.queues.state import PARKED_MAX, QueueCursor, QueueWrite, Unfinished
 from corfu.queues.view import ALL_SLOTS, QueueView
-from corfu.table_reader import Rows
-from corfu.tables import read_rows
-from corfu.transactions import Transaction
+from corfu.transactional.table_reader import Rows
+from corfu.transactional.tables import read_rows
+from corfu.transactional.transactions import Transaction
 from corfu.types import Position
 
 from .dead_letters import promoted_letter_rows

@@ -31,8 +31,8 @@ from corfu.formats.labels import (
 from corfu.formats.origins import BatchOrigin, encode_origins, origins_of
 from corfu.formats.record_slots import keyless_slot
 from corfu.formats.value import Value
-from corfu.manual_transaction import ManualTransaction
 from corfu.stream_records import StreamRecord
+from corfu.transactional.manual_transaction import ManualTransaction
 from corfu.types import Offset, Position
 
 from .state import MirrorSpec

@@ -19,7 +19,7 @@ from corfu.messages import (
     StreamState,
     is_droppable,
 )
-from corfu.table_reader import Rows
+from corfu.transactional.table_reader import Rows
 from corfu.types import Offset, StreamId
 
 from .catalogs import CatalogReader, Catalogs

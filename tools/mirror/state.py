@@ -16,8 +16,8 @@ from corfu.errors import CorfuError, LostError, TrimmedError, UsageError
 from corfu.log import Log
 from corfu.messages import MIRROR_PREFIX, PolicyOwner, StreamPolicy, name_problem
 from corfu.queues.rows import Row
-from corfu.tables import Table
-from corfu.transactions import Transaction
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Transaction
 from corfu.types import Offset, Position, StreamId
 
 STATE_KEY, GROUP_PREFIX = b"state", b"group:"

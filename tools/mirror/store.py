@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError
 from corfu.queues.rows import Row
-from corfu.table_reader import Rows
-from corfu.transactions import Transaction
+from corfu.transactional.table_reader import Rows
+from corfu.transactional.transactions import Transaction
 
 from .positions import PositionMap
 from .records import CopyTransaction

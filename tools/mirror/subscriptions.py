@@ -27,9 +27,9 @@ from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.messages import GROUP_SLOTS, PULSAR_CATALOG
 from corfu.queues.rows import Row, encode_write, load_queues
 from corfu.queues.state import QueueCursor, QueueWrite, Unfinished
-from corfu.table_reader import Rows
-from corfu.tables import read_rows
-from corfu.transactions import Transaction
+from corfu.transactional.table_reader import Rows
+from corfu.transactional.tables import read_rows
+from corfu.transactional.transactions import Transaction
 from corfu.types import Offset, Position, StreamId
 
 from .promoted import FencedWrite, PromotedGroup, PromotedMirror

@@ -36,9 +36,9 @@ from corfu.gateway.pulsar.protocol.names import (
     topic_of_stream,
 )
 from corfu.messages import PARTITIONS_MAX, PULSAR_CATALOG, NamedStream, StreamPolicy
-from corfu.table_reader import Rows, TableSource
-from corfu.tables import Table
-from corfu.transactions import Transaction
+from corfu.transactional.table_reader import Rows, TableSource
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Transaction
 from corfu.types import Offset
 
 _Row = TypeVar("_Row")

@@ -20,8 +20,8 @@ from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.wire import Proto
 from corfu.log import Log
 from corfu.places import OnLost
-from corfu.tables import Table
-from corfu.transactions import Transaction
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Transaction
 
 from .avro_resolution import SchemaResolution
 from .avro_types import AvroSchema

@@ -12,7 +12,7 @@ from functools import partial
 from corfu.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
 from corfu.gateway.core.pulsar_rows import StateRange
-from corfu.table_reader import Rows, TableReader, TableSource, apply_records
+from corfu.transactional.table_reader import Rows, TableReader, TableSource, apply_records
 from corfu.types import Offset
 
 from .entries import ROW_OVERHEAD_BYTES, RowChanges

@@ -247,7 +247,10 @@ def test_recorded_transactions_pass(tmp_path):
 def test_recorded_transactions_without_conditions_fail(tmp_path, monkeypatch):
     real = corfu.formats.conditions.Condition
     monkeypatch.setattr(
-        "corfu.transactions.Condition", lambda _at, _read, written, _check: real.always(written)
+        "corfu.transactional.transactions.Condition",
+        lambda _at, _read, written, _check: real.always(written),
     )
-    monkeypatch.setattr("corfu.transaction_reads.TransactionReads.check_unchanged", lambda _: None)
+    monkeypatch.setattr(
+        "corfu.transactional.transaction_reads.TransactionReads.check_unchanged", lambda _: None
+    )
     assert asyncio.run(record_increments(tmp_path))[1] == {"serializable"}

@@ -3,7 +3,6 @@
 import pytest
 
 from corfu.messages import KEEP_FOREVER, PolicyOwner
-from corfu.processing import decode_done_rows
 from corfu.queues.state import Unfinished
 from corfu.stream_records import StreamRecord
 from corfu.tools.mirror.kafka_groups import KafkaPositions
@@ -20,6 +19,7 @@ from corfu.tools.mirror.state import (
     decode_state,
     decode_stream,
 )
+from corfu.transactional.processing import decode_done_rows
 from corfu.types import Position
 
 AT, LATER = Position(5, 1), Position(9, 0)

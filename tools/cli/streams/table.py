@@ -14,12 +14,12 @@ import click
 from corfu.client.log_client import LogClient
 from corfu.errors import TableDroppedError, TooLargeError
 from corfu.escaping import escape_bytes
-from corfu.tables import Change, Table
 from corfu.tools.cli.clients.table_client import find_table, table_names
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.position_json import position_fields
+from corfu.transactional.tables import Change, Table
 from corfu.types import Position
 
 from .group_options import execute_change

@@ -11,7 +11,7 @@ from functools import partial
 from corfu.client.log_client import LogClient
 from corfu.formats.labels import NewRecord
 from corfu.stream_records import StreamRecord
-from corfu.transactions import Transaction
+from corfu.transactional.transactions import Transaction
 
 from .archive_target import TIMEOUT_S, ArchiveTarget
 from .goals import MB, require_count

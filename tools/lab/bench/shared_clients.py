@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.transactions import Transaction
+from corfu.transactional.transactions import Transaction
 
 from .peers.base import PeerError
 from .peers.nats import SERVERS, connect_jetstream

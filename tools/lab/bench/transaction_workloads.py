@@ -16,7 +16,7 @@ from corfu.stream_records import StreamRecord
 from corfu.tools.cli.clients.admin_client import ask_health
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import own_key
-from corfu.transactions import Transaction
+from corfu.transactional.transactions import Transaction
 
 from .benchmark import WARMUP_S, count_records, merge_reports, run_jobs, sum_counters
 from .goals import Figures, Goal, median_figures, require_count

@@ -13,8 +13,8 @@ from functools import partial
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
 from corfu.streams import Stream
-from corfu.tables import Table
-from corfu.transactions import Transaction
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Transaction
 
 from .client_processes import ClientProcesses, connect, until_available
 from .invariants import RuleBroken

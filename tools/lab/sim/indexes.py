@@ -10,10 +10,10 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from corfu import row_cache, transaction_reads
 from corfu.archiver.manifest import KEY_INDEX
 from corfu.formats import record_keys
 from corfu.storage_units.storage.posting_file import POSTINGS_PREFIX
+from corfu.transactional import row_cache, transaction_reads
 
 from .options import OUTAGE_KINDS, RESTORE_KINDS, STORM_KINDS, Options
 from .randomness import generator

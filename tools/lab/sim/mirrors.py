@@ -32,7 +32,7 @@ from corfu.tools.mirror.state import (
     decode_state,
     state_table,
 )
-from corfu.transactions import Transaction
+from corfu.transactional.transactions import Transaction
 from corfu.types import Offset, Position, SyncMode
 
 from .client_processes import ClientProcesses, connect, until_available

@@ -12,7 +12,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.workload.members import MemberOptions
 from corfu.tools.lab.workload.options import WorkloadOptions
-from corfu.transaction_reads import UNCONTENDED_COMMITS_MIN
+from corfu.transactional.transaction_reads import UNCONTENDED_COMMITS_MIN
 from corfu.types import SyncMode
 
 from .disk_worker import DiskLatency

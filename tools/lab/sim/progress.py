@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from corfu.client.log_client import LogClient
 from corfu.stream_records import StreamRecord
-from corfu.transactions import Transaction
+from corfu.transactional.transactions import Transaction
 
 from .client_processes import connect, start_task, until_available
 from .invariants import RuleBroken

@@ -7,8 +7,14 @@ from corfu.client.log_client import LogClient
 from corfu.formats.table_checkpoint import POINTER_KEY
 from corfu.messages import QUEUE_PREFIX
 from corfu.stream_records import StreamRecord
-from corfu.table_loader import load_table
-from corfu.table_reader import GAP_ERRORS, Rows, TableReader, TableSource, apply_records
+from corfu.transactional.table_loader import load_table
+from corfu.transactional.table_reader import (
+    GAP_ERRORS,
+    Rows,
+    TableReader,
+    TableSource,
+    apply_records,
+)
 from corfu.types import Offset
 
 from .invariants import RuleBroken

@@ -17,7 +17,7 @@ from corfu.queues.context import queue_group
 from corfu.queues.table import until_available
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
-from corfu.transactions import Transaction
+from corfu.transactional.transactions import Transaction
 from corfu.types import Position
 
 from .client_processes import ClientProcesses, connect

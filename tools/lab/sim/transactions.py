@@ -22,11 +22,11 @@ from corfu.formats import conditions
 from corfu.sequencer.state import policies
 from corfu.stream_records import StreamRecord
 from corfu.streams import Stream
-from corfu.tables import Table
 from corfu.tools.lab.history.checker import check_transaction_history
 from corfu.tools.lab.history.operations import Operation
 from corfu.tools.lab.workload.recorded_transactions import RecordedTransaction, TransactionRecorder
 from corfu.tools.lab.workload.recorder import Recorder
+from corfu.transactional.tables import Table
 
 from .cancellation import Canceller
 from .client_processes import ClientProcesses, connect, until_available

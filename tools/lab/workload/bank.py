@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from corfu.errors import AppendError, UnavailableError
 from corfu.log import Log
-from corfu.tables import Table
+from corfu.transactional.tables import Table
 
 from .recorded_transactions import RecordedTransaction, TransactionRecorder
 from .recorder import Recorder

@@ -25,10 +25,10 @@ from msgspec import msgpack
 from corfu.errors import NotAppendedError, UnavailableError
 from corfu.log import Log
 from corfu.stream_records import StreamRecord
-from corfu.tables import Table
 from corfu.tools.lab.history import operations
 from corfu.tools.lab.history.operations import Commit, Get, Items, Outcome, Put, Step
-from corfu.transactions import Transaction
+from corfu.transactional.tables import Table
+from corfu.transactional.transactions import Transaction
 
 from .recorder import Recorder
 

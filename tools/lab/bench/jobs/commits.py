@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, suppress
 import corfu
 from corfu.errors import AppendError, ChangedError, UnavailableError
 from corfu.tools.lab.bench.stats.meter import Meter
-from corfu.transactions import Transaction
+from corfu.transactional.transactions import Transaction
 
 from .base import Counters, JobKind, JobSpec
 

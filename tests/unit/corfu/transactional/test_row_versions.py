@@ -5,8 +5,8 @@ import random
 import pytest
 
 from corfu.messages import GuardedInfo, GuardedKind
-from corfu.row_versions import EvictedKeys, RowVersions
 from corfu.stream_records import StreamRecord
+from corfu.transactional.row_versions import EvictedKeys, RowVersions
 from corfu.types import Position
 
 KEYS = [b"%d" % n for n in range(6)]

@@ -13,21 +13,21 @@ from contextlib import closing
 from contextvars import copy_context
 from typing import NamedTuple, TypeVar
 
-from corfu.contention import TransactionLock
-from corfu.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
 from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
 from corfu.formats.labels import SLOTS, NewRecord
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.handler_calls import start_in_context
 from corfu.log_internals import LogInternals
-from corfu.manual_transaction import ManualTransaction
 from corfu.messages import GROUP_SLOTS
 from corfu.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
-from corfu.tables import Table
-from corfu.transaction_reads import BATCH_SCANS
-from corfu.transactions import Caller, Transaction
+from corfu.transactional.contention import TransactionLock
+from corfu.transactional.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
+from corfu.transactional.manual_transaction import ManualTransaction
+from corfu.transactional.tables import Table
+from corfu.transactional.transaction_reads import BATCH_SCANS
+from corfu.transactional.transactions import Caller, Transaction
 from corfu.types import Position
 
 T = TypeVar("T")
@@ -250,7 +250,7 @@ class Processor:
         return found
 
     async def _switch_streams(self, tx: Transaction) -> DoneStreams:
-        """Make the slots' rows apply to this member's streams. See `corfu.done_streams`."""
+        """Make the slots' rows apply to this member's streams. See `corfu.transactional.done_streams`."""
         options, done = self._options, self._options.done
         value = await tx.get(done, STREAMS_KEY)
         old = (

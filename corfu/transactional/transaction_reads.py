@@ -15,10 +15,10 @@ from corfu.errors import ChangedError, TableDroppedError, TrimmedError
 from corfu.formats.conditions import ReadKeys
 from corfu.log_internals import LogInternals
 from corfu.places import OnLost
-from corfu.row_cache import CachedTable
-from corfu.table_follower import ReadSet, TableFollower
-from corfu.table_reader import Rows, TableSource
-from corfu.tables import Table
+from corfu.transactional.row_cache import CachedTable
+from corfu.transactional.table_follower import ReadSet, TableFollower
+from corfu.transactional.table_reader import Rows, TableSource
+from corfu.transactional.tables import Table
 from corfu.types import Offset, StreamId
 
 CHANGED = "another transaction has changed a row that this one has read"

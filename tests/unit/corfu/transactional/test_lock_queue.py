@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from corfu.lock_queue import LockQueue, RowHashes
+from corfu.transactional.lock_queue import LockQueue, RowHashes
 
 
 @pytest.mark.rule("locks-in-order")

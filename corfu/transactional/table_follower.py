@@ -26,8 +26,8 @@ from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
-from corfu.table_loader import CheckpointState, TableLoad, load_table
-from corfu.table_reader import (
+from corfu.transactional.table_loader import CheckpointState, TableLoad, load_table
+from corfu.transactional.table_reader import (
     DROP_MARKER_KEY,
     GAP_ERRORS,
     SKIP_LOST_REMEDY,

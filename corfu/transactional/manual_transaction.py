@@ -7,7 +7,7 @@ from typing import Self
 
 from corfu.formats.labels import NewRecord
 from corfu.log_internals import LogInternals
-from corfu.transactions import Transaction
+from corfu.transactional.transactions import Transaction
 
 
 class ManualTransaction(Transaction):

@@ -20,7 +20,13 @@ from corfu.runtime.loggers import LOG
 from corfu.scans.last_record import LastRecordQuery, LastRecordSearch
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
-from corfu.table_reader import DROP_MARKER_KEY, Rows, TableReader, TableSource, apply_records
+from corfu.transactional.table_reader import (
+    DROP_MARKER_KEY,
+    Rows,
+    TableReader,
+    TableSource,
+    apply_records,
+)
 from corfu.types import Offset
 
 _CHECKPOINT_BYTES = 128 << 10

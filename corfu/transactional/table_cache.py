@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from corfu.errors import TrimmedError, UnavailableError
 from corfu.messages import DONE_PREFIX, GuardedInfo, is_droppable
 from corfu.places import OnLost
-from corfu.row_cache import RowCache
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
 from corfu.scans.scanner import Scanner
-from corfu.table_follower import TableFollower
-from corfu.table_reader import Rows, TableSource
+from corfu.transactional.row_cache import RowCache
+from corfu.transactional.table_follower import TableFollower
+from corfu.transactional.table_reader import Rows, TableSource
 from corfu.types import Offset
 
 _STALE_S = 1.0

@@ -18,15 +18,20 @@ from corfu.errors import CorfuError, LostError, TableDroppedError, TrimmedError,
 from corfu.formats.value import Value
 from corfu.messages import MARK_KEYS_MAX, GuardedInfo, GuardedKind
 from corfu.places import OnLost
-from corfu.row_versions import ROW_OVERHEAD_BYTES, EvictedKeys, RowVersion, RowVersions
 from corfu.runtime.event_loop import background_task, wait_until_done
 from corfu.runtime.loggers import LOG
 from corfu.runtime.memory import spare_memory_bytes
 from corfu.scans.scanner import Scanner
 from corfu.shared_calls import SharedCalls
 from corfu.stream_records import StreamRecord
-from corfu.table_follower import TableFollower
-from corfu.table_reader import (
+from corfu.transactional.row_versions import (
+    ROW_OVERHEAD_BYTES,
+    EvictedKeys,
+    RowVersion,
+    RowVersions,
+)
+from corfu.transactional.table_follower import TableFollower
+from corfu.transactional.table_reader import (
     GAP_ERRORS,
     SKIP_LOST_REMEDY,
     TableReader,

@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 
 from corfu.messages import GuardedInfo
 from corfu.stream_records import StreamRecord
-from corfu.table_reader import Rows
+from corfu.transactional.table_reader import Rows
 from corfu.types import Offset
 
 ROW_OVERHEAD_BYTES = 250

@@ -1,0 +1,426 @@
+"""`Transaction`: reads of tables, and writes that are committed only if those are unchanged."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from typing import Any, TypeVar, overload
+
+from corfu.client.directory import checked_name
+from corfu.errors import (
+    ChangedError,
+    NotAppendedError,
+    TableDroppedError,
+    TooLargeError,
+    UnavailableError,
+    UnknownStreamError,
+    UsageError,
+)
+from corfu.formats.conditions import Condition, written_keys
+from corfu.formats.labels import NewRecord
+from corfu.log_internals import LogInternals
+from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
+from corfu.policy_arguments import Duration
+from corfu.streams import GivenHeaders, Stream
+from corfu.transactional.contention import RUNNING, TransactionLock, append_with_locks, is_nested
+from corfu.transactional.guarded import GuardedStream, check_one_append, open_guarded
+from corfu.transactional.tables import (
+    Table,
+    checked_key,
+    checked_prefix,
+    checked_value,
+    sorted_rows,
+)
+from corfu.transactional.transaction_reads import (
+    CHANGED,
+    TRANSACTION_SCANS,
+    ScanPolicy,
+    TransactionReads,
+)
+from corfu.types import Offset, Position
+
+T = TypeVar("T")
+
+_RowName = tuple[str, bytes]
+
+_READS_PER_PAUSE = 256
+"""A function with a lock yields to the event loop after this many reads, to renew its lease."""
+
+
+class Transaction:
+    """One attempt of a function that was passed to `Log.transact` or `Member.process`.
+
+    Its reads see one state of all tables, and its own writes. Its writes are buffered, and appended
+    in one entry when the function returns. A read may raise ChangedError if an earlier one is out
+    of date; let that propagate, and the function is called again.
+    """
+
+    def __init__(
+        self,
+        log: LogInternals,
+        deadline: float | None,
+        lock: TransactionLock | None = None,
+        scans: ScanPolicy = TRANSACTION_SCANS,
+    ) -> None:
+        """Without a deadline, each read and the commit have the log's default timeout."""
+        self._log = log
+        self._fixed_deadline = deadline
+        self._lock = lock
+        self._reads = TransactionReads(log, scans)
+        self._written_tables: dict[str, Table] = {}
+        self._writes: dict[_RowName, bytes | None] = {}
+        self._undo: list[tuple[_RowName, bool, bytes | None]] = []
+        """For each write: its row, whether that had a buffered write before, and which."""
+        self._appends: list[NewRecord] = []
+        self._slots: list[int | None] = []
+        """The hash slots of `_appends`, if they come from `ManualTransaction.append_copy`."""
+        self._named_streams: dict[str, Stream] = {}
+        self._guarded: dict[str, GuardedStream] = {}
+        self._failure: ChangedError | UnavailableError | None = None
+        """Why a read has failed. The attempt is void then, even if the function caught that."""
+        self._has_ended = False
+        self._locked_reads = 0
+        self._rows_at_pause = 0
+
+    @overload
+    async def get(self, table: Table, key: bytes | str) -> bytes | None: ...
+
+    @overload
+    async def get(self, table: Table, key: bytes | str, default: T) -> bytes | T: ...
+
+    async def get(
+        self, table: Table, key: bytes | str, default: T | None = None
+    ) -> bytes | T | None:
+        """Return a row's value, or `default`. The commit depends on it, even if it is missing."""
+        name, own = self._checked(table), checked_key(key)
+        if (name, own) in self._writes:
+            value = self._writes[name, own]
+        else:
+            if (rows := self._reads.cached(table, own)) is None:
+                rows = await self._read(self._reads.read_row(table, own, self._deadline()))
+            value = rows.get(own)
+            if self._lock is not None and self._lock.is_held:
+                self._locked_reads += 1
+                if not self._locked_reads % _READS_PER_PAUSE:
+                    await self._keep_lock(self._lock)
+        return default if value is None else value
+
+    async def items(self, table: Table, prefix: bytes | str = b"") -> list[tuple[bytes, bytes]]:
+        """Return the rows whose keys begin with `prefix`, sorted by key.
+
+        The commit depends on no row of the whole table being added or changed.
+        """
+        name, start = self._checked(table), checked_prefix(prefix)
+        rows = await self._read(self._reads.read_table(table, self._deadline()))
+        writes = {key: value for (own, key), value in self._writes.items() if own == name}
+        return sorted_rows(rows, writes, start)
+
+    def put(self, table: Table, key: bytes | str, value: bytes | str) -> None:
+        """Set a row."""
+        self._write(table, checked_key(key), checked_value(value))
+
+    def delete(self, table: Table, key: bytes | str) -> None:
+        """Delete a row, if it exists."""
+        self._write(table, checked_key(key), None)
+
+    def append(
+        self,
+        stream: Stream | str,
+        data: bytes | str | None,
+        *,
+        key: bytes | str | None = None,
+        headers: GivenHeaders = None,
+        time: float | datetime | None = None,
+        delay: Duration | None = None,
+    ) -> None:
+        """Append a record to a plain or guarded stream. See `Stream.record` for the arguments."""
+        self._check_running()
+        if not isinstance(stream, Stream):
+            stream = self._stream_named(stream)
+        elif stream._log is not self._log:
+            raise UsageError(f"the stream {stream.name!r} belongs to another log object")
+        elif isinstance(stream, GuardedStream):
+            self._guarded[stream.name] = stream
+        self._appends.append(stream.record(data, key=key, headers=headers, time=time, delay=delay))
+
+    def _stream_named(self, name: str) -> Stream:
+        self._log.check()
+        if not isinstance(name, str) or name not in self._named_streams:
+            self._named_streams[name] = Stream(self._log, checked_name(name))
+        return self._named_streams[name]
+
+    def _check_running(self) -> None:
+        if self._has_ended:
+            raise UsageError("the transaction has ended: use it only inside its function")
+
+    def _checked(self, table: Table) -> str:
+        self._check_running()
+        if not isinstance(table, Table) or table._log is not self._log:
+            raise UsageError(
+                f"a transaction takes a result of its log's table(), not {table!r:.60}"
+            )
+        return table._name
+
+    def _write(self, table: Table, key: bytes, value: bytes | None) -> None:
+        row = self._checked(table), key
+        self._written_tables[row[0]] = table
+        self._undo.append((row, row in self._writes, self._writes.get(row)))
+        self._writes[row] = value
+
+    def _deadline(self) -> float:
+        return self._log.deadline(None) if self._fixed_deadline is None else self._fixed_deadline
+
+    async def _keep_lock(self, lock: TransactionLock) -> None:
+        """Keep the lock during a long series of reads, unless they only repeat earlier ones."""
+        if (rows := self._reads.row_count) > self._rows_at_pause:
+            self._rows_at_pause = rows
+            lock.extend_hold()
+        await asyncio.sleep(0)
+
+    async def _read(self, read: Awaitable[T]) -> T:
+        try:
+            result = await read
+        except (ChangedError, UnavailableError) as error:
+            self._check_running()
+            self._failure = error
+            raise
+        self._check_running()
+        return result
+
+    # Internal methods, for the loops that run transactions.
+
+    async def _prepare(self, table: Table, keys: Collection[bytes]) -> None:
+        """See `TransactionReads.prepare`."""
+        await self._read(self._reads.prepare(table, keys, self._deadline()))
+
+    def _expect_keys(self, keys: Collection[bytes]) -> None:
+        """See `TransactionReads.likely_keys`."""
+        self._reads.likely_keys = keys
+
+    async def _confirm(self) -> None:
+        """See `TransactionReads.confirm`."""
+        await self._read(self._reads.confirm(self._deadline()))
+
+    def _savepoint(self) -> tuple[int, int]:
+        return len(self._undo), len(self._appends)
+
+    def _roll_back(self, savepoint: tuple[int, int]) -> None:
+        """Discard the writes since a savepoint. The reads remain part of the condition."""
+        while len(self._undo) > savepoint[0]:
+            row, was_written, value = self._undo.pop()
+            if was_written:
+                self._writes[row] = value
+            else:
+                del self._writes[row]
+        del self._appends[savepoint[1] :]
+
+    def _raise_failure(self) -> None:
+        """Raise the error of a failed read, which voids what the function did after it."""
+        if self._failure is not None:
+            raise self._failure
+
+    def _end(self) -> None:
+        """Stop tracking the reads. Any thread may call this."""
+        self._has_ended = True
+        self._reads.end()
+
+    async def _commit(self, *, large: bool = False) -> None:
+        """Append the writes, if any. `large` allows a large append, whatever the log's setting.
+
+        Without writes, the transaction took effect in its snapshot. Raises TooLargeError, and the
+        errors of `Log.append`.
+        """
+        backend, tables = self._log.backend, self._written_tables
+        rows = [tables[name]._record(key, value) for (name, key), value in self._writes.items()]
+        if not (records := (*rows, *self._appends)):
+            if self._reads.is_unconfirmed:
+                await self._confirm()
+            await self._reads.confirm_tables(self._deadline())
+            return
+        try:
+            check_one_append(records, large=large or backend.allows_large)
+        except TooLargeError:
+            # The writes may be this large only because the function has read outdated rows.
+            if self._reads.is_unconfirmed:
+                await self._confirm()
+            raise
+        finally:
+            self._has_ended = True
+        slots = [None] * len(rows) + self._slots if self._slots else None
+        await self._commit_records(records, slots)
+
+    async def _commit_records(
+        self, records: tuple[NewRecord, ...], slots: list[int | None] | None
+    ) -> None:
+        log, backend, tables = self._log, self._log.backend, self._written_tables
+        deadline = self._deadline()
+        try:
+            await self._open_streams(deadline)
+            snapshot = await self._reads.check_log(Offset(0), Offset(0), deadline)
+        except UnavailableError as error:
+            raise NotAppendedError(str(error)) from error
+        if any(name not in backend.guarded for name in tables):
+            raise TableDroppedError("a table was dropped")
+        streams = [backend.guarded[name] for name in tables]
+        condition = self._condition(snapshot, written_keys(records, backend.guarded))
+        if self._lock is not None and log.locks.queue.locks:
+            if not await self._lock.before_commit(condition, deadline):
+                raise ChangedError(CHANGED)
+            self._reads.check_unchanged()
+
+        def append() -> Awaitable[tuple[Position, ...]]:
+            if any(backend.guarded.get(each.name) != each for each in streams):
+                raise TableDroppedError("a table was dropped")
+            return self._append_if(records, condition, deadline, slots)
+
+        try:
+            first, *_ = await append_with_locks(log.locks, append, condition, deadline, self._lock)
+        except TableDroppedError:
+            with suppress(UnavailableError):
+                await backend.refresh_guarded([*self._reads.table_names, *tables], deadline)
+            raise
+        if dropped := [each.name for each in streams if backend.guarded.get(each.name) != each]:
+            self._writes = {row: v for row, v in self._writes.items() if row[0] not in dropped}
+        self._reads.on_committed()
+        log.table_cache.on_written(first.offset, self._writes)
+        if self._lock is not None:
+            self._lock.on_committed(condition)
+
+    def _condition(
+        self, snapshot: Offset, keys_written: Mapping[str, Collection[bytes]]
+    ) -> Condition:
+        guarded = self._log.backend.guarded
+        read = self._reads.by_stream()
+        written = {guarded[name].id: keys for name, keys in keys_written.items()}
+        if len(read) + len(written) > CONDITION_HASHES_MAX // 2:
+            most = CONDITION_HASHES_MAX // 4
+            raise TooLargeError(
+                f"a transaction may use at most {most:,} tables and guarded streams"
+            )
+        return Condition(snapshot, read, written, self._reads.check_log)
+
+    async def _next_attempt(self, pause_s: float) -> Transaction:
+        """After a conflict, wait for the lock on this attempt's rows, and return a new attempt.
+
+        Without a lease from the leader, it also waits for `pause_s`.
+        """
+        log, lock, deadline = self._log, self._lock, self._deadline()
+        self._end()
+        tx = Transaction(log, self._fixed_deadline, lock, self._reads.scans)
+        if lock is not None:
+            written: dict[str, list[bytes]] = {}
+            for name, key in self._writes:
+                if name in log.backend.guarded:
+                    written.setdefault(name, []).append(key)
+            await lock.before_retry(self._condition(Offset(0), written), deadline)
+        if lock is None or lock.tail is None:
+            await asyncio.sleep(min(pause_s, deadline - log.now()))
+        else:
+            tx._reads.continue_after(self._reads, lock.tail)
+        if lock is not None:
+            lock.limit_hold()
+        return tx
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        """Measure the time in the program's function, and mark its calls as nested."""
+        if (lock := self._lock) is None:
+            yield
+            return
+        began, outer = self._log.now(), RUNNING.get()
+        RUNNING.set(lock)
+        try:
+            yield
+        finally:
+            # The garbage collector may close an abandoned call in another context.
+            if RUNNING.get() is lock:
+                RUNNING.set(outer)
+            lock.function_s = self._log.now() - began
+
+    def _append_if(
+        self,
+        records: tuple[NewRecord, ...],
+        condition: Condition,
+        deadline: float,
+        slots: list[int | None] | None,
+    ) -> Awaitable[tuple[Position, ...]]:
+        return self._log.backend.append_if(records, condition, deadline, slots)
+
+    async def _open_streams(self, deadline: float) -> None:
+        """Learn the ids of all streams that are written, and create those that do not exist."""
+        backend = self._log.backend
+        for table in self._written_tables.values():
+            await table._open(deadline)
+        for stream in self._guarded.values():
+            await stream._open(deadline)
+        names = [] if self._slots else list(dict.fromkeys(each.stream for each in self._appends))
+        for name in [name for name in names if not backend.is_appendable(name)]:
+            try:
+                await backend.stream_ids((name,), deadline, create=False)
+            except UnknownStreamError:
+                await backend.stream_ids((name,), deadline, create=True)
+            if name in backend.guarded:
+                await open_guarded(backend, name, GuardedKind.STREAM, deadline)
+            else:
+                await backend.stream_ids((name,), deadline, create=True)
+
+
+class Caller:
+    """Runs a program's functions in the log's event loop. `corfu.sync` has a blocking subclass."""
+
+    async def call(self, function: Callable[..., object], tx: Transaction, *args: object) -> Any:
+        """Return the result of a function of the program."""
+        result = function(tx, *args)
+        return await result if inspect.isawaitable(result) else result
+
+    async def in_loop(self, work: Coroutine[object, object, T]) -> T:
+        """Return the result of a coroutine that needs the log's event loop."""
+        return await work
+
+
+async def run_transaction(
+    log: LogInternals,
+    caller: Caller,
+    function: Callable[..., object],
+    args: tuple[object, ...],
+    timeout: float | None,  # noqa: ASYNC109 - it decides which error is raised
+) -> Any:
+    """See `Log.transact`."""
+
+    async def begin() -> tuple[float, Callable[[], float]]:
+        return log.deadline(timeout), log.backend.new_backoff()
+
+    if not callable(function):
+        raise UsageError(f"transact() takes a function, not {type(function).__name__}")
+    deadline, next_pause_s = await caller.in_loop(begin())
+    lock = TransactionLock(log.locks)
+    tx, attempts = Transaction(log, deadline, None if is_nested() else lock), 0
+    tx._reads.is_optimistic = True
+    try:
+        while True:
+            attempts, result = attempts + 1, None
+            try:
+                with tx._running():
+                    result = await caller.call(function, tx, *args)
+            except Exception:
+                if tx._failure is None and tx._reads.is_unconfirmed:
+                    with suppress(ChangedError):
+                        await caller.in_loop(tx._confirm())
+                if not isinstance(tx._failure, ChangedError):
+                    raise
+            with suppress(ChangedError):
+                tx._raise_failure()
+                await caller.in_loop(tx._commit())
+                return result
+            if not is_nested():
+                # An outer function's lock may have expired since the first attempt.
+                tx._lock = lock
+            tx = await caller.in_loop(tx._next_attempt(next_pause_s() if attempts > 1 else 0))
+            if log.now() >= deadline:
+                raise ChangedError(f"not committed in time, after {attempts} attempts: {CHANGED}")
+    finally:
+        tx._end()
+        lock.close()
