@@ -250,7 +250,7 @@ class Processor:
         return found
 
     async def _switch_streams(self, tx: Transaction) -> DoneStreams:
-        """Make the slots' rows apply to this member's streams. See `corfu.transactional.done_streams`."""
+        """Make the slots' rows apply to this member's streams. See `done_streams`."""
         options, done = self._options, self._options.done
         value = await tx.get(done, STREAMS_KEY)
         old = (
