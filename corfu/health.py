@@ -159,6 +159,21 @@ def assess(
     )
 
 
+def awaits_probe(health: Health) -> bool:
+    """Return True if the leader's next probe of a running unit may clear a problem.
+
+    The leader learns of a unit's start, and of its new epoch, only from a probe.
+    """
+    best = health.best
+    listed = {each.id for each in best.layout.units}
+    return _leads(best) and any(
+        each.unit in health.reached
+        or (is_up(each) and each.unit in listed and each.epoch < best.layout.epoch)
+        for each in best.units
+        if not (is_retired(best, each) or is_detached(best, each))
+    )
+
+
 def _leads(answer: StatusIs) -> bool:
     return answer.role is ReplicaRole.LEADS
 

@@ -18,7 +18,7 @@ CHAIN = {"units_per_chain": 2, "network": RELIABLE_NETWORK}
 async def health_without(world, *hosts):
     driver = world.open_driver(None)
     world.network.block([driver.address], [host.address for host in hosts])
-    return await AdminClient(driver).health(",".join(map(str, world.sequencers)), 1)
+    return await AdminClient(driver).confirmed_health(",".join(map(str, world.sequencers)), 1)
 
 
 def unit_states(health):
@@ -65,3 +65,15 @@ async def test_abandoning_is_mentioned_only_if_no_unit_of_the_chain_answers_the_
     for host in world.units:
         host.kill()
     assert "corfu chain abandon 1 2" in str((await health_without(world)).problems)
+
+
+@cluster_test(**CHAIN)
+async def test_units_are_not_blamed_before_the_leader_has_probed_them_in_a_new_epoch(world):
+    await asyncio.sleep(4)
+    client, cluster = AdminClient(world.open_driver(None)), ",".join(map(str, world.sequencers))
+    (leader := world.leader).kill()
+    leader.start()
+    async with asyncio.timeout(10):
+        while "is still in epoch" not in str((await client.health(cluster, 0.05)).problems):
+            pass
+    assert (await client.confirmed_health(cluster, 1)).problems == ()

@@ -17,8 +17,10 @@ from corfu.client.stream_listing import StreamListing
 from corfu.disk_health import is_check_pending, with_replica_disks
 from corfu.errors import OldReplicaError, UsageError
 from corfu.health import (
+    SILENT_MS,
     Health,
     assess,
+    awaits_probe,
     is_retired,
     is_up,
     released_problems,
@@ -79,6 +81,7 @@ LATENCY_PROBE_TIMEOUT_S = 1.0
 _LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
 
 _DISK_POLL_S_MIN = 0.005
+_HEALTH_POLL_S = 0.1
 
 COMMIT_US = "commit_us"
 """Name of the server counter with the recent mean commit time, in microseconds."""
@@ -323,6 +326,15 @@ class AdminClient:
         )
         health = await self._with_replica_counters(health, budget_s)
         return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
+
+    async def confirmed_health(self, cluster: str, budget_s: float) -> Health:
+        """Like `health`, but give the leader time to probe a unit before reporting it."""
+        deadline = self._driver.now() + SILENT_MS / 1000
+        health = await self.health(cluster, budget_s)
+        while awaits_probe(health) and self._driver.now() < deadline:
+            await self._driver.sleep(_HEALTH_POLL_S)
+            health = await self.health(cluster, budget_s)
+        return health
 
     async def _assess(
         self, asked: tuple[Address, ...], answers: list[StatusIs], budget_s: float

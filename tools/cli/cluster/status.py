@@ -179,7 +179,8 @@ def status(opts: CommonOptions) -> None:
 
 
 async def _collect(client: AdminClient, cluster: str, budget_s: float) -> StatusReport:
-    health = await with_client_path(client, await client.health(cluster, budget_s), budget_s)
+    health = await client.confirmed_health(cluster, budget_s)
+    health = await with_client_path(client, health, budget_s)
     replicas = [each.address for each in health.replicas if each.answer is not None]
     units = [each.address for each in health.best.units if is_up(each)]
     servers = [*replicas, *units]
