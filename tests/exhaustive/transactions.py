@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from corfu.formats.labels import BATCH_COPY, BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.broker.broker import FencedError
 from corfu.gateway.kafka.broker.commit_copier import next_copies
 from corfu.gateway.kafka.broker.scheduler import SliceScheduler, WorkBudget
+from corfu.gateway.kafka.broker.writer import FencedError
 from corfu.gateway.kafka.handlers.transactions import StaleRequestDetector, TransactionHandler
 from corfu.gateway.kafka.state import transactions
 from corfu.gateway.kafka.state.commands import (

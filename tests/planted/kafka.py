@@ -7,6 +7,7 @@ from corfu.gateway.kafka.broker import trim_limit, upgrade
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.broker.recovery import RecoveringReplayer
+from corfu.gateway.kafka.broker.writer import LogWriter
 from corfu.gateway.kafka.handlers.offsets import OffsetHandler
 from corfu.gateway.kafka.state import commands
 from corfu.gateway.kafka.state.commands import ClaimSlots
@@ -46,7 +47,7 @@ BUGS = (
         broken="A gateway returns the offset that it expects, before replaying its own entry.",
         edits=(
             edit(
-                Broker,
+                LogWriter,
                 "_wait_for_replay",
                 (
                     "await self._replayer.apply_when_next(value, sent.batches)",

@@ -10,7 +10,7 @@ from corfu.errors import AppendUnknownError, ConflictError, UsageError
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import SLOTS, BatchLabel, Label, encode_headers
 from corfu.formats.value import Value
-from corfu.gateway.kafka.broker.broker import Broker, FencedError
+from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.replay import StateReplayer
 from corfu.gateway.kafka.broker.topics import (
@@ -19,6 +19,7 @@ from corfu.gateway.kafka.broker.topics import (
     delete_topic,
     discover_topics,
 )
+from corfu.gateway.kafka.broker.writer import FencedError
 from corfu.gateway.kafka.state.commands import ConfigureTopic, RaiseLevel, encode_command
 from corfu.gateway.kafka.state.errors import Code, NewerFormatError, RefusedError
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
@@ -93,7 +94,7 @@ class Process:
         topic = self.broker.state.topic(name)
         fence = self.broker.fence(topic.slot(0)) or 0
         label = BatchLabel(0, 0, topic.stream, topic.generation, 0, fence, count, 5, 0)
-        return (await self.broker.append([(label, b"batch")]))[0]
+        return (await self.broker.writer.append([(label, b"batch")]))[0]
 
 
 async def until(holds):

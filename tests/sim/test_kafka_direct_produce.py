@@ -8,8 +8,8 @@ from corfu.errors import AppendUnknownError
 from corfu.fastpath import native
 from corfu.formats.labels import first_slot
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.broker.writer import LogWriter
 from corfu.gateway.kafka.handlers.direct_produce import DirectProduceHandler
 from corfu.gateway.kafka.state.commands import ConfigureTopic, CreatePartitions, DeleteTopic
 from corfu.keys import Role
@@ -50,8 +50,8 @@ async def produce_across_topic_changes(scenario):
     await scenario.create("t", 2)
     broker, host = broker_of(scenario), scenario.gateways[0]
     line, generation, labels = host.connect(), broker.state.topic("t").generation, []
-    track = broker._track
-    broker._track = lambda *given: (labels.extend(given[2:]), track(*given))[1]
+    track = broker.writer._track
+    broker.writer._track = lambda *given: (labels.extend(given[2:]), track(*given))[1]
     batches = [*map(numbered, (0, 1, 0, 5)), numbered(0, epoch=1), numbered(2), batch("a", "b")]
     results = await produce(line, *batches, batch("a", is_transactional=True), partition=1)
     results += await produce(host.connect(role=Role.READER), batch("a"), partition=1)
@@ -73,8 +73,8 @@ async def produce_across_topic_changes(scenario):
 
 
 def test_results_and_labels_equal_those_of_the_python_fallback(monkeypatch):
-    accepted, apply = [], Broker.apply_accepted
-    monkeypatch.setattr(Broker, "apply_accepted", lambda *given: accepted.append(apply(*given)))
+    accepted, apply = [], LogWriter.apply_accepted
+    monkeypatch.setattr(LogWriter, "apply_accepted", lambda *given: accepted.append(apply(*given)))
     direct = Scenario().play(produce_across_topic_changes)
     assert accepted
     monkeypatch.setattr(DirectProduceHandler, "start", lambda *_: False)

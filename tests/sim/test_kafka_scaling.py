@@ -41,7 +41,7 @@ async def append_batches(broker, count):
     topic, data = broker.state.topic("t"), batch("x")
     fence = broker.fence(topic.slot(0))
     label = BatchLabel(0, 0, topic.stream, topic.generation, 0, fence, 1, len(data), 0)
-    await broker.append([(label, data)] * count)
+    await broker.writer.append([(label, data)] * count)
 
 
 @pytest.mark.more

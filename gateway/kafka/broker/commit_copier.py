@@ -89,7 +89,7 @@ class CommitCopier:
     async def copy_all(self) -> None:
         """Copy until the partitions that this gateway leads have no uncopied batch."""
         broker = self._broker
-        while selected := next_copies(broker.state, broker.fence, broker.fits_entry):
+        while selected := next_copies(broker.state, broker.fence, broker.writer.fits_entry):
             await self._copy(selected)
 
     async def _copy(self, selected: list[tuple[PartitionKey, int, PendingBatch]]) -> None:
@@ -109,7 +109,7 @@ class CommitCopier:
             else:
                 unreadable.append((key, batch.offset))
         # Use the fences from before the reads, so that nothing is sent after a leader change.
-        if Code.KAFKA_STORAGE_ERROR in await broker.append(copies):
+        if Code.KAFKA_STORAGE_ERROR in await broker.writer.append(copies):
             await broker.log.endpoint.sleep(_FULL_DISK_S)
         if unreadable:
             await self._skip(unreadable)

@@ -15,8 +15,9 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from corfu.gateway.kafka.broker.broker import Broker, DirectAppend
+from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import ReadCache
+from corfu.gateway.kafka.broker.writer import DirectAppend
 from corfu.gateway.kafka.messages import ProduceRequest, ProduceResponse
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.partitions import PartitionKey
@@ -69,7 +70,7 @@ class DirectProduceHandler:
                 request = await self._handover
             finally:
                 self._handover = None
-            self._respond(request, await self._broker.finish_batch(request.sent))
+            self._respond(request, await self._broker.writer.finish_batch(request.sent))
             self._queues.end_direct(request.key)
 
     def start(self, connection: DirectConnection, buffer: memoryview, size: int) -> bool:
@@ -90,7 +91,7 @@ class DirectProduceHandler:
         ):
             return False
         label = route.label_of(checked, len(batch), header[0])
-        if (sent := broker.send_batch(led.partition, label, batch)) is None:
+        if (sent := broker.writer.send_batch(led.partition, label, batch)) is None:
             return False
         self._queues.begin_direct(led.key)
         start = self._cache.start(led)
@@ -104,13 +105,13 @@ class DirectProduceHandler:
         has_failed = appended.exception() is not None
         if handover is None or handover.cancelled():
             return
-        if has_failed or not self._broker.is_accepted(request.sent):
+        if has_failed or not self._broker.writer.is_accepted(request.sent):
             handover.set_result(request)
             return
         try:
             # No other request runs before the state has the batch, so nobody can miss it.
             self._respond(request, request.sent.base_offset)
-            self._broker.apply_accepted(request.sent)
+            self._broker.writer.apply_accepted(request.sent)
             self._queues.end_direct(request.key)
         except Exception as error:  # noqa: BLE001 - `run` raises it, which stops the gateway
             handover.set_exception(error)

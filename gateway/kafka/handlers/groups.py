@@ -432,8 +432,8 @@ def _committed_offsets(
     for each in wanted:
         numbers, responses = each.partition_indexes, list[OffsetFetchResponse.Partition]()
         for start in range(0, len(numbers), _PARTITIONS_PER_STEP):
-            if read_at != broker.applied_count:
-                read_at = broker.applied_count
+            if read_at != broker.writer.applied_count:
+                read_at = broker.writer.applied_count
                 stored = state.groups.named.get(group, KafkaGroup()).commits
                 unstable = state.transactions.unstable_offsets(group) if require_stable else set()
             commits = stored.get(generation := state.names.get(each.name, 0), {})

@@ -38,11 +38,12 @@ from corfu.formats.labels import SLOTS, BatchLabel
 from corfu.gateway.core.access import Principal
 from corfu.gateway.core.partition_quota import needs_write_check
 from corfu.gateway.core.tasks import run_until_first
-from corfu.gateway.kafka.broker.broker import Broker, on_batch_result
+from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.full_disk import FULL_DISK_TEXT
 from corfu.gateway.kafka.broker.partition_quota import check_produce
 from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.broker.topics import check_writable
+from corfu.gateway.kafka.broker.writer import on_batch_result
 from corfu.gateway.kafka.messages import (
     ClientSession,
     ProduceRequest,
@@ -453,7 +454,7 @@ class ProduceHandler:
                 self._wake()
             if entry:
                 batches = [(each.label, bytes(each.batch)) for each in entry]
-                results = await self._broker.begin_append(batches)
+                results = await self._broker.writer.begin_append(batches)
                 deferred, queue = [], self._queues[keys[0]]
                 is_delayed = len(keys) == 1 and queue and queue[0].label.size >= _LONG_BATCH_BYTES
                 for each, result in zip(entry, results, strict=True):
@@ -518,7 +519,7 @@ class ProduceHandler:
 
     def _can_share_entry(self, key: PartitionKey, count: int, size: int) -> bool:
         label = self._queues[key][0].label
-        fits = self._broker.fits_entry(count + 1, size + label.size)
+        fits = self._broker.writer.fits_entry(count + 1, size + label.size)
         return fits and self._broker.state.validate(label) is None
 
     def _drain_partition(self, key: PartitionKey, entry: list[_QueuedBatch], size: int) -> int:
@@ -527,7 +528,7 @@ class ProduceHandler:
         last: dict[int, BatchLabel] = {}
         # A batch that fits in no entry is appended alone, as a large append.
         while queue and (
-            not entry or self._broker.fits_entry(len(entry) + 1, size + queue[0].label.size)
+            not entry or self._broker.writer.fits_entry(len(entry) + 1, size + queue[0].label.size)
         ):
             label = queue[0].label
             if label.producer >= 0 and label.producer in last:

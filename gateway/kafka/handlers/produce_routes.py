@@ -69,7 +69,7 @@ class ProduceRoute(Struct, frozen=True):
     limits: BatchLimits
 
     def label_of(self, checked: BatchInfo, size: int, version: int) -> BatchLabel:
-        """Return a batch's label. `Broker.append` changes the stream of a transactional one."""
+        """Return a batch's label. `LogWriter.append` changes the stream of a transactional one."""
         (generation, number), flags = self.led.key, 0
         if checked.is_transactional:
             flags = BATCH_TRANSACTIONAL | BATCH_JOINS * (version >= _JOINS_SINCE)

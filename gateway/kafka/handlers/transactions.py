@@ -11,8 +11,9 @@ from typing import TypeVar
 
 from corfu.errors import UnavailableError
 from corfu.gateway.core.tasks import LOG
-from corfu.gateway.kafka.broker.broker import Broker, FencedError
+from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
+from corfu.gateway.kafka.broker.writer import FencedError
 from corfu.gateway.kafka.messages import (
     AddOffsetsToTxnRequest,
     AddOffsetsToTxnResponse,

@@ -57,7 +57,7 @@ class GatewayHost(GatewayMachine):
     @property
     def is_appending(self) -> bool:
         """See `GatewayMachine`."""
-        return self.gateway is None or bool(self.gateway.broker._in_flight)
+        return self.gateway is None or bool(self.gateway.broker.writer._in_flight)
 
     def _begin_stop(self) -> None:
         assert self.gateway is not None

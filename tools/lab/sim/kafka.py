@@ -239,7 +239,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
             if violation := self._find_violation(broker, applied):
                 where = f"at offset {applied.value.offset} of {broker.host}"
                 self._world.fail(RuleBroken(f"{violation}, {where}"))
-            elif not broker.applied_count % _INVARIANTS_EVERY or not broker.is_loaded():
+            elif not broker.writer.applied_count % _INVARIANTS_EVERY or not broker.is_loaded():
                 broker.check_invariants()
 
         def detect_jump(*_slots: object) -> None:

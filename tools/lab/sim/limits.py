@@ -160,7 +160,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "gateway.core.turn_budget.ADMITTED_US_MAX": (100, 300),
     # Kafka gateways.
     "gateway.kafka.broker.archived_partitions.READS_IN_FLIGHT_MAX": (1,),
-    "gateway.kafka.broker.broker.COMMANDS_PER_ENTRY_MAX": (1, 2),
+    "gateway.kafka.broker.writer.COMMANDS_PER_ENTRY_MAX": (1, 2),
     "gateway.kafka.broker.broker.SHAPE_REQUESTS_MAX": (1,),
     "gateway.kafka.broker.commit_copier.READS_MAX": (1, 2),
     "gateway.kafka.broker.loading.LOADS_MAX": (1,),
