@@ -167,14 +167,22 @@ class Backend(abc.ABC):
     """Callbacks for each table that has been removed from `guarded`."""
     on_removed: list[Callable[[StreamId], None]]
     """Callbacks for each known stream that has lost its name (rule `removal-waits`)."""
-    allows_large = False
-    """Whether `append` accepts records that need a large append (`corfu.formats.large`)."""
+    large: bool | None = None
+    """See `ClientSettings`."""
     has_write_marks = False
     """Whether `write_marks` can validate cached rows."""
     row_cache_bytes: int | None = None
     """See `ClientSettings`."""
     is_read_only = False
     """Whether the log was opened with a reader's key."""
+
+    @property
+    def allows_large(self) -> bool:
+        """Whether calls may need a large append (`corfu.formats.large`). See `require_large`."""
+        return self.large is not False
+
+    async def require_large(self, _deadline: float, /) -> None:  # noqa: B027
+        """Raise TooLargeError if large appends need `large=True`, or NotAppendedError."""
 
     @property
     @abc.abstractmethod
@@ -192,8 +200,10 @@ class Backend(abc.ABC):
         """Return the names of all streams by id, except the gateways' internal ones."""
 
     @abc.abstractmethod
-    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
-        """Append records atomically. They fit in one entry, unless `allows_large`."""
+    async def append(
+        self, records: tuple[AnyRecord, ...], deadline: float, *, large: bool = False
+    ) -> tuple[Position, ...]:
+        """Append records atomically. A large append must pass `require_large`, unless `large`."""
 
     @abc.abstractmethod
     async def create_guarded(self, name: str, kind: GuardedKind, deadline: float) -> GuardedInfo:
@@ -233,6 +243,8 @@ class Backend(abc.ABC):
         condition: Condition,
         deadline: float,
         slots: Sequence[int | None] | None = None,
+        *,
+        large: bool = False,
     ) -> tuple[Position, ...]:
         """Like `append`, or raise ChangedError. All streams must be appendable or `guarded`.
 
@@ -241,7 +253,7 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
-        """Queue a record for appending. See `Log.submit`."""
+        """Queue a record that fits in one entry. See `Log.submit`."""
 
     @abc.abstractmethod
     def new_buffer(self, first: AnyRecord) -> AnyBuffer:

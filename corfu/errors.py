@@ -92,7 +92,7 @@ class UnknownStreamError(UsageError):
 
 
 class TooLargeError(UsageError):
-    """A transaction or conditional append does not fit in one append. Nothing was appended."""
+    """The records of one atomic append exceed its limits. Nothing was appended."""
 
 
 class NotAwaitedError(UsageError):

@@ -203,8 +203,8 @@ class Log(abc.ABC):
         `appended` attribute holds the positions of the records before the entry that failed.
 
         Each record is bytes, a str or a value returned by `Stream.record`. A call with records of
-        several streams is always atomic, so it must fit in one entry or, if the log was opened with
-        `large=True`, in 16 MiB and 4,096 records.
+        several streams is always atomic, so it must fit in one entry, or else in a large append
+        of 16 MiB and 4,096 records.
 
         Raises:
             UsageError: The records belong to several streams and exceed these limits.

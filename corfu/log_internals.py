@@ -12,7 +12,7 @@ from typing import NamedTuple
 from corfu.backend import Backend
 from corfu.backlog.counter import RecordCounter
 from corfu.client.appends.large_limits import check_large, check_record_size
-from corfu.client.appends.packing import AnyRecord, chunks
+from corfu.client.appends.packing import AnyRecord, EntrySize, chunks
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import AppendError, UsageError
 from corfu.formats.labels import NewRecord
@@ -107,7 +107,7 @@ class LogInternals(LogContext):
                 raise UsageError(
                     "records of several streams must fit in one entry (1 MiB, and 64 KB of keys "
                     f"and headers), which holds only {len(parts[0]):,} of these {len(records):,}: "
-                    "append fewer at a time, or connect with large=True"
+                    "append fewer at a time, or open the log with large=True"
                 )
             check_large(records)
             parts = [records]
@@ -115,6 +115,9 @@ class LogInternals(LogContext):
             # The record may come from the `Stream.record` of a log that allows large appends.
             if isinstance(first, NewRecord):
                 check_record_size(first, large=large)
+        if any(len(part) == 1 and EntrySize(part).is_large for part in parts[1:]):
+            # A refusal must precede the first entry.
+            await self.backend.require_large(deadline)
         appended: list[Position] = []
         for part in parts:
             try:

@@ -16,7 +16,6 @@ from functools import partial
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol, Self
 
-from corfu.client.appends.large_limits import check_record_size
 from corfu.client.directory import checked_name
 from corfu.errors import NotAwaitedError, UnavailableError, UsageError
 from corfu.formats.labels import NewRecord
@@ -631,7 +630,6 @@ class Worker:
             job.dead,
             member._options.group,
             done,
-            connection.allows_large,
             member._options.streams,
             member._joiner.inputs.original,
         )
@@ -850,9 +848,7 @@ class Worker:
         log, group = self._member._log, self._member._options.group
 
         async def append(letter: NewRecord) -> None:
-            # A cluster's backend makes a large append if necessary, whatever the log's setting.
-            check_record_size(letter, large=self._member._connection.allows_large)
-            await log.backend.append((letter,), log.deadline(None))
+            await log.backend.append((letter,), log.deadline(None), large=True)
 
         await self._in_loop(append_dead_letter(append, dead, group, record, error))
         return True

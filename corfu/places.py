@@ -140,7 +140,7 @@ def checked_record(data: bytes | str) -> bytes:
     if len(data) > RECORD_BYTES_MAX:
         raise UsageError(
             f"a record of {len(data)} bytes exceeds the limit of {RECORD_BYTES_MAX}: only the "
-            "records of a stream may be larger, after connect(large=True)"
+            "records of a stream may have up to 16 MiB, so use log.stream(name)"
         )
     return data
 

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from corfu.client.appends.large_limits import check_record_size
-from corfu.client.appends.packing import Submitted
+from corfu.client.appends.packing import Call, EntrySize, Submitted
 from corfu.client.directory import checked_streams
 from corfu.errors import UnwrittenError, UsageError
 from corfu.formats.labels import (
@@ -195,7 +195,7 @@ class Stream:
             key: The record key. A consumer group delivers all records of a key to one member, in
                 order. A str is encoded as UTF-8.
             headers: Names (str) with values (bytes, str or None). The key and headers together may
-                have about 64 KB, or 1 MiB if the log was opened with `large=True`.
+                have 1 MiB. Above 64 KB, they need a large append (see `corfu.connect`).
             time: The event time, as Unix seconds or a timezone-aware datetime. The default is the
                 append time. `Log.seek` always uses the append time.
             delay: Queues deliver the record only this long after this call, in seconds or as a
@@ -280,15 +280,19 @@ class Stream:
     ) -> Submitted:
         """Queue one record for appending, and return immediately. See `Log.submit`.
 
-        The record must fit in one entry, even if the log was opened with `large=True`. For
-        many delayed records, use `record` and `append_many`.
+        For many delayed records, use `record` and `append_many`.
         """
         time_us = None if time is None else _checked_time(time)
         record = new_common_record(self._name, data, key, headers, time_us) or self._converted(
             data, key, headers, time_us
         )
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
-            check_record_size(record, large=False)
+            backend = self._log.backend
+            check_record_size(record, large=backend.allows_large)
+            if EntrySize((record,)).is_large:
+                deadline = self._log.deadline(timeout)
+                future = backend.begin_buffer(backend.new_buffer(record), deadline)
+                return Submitted(Call((), deadline, future, self._log.now()), 0)
         return self._log.backend.submit(record, self._log.deadline(timeout))
 
     async def read(self, position: Position, *, timeout: float | None = None) -> StreamRecord:

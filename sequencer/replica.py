@@ -28,6 +28,7 @@ from corfu.messages import (
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_TOKEN_STREAMS,
+    FEATURE_UPGRADED,
     FEATURE_WRITE_MARKS,
     REPLICA_LAG_COUNTER,
     SLOW_CLIENTS_COUNTER,
@@ -780,6 +781,8 @@ class ReplicaCore:
         features = FEATURE_TOKEN_STREAMS | FEATURE_WRITE_MARKS | FEATURE_QUEUE_CALLS
         if self._relay_handler is not None:
             features |= FEATURE_RELAY | FEATURE_RELAY_IF
+        if self.directory.is_enabled(ClusterFeature.CHAINS):
+            features |= FEATURE_UPGRADED
         self._out.send(sender, FeaturesAre(message.request, features), ordered=False)
 
     def _on_get_token_streams(self, message: GetTokenStreams, sender: Address, _now: float) -> None:

@@ -57,6 +57,7 @@ from corfu.client.write_marks import WriteMarkClient
 from corfu.cluster_features import ClusterFeature
 from corfu.errors import (
     AccessError,
+    NotAppendedError,
     OldReplicaError,
     TrimHeldError,
     UnavailableError,
@@ -146,7 +147,7 @@ class ClusterBackend(Backend):
         self.row_cache_bytes = cluster.settings.row_cache_bytes
         self.tenants = TenantClient(cluster, directory)
         self.codec = cluster.codec
-        self.allows_large = cluster.settings.large
+        self.large = cluster.settings.large
         ordered = cluster.settings.ordered
         self.queue_rules = QueueRules(cluster.settings.queue_bytes_max, ordered, not ordered)
         self.cache = ValueCache(cluster.settings.cache_bytes)
@@ -340,6 +341,8 @@ class ClusterBackend(Backend):
         condition: Condition,
         deadline: float,
         slots: Sequence[int | None] | None = None,
+        *,
+        large: bool = False,
     ) -> tuple[Position, ...]:
         """See `Backend`."""
         if self.is_read_only:
@@ -348,7 +351,7 @@ class ClusterBackend(Backend):
             raise copy(self._end_error)
         await self._commits.enter(deadline)
         try:
-            return await self.appender.append_if(records, condition, deadline, slots)
+            return await self.appender.append_if(records, condition, deadline, slots, large=large)
         finally:
             self._commits.leave()
 
@@ -368,11 +371,20 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         return self.cluster.backoff().next_s
 
-    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
+    async def require_large(self, deadline: float) -> None:
+        """See `Backend`."""
+        try:
+            await self._run(self.appender.require_large(deadline))
+        except UnavailableError as error:
+            raise NotAppendedError(str(error)) from error
+
+    async def append(
+        self, records: tuple[AnyRecord, ...], deadline: float, *, large: bool = False
+    ) -> tuple[Position, ...]:
         """See `Backend`."""
         if self.is_read_only:
             raise _writer_required(Write)
-        return await self.appender.append(records, deadline)
+        return await self.appender.append(records, deadline, large=large)
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """See `Backend`."""

@@ -21,6 +21,7 @@ from corfu.messages import (
     COMMANDS_STREAM,
     DELETED_STREAMS_KEPT,
     DIRECTORY_VERSION,
+    FEATURE_UPGRADED,
     GATEWAYS_VERSION,
     HANDLES_REMOVAL,
     NAMES_PER_MESSAGE_MAX,
@@ -30,9 +31,11 @@ from corfu.messages import (
     CellsAre,
     DirectoryIs,
     EnableFeatures,
+    FeaturesAre,
     FindStreams,
     GetCells,
     GetDirectory,
+    GetFeatures,
     GetRetention,
     GetShapes,
     GetStatus,
@@ -309,6 +312,23 @@ class DirectoryClient:
         await self.require_support(ClusterFeature.CHAINS)
         message = EnableFeatures(self._cluster.endpoint.new_request())
         await self.expect(DirectoryIs, message, deadline, "enable the new features")
+
+    async def is_upgraded(self, deadline: float) -> bool:
+        """Return True if the cluster is new, or `enable_features` has taken effect."""
+        cluster, doing = self._cluster, "check that the cluster is upgraded"
+        while not cluster.features.supports(cluster.leader, FEATURE_UPGRADED):
+            if not await self.leader_supports(ClusterFeature.CHAINS.version, deadline, doing):
+                return False
+            # Any replica answers, but only one that leads throughout has applied all commands.
+            before = (await cluster.confirmed_tail(deadline)).epoch, cluster.leader
+            message = GetFeatures(cluster.endpoint.new_request())
+            reply = await self.expect(FeaturesAre, message, deadline, doing)
+            if reply.features & FEATURE_UPGRADED:
+                break
+            asked = cluster.leader
+            if before == ((await cluster.confirmed_tail(deadline)).epoch, asked):
+                return False
+        return True
 
     async def open_removal(self, deadline: float) -> None:
         """Enable `remove_streams`. The first call in a cluster may need every replica."""

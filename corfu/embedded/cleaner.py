@@ -273,7 +273,8 @@ class Cleaner:
         await self._log.free_journal(catalog.manifest.journal_start)
         if (age_s := self._journal_age_s_max()) < math.inf and (at := catalog.journal_start) < tail:
             page = await self._reader.page(None, at, Offset(at + 1))
-            if any(time_us_of(row) <= self._wall_us() - 1e6 * age_s for row in page.rows):
+            # The page is empty if the journal begins with the parts of a large append.
+            if all(time_us_of(row) <= self._wall_us() - 1e6 * age_s for row in page.rows):
                 await self._move(tail)
         # The last finished file stays, so that recent transactions and followers see all changes.
         kept = journal.serial if journal.spare_refused else max(journal.live, default=0)

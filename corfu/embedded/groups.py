@@ -237,7 +237,6 @@ class LocalCoordinator:
 class LocalGroupConnection:
     """A member's connection to a `LocalCoordinator`. See `GroupConnection`."""
 
-    allows_large = False
     _name: str
     _group: LocalGroup
     _inputs: GroupInputs

@@ -109,6 +109,9 @@ class HistoryScan:
 async def read_value(reader: RowReader, offset: Offset) -> Value:
     """Return the value at an offset below the tail. It is TRIMMED if no record is left."""
     catalog, page = reader.catalog, await reader.page(None, offset, Offset(offset + 1))
+    if not page.rows and offset >= catalog.journal_start:
+        # This is a part of a large append, or the main entry of an incomplete one.
+        return Value(offset, State.JUNK)
     row = next(filter(None, map(catalog.without_deleted, page.rows)), None)
     return Value(offset, State.TRIMMED) if row is None else value_of(row, catalog.codec)
 
@@ -118,8 +121,11 @@ async def seek(reader: RowReader, end: Offset, time_us: int) -> Offset:
     catalog = reader.catalog
 
     async def read_range(start: Offset, end: Offset) -> list[Value]:
-        rows = [row async for row in reader.rows(None, start, end) if row.entry]
-        return [Value(row.offset, State.DATA, timestamp_us=time_us_of(row)) for row in rows]
+        return [
+            Value(row.offset, State.DATA, timestamp_us=time_us_of(row))
+            async for row in reader.rows(None, start, end)
+            if row.entry
+        ]
 
     async def read_one(offset: Offset) -> Value:
         values = await read_range(offset, Offset(offset + 1))

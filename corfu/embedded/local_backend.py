@@ -26,8 +26,10 @@ from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.cleaner import Cleaner
 from corfu.embedded.groups import LocalCoordinator
 from corfu.embedded.index import LocalIndex
+from corfu.embedded.large import LargeWrite
 from corfu.embedded.names import LocalNames
 from corfu.embedded.row_reader import RowReader
+from corfu.embedded.rows import value_of
 from corfu.embedded.store import LocalStore
 from corfu.embedded.stream_changes import StreamChanges
 from corfu.errors import (
@@ -44,6 +46,7 @@ from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import headers_of, uncompressed_bytes
 from corfu.formats.filters import Filter
+from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value, data_value
 from corfu.journal.format import JournalFullError
 from corfu.messages import GuardedInfo, GuardedKind, LetterHold, StreamPolicy
@@ -107,6 +110,8 @@ class LocalBackend(Backend):
         self._tasks: set[asyncio.Task[None]] = set()
         self._queue = Queue(self._names.permanent, ordered=True)
         self._batch: list[tuple[Value, list[Call]]] = []
+        self._large: LargeWrite | None = None
+        """The large append that has begun. Its call stays queued until the last part is added."""
         self._trims: list[tuple[Offset, asyncio.Future[None]]] = []
         self._trims_in_commit: list[tuple[Offset, asyncio.Future[None]]] = []
         self.known: Edges = Edges(catalog.log_start, store.next)
@@ -166,6 +171,10 @@ class LocalBackend(Backend):
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout_s)
         await self._cleaner.finish(min(_CLEANER_CLOSE_S, (until - self._loop.time()) / 2))
+        # A large append may need new journal files, which a finishing committer does not await.
+        has_large = any(each.is_large for each in self._queue)
+        while has_large and self._queue.first() is not None and self._loop.time() < until:
+            await wait_until_done(self._progress, _POLL_S)
         if self._stopped:
             return
         for task in self._tasks:
@@ -270,6 +279,8 @@ class LocalBackend(Backend):
         condition: Condition,
         deadline: float,
         slots: Sequence[int | None] | None = None,
+        *,
+        large: bool = False,
     ) -> tuple[Position, ...]:
         """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
         assert slots is None, "only mirrors give slots, and their target is a cluster"
@@ -291,7 +302,9 @@ class LocalBackend(Backend):
             if is_locked:
                 self._condition_lock.release()
 
-    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
+    async def append(
+        self, records: tuple[AnyRecord, ...], deadline: float, *, large: bool = False
+    ) -> tuple[Position, ...]:
         """See `Backend`."""
         # A call that is cancelled while still queued is dropped from the queue.
         return await self._enqueue(records, deadline).positions()
@@ -347,8 +360,20 @@ class LocalBackend(Backend):
         self._queue.put(call)
         if call.columns and resolves:
             self._resolver.resolve(call)
+        if call.columns and not self._catalog.manifest.revision and call.is_large:
+            call.unresolved += 1
+            self._start(self._upgrade_for(call))
         self._schedule()
         return call
+
+    async def _upgrade_for(self, call: Call) -> None:
+        """Raise the folder's version, since older programs cannot skip an incomplete append."""
+        try:
+            await self._catalog.commit(lambda _: None)
+        except OSError as error:
+            call.fail(NotAppendedError(f"the folder cannot be written: {error.strerror or error}"))
+        call.unresolved -= 1
+        self._on_progress()
 
     def _expire(self, call: Call) -> None:
         if any(call in calls for *_, calls in self._batch):
@@ -361,6 +386,8 @@ class LocalBackend(Backend):
             elif refused is not None:
                 reason = f"no journal file can be made ({refused.strerror or refused})"
             call.fail(NotAppendedError(f"not written in time: {reason}"))
+            if self._large is not None:
+                self._step()
 
     async def group_cursors(self, name: str, deadline: float) -> GroupCursors | None:
         """See `Backend`."""
@@ -488,6 +515,9 @@ class LocalBackend(Backend):
             self._schedule()
             await asyncio.sleep(_POLL_S)
         self._schedule()
+        large = self._large
+        while large is not None and self._large is large:
+            await wait_until_done(self._progress, _POLL_S)
         await self._wait_for_batch()
         return self.known.tail
 
@@ -524,12 +554,12 @@ class LocalBackend(Backend):
     def _finish_batch(self) -> None:
         self._store.committed()
         batch, self._batch = self._batch, []
-        mark, tail = self.known
+        mark = self.known.trim_mark
+        tail = self._store.next if self._large is None else self._large.value.offset
         self._cleaner.on_commit(sum(value.size for value, _ in batch))
         for value, calls in batch:
             offset, records = value.offset, value.records
             self.cache.put(value, mark)
-            tail = Offset(offset + 1)
             length = sum(map(len, records))
             self._completed.add_append(self._loop.time(), calls[0].began, len(records), length)
             index = 0
@@ -577,6 +607,10 @@ class LocalBackend(Backend):
         self._worker.background(operations, lambda error: self._guarded(lambda: done(error)))
 
     def _next_batch(self) -> None:
+        if self._large is not None and self._large.call.future.done():
+            # The append stays incomplete. Once the tail has passed it, a trim can free its space.
+            self._large, self.known = None, Edges(self.known.trim_mark, self._store.next)
+            self._wake()
         trims, self._trims = self._trims, []
         mark = max((end for end, _ in trims), default=self._journal_mark)
         if mark <= self._journal_mark:
@@ -595,7 +629,8 @@ class LocalBackend(Backend):
                     future.set_exception(UnavailableError(f"trim: {error}"))
             self._retry_later()
             return
-        if self._closing or not self._cleaner.delays_appends:
+        # A purge waits for a large append that has begun, so the cleaner must not delay that.
+        if self._closing or self._large is not None or not self._cleaner.delays_appends:
             self._complete_entries()
 
     def _complete_entries(self) -> None:
@@ -603,6 +638,10 @@ class LocalBackend(Backend):
             first = self._queue.first()
             if first is None or first.unresolved:
                 return
+            if first.columns and first.is_large:
+                if self._add_large_entry(first):
+                    continue
+                break
             needed = first.entry_bytes
             room = self._store.entry_room(max(needed, _ENTRY_BYTES_TARGET))
             if needed > room:
@@ -618,6 +657,21 @@ class LocalBackend(Backend):
         if self._queue and not self._batch:
             # No room: a spare journal file is being created, or the disk is full.
             self._retry_later()
+
+    def _add_large_entry(self, call: Call) -> bool:
+        """Add the next entry of a large append to the journal. Return False if it has no room."""
+        store, part_bytes = self._store, min(_ENTRY_BYTES_TARGET, self._store.file_bytes // 8)
+        if (large := self._large) is None:
+            ids, now_us = self._names.known, self._wall_us()
+            self._large = large = LargeWrite(call, store.next, ids, self.codec, now_us, part_bytes)
+        assert large.call is call
+        if store.entry_room(len(large.entry)) < len(large.entry):
+            return False
+        store.append(large.entry)
+        if large.advance():
+            self._batch.append((large.value, self._queue.take(0)))
+            self._large = None
+        return True
 
     def _retry_later(self) -> None:
         if self._store.journal.spare_refused:
@@ -698,7 +752,7 @@ class LocalBackend(Backend):
                 continue
             offsets, reached = await self._candidates(only, range(at, stop), timeout_s)
             while offsets and at >= self._unchanged_from:
-                values = await self._load(offsets, timeout_s)
+                values = await self._load(only, offsets, timeout_s)
                 if at < self._unchanged_from:
                     break
                 at = Offset(values[-1].offset + 1)
@@ -730,11 +784,13 @@ class LocalBackend(Backend):
         found, start = await self._stream_index.backward(only, range(start, end), left)
         suffix = Suffix(start, min(found, default=end))
         if found == [start]:
-            suffix = Suffix(start, end, *await self._load(found, left))
+            suffix = Suffix(start, end, *await self._load(only, found, left))
         return suffix if self._unchanged_from <= start < end else None
 
-    async def _load(self, offsets: Sequence[int], timeout_s: float) -> list[Value]:
-        """Return the journal's values of the first of some offsets, with at most one disk read.
+    async def _load(
+        self, only: Filter | None, offsets: Sequence[int], timeout_s: float
+    ) -> list[Value]:
+        """Return the journal's values of the first of some offsets, up to the first large append.
 
         They are void if `_unchanged_from` has passed them meanwhile, since files are then reused.
         """
@@ -754,9 +810,14 @@ class LocalBackend(Backend):
                 values.append(Value(offset, State.LOST))
                 continue
             try:
-                values.append(data_value(offset, entry, self.codec))
+                value = data_value(offset, entry, self.codec)
             except WireError as error:
                 raise ConflictError(f"offset {offset} holds an unreadable entry") from error
+            if value.headers and is_main(value.headers):
+                rows, _ = await self._reader(timeout_s).page(only, offset, Offset(offset + 1))
+                joined = value_of(rows[0], self.codec) if rows else Value(offset, State.JUNK)
+                return [*values, joined]
+            values.append(Value(offset, State.JUNK) if is_part(value.headers) else value)
         return values
 
     async def _fetch(self, name: str, position: int, length: int, timeout_s: float) -> bytes:

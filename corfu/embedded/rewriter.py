@@ -8,7 +8,7 @@ from functools import partial
 from corfu.embedded.compaction import CompactionPass
 from corfu.embedded.manifest import LocalManifest
 from corfu.embedded.row_reader import RowReader
-from corfu.embedded.rows import stream_sizes
+from corfu.embedded.rows import indexed_entry, stream_sizes
 from corfu.embedded.segment import LocalSegment
 from corfu.ports import DiskWorker, Sync, SyncFolder
 from corfu.storage_units.storage.background_disk import execute
@@ -58,13 +58,13 @@ class SegmentRewriter:
         self, at: Offset, end: Offset, compaction: CompactionPass | None
     ) -> tuple[list[LocalSegment], Offset]:
         """Return the new segment, unless it would be empty, and the end of the copied range."""
-        catalog, encoder = self._catalog, self._catalog.new_encoder()
+        catalog, codec, encoder = self._catalog, self._catalog.codec, self._catalog.new_encoder()
         try:
             while at < end and not (at > catalog.journal_start and encoder.is_full):
                 rows, at = await self._reader.page(None, at, end)
                 for row in filter(None, map(catalog.without_deleted, rows)):
                     if (kept := row if compaction is None else compaction.compact(row)) is not None:
-                        encoder.add(kept, stream_sizes(kept, catalog.codec))
+                        encoder.add(kept, stream_sizes(kept, codec), indexed_entry(kept, codec))
                 if encoder.unwritten_bytes >= _WRITE_BYTES:
                     await execute(self._worker, encoder.take())
             if not encoder.rows:

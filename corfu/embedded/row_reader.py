@@ -4,19 +4,24 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from corfu.config import ENTRY_BYTES_MAX
 from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.index import LocalIndex
+from corfu.embedded.large import joined_row
 from corfu.embedded.manifest import PendingErasure, key_digest
-from corfu.embedded.rows import OpenRow, first_offset, lost_row, stream_sizes
+from corfu.embedded.rows import OpenRow, first_offset, lost_row, stream_sizes, value_of
 from corfu.embedded.segment import BLOCK_ROWS_MAX, LocalSegment, SegmentBlock
 from corfu.embedded.store import LocalStore
 from corfu.formats.archived_entry import NO_DETAILS, Row, decode_rows
+from corfu.formats.entry import headers_of
 from corfu.formats.filters import Filter
+from corfu.formats.large import is_main, is_part, parts_of
 from corfu.messages import UNKNOWN_STREAM
 from corfu.storage_units.storage.postings import OFFSET_BITS, SPAN_MAX
 from corfu.storage_units.storage.terms import filter_terms
@@ -39,7 +44,7 @@ class RowPage(NamedTuple):
 class RowReader:
     """Reads rows that may match a filter. It applies the log's trim mark, but no other deletion.
 
-    A damaged block or journal record is returned as a lost row.
+    A damaged block or journal record is returned as a lost row. A large append is one row.
     """
 
     def __init__(
@@ -120,6 +125,32 @@ class RowReader:
             found, reached = await search
             if reached > start:
                 offsets, end = found, reached
+        stored, rows = await self._stored_rows(offsets), list[Row]()
+        for row in stored:
+            headers = headers_of(row.entry)
+            if is_main(headers):
+                return RowPage(rows, row.offset) if rows else await self._large_page(row, only, end)
+            if not is_part(headers):
+                rows.append(row)
+        return RowPage(rows, Offset(offsets[len(stored)]) if len(stored) < len(offsets) else end)
+
+    async def _large_page(self, main: Row, only: Filter | None, end: Offset) -> RowPage:
+        head = value_of(main, self.catalog.codec)
+        after = Offset(parts_of(head).offsets[-1] + 1)
+        async with aclosing(self._durable_rows(main.offset + 1, after)) as parts:
+            row = await joined_row(head, parts, only, self.catalog.codec)
+        # The offsets that an incomplete append lists may hold later entries.
+        reached = min(end, after) if row and row.entry else Offset(main.offset + 1)
+        return RowPage([row] if row else [], reached)
+
+    async def _durable_rows(self, at: int, end: int) -> AsyncGenerator[Row, None]:
+        while offsets := range(at, min(end, self._store.durable_until)):
+            for row in await self._stored_rows(offsets):
+                at += 1
+                yield row
+
+    async def _stored_rows(self, offsets: Sequence[int]) -> list[Row]:
+        """Return the journal's entries at as many of the offsets as one read covers."""
         store, rows = self._store, []
         cells = store.run(offsets[:_PAGE_ROWS], _PAGE_BYTES)
         place = store.place(cells)
@@ -127,7 +158,7 @@ class RowReader:
         for offset, cell in zip(map(Offset, offsets), cells, strict=False):
             entry = store.entry(offset, cell, data, place[1]) if place else None
             rows.append(Row(offset, NO_DETAILS, entry or b""))
-        return RowPage(rows, Offset(offsets[len(rows)]) if len(rows) < len(offsets) else end)
+        return rows
 
     async def _segment_page(
         self, segment: LocalSegment, only: Filter | None, start: Offset, end: Offset
@@ -142,7 +173,9 @@ class RowReader:
         # A block has at most `_PAGE_ROWS` rows, so `matches` is complete for all chosen blocks.
         for number in numbers[1:]:
             block = segment.block(number)
-            is_large = block.position - first.position >= _PAGE_BYTES
+            is_large = (
+                block.position - first.position >= _PAGE_BYTES or block.length > ENTRY_BYTES_MAX
+            )
             if is_large or block.first_row - first.first_row >= _PAGE_ROWS:
                 break
             blocks.append(block)

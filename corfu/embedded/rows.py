@@ -79,6 +79,21 @@ def stream_sizes(row: Row, codec: EntryCodec) -> Mapping[StreamId, int]:
     return {stream: max(1, size * weight // total) for stream, weight in weights.items()}
 
 
+def labels_only(record_count: int, labels: bytes) -> bytes:
+    """Return an entry for an index, with empty records. An empty result matches every filter."""
+    size = ENTRY_HEAD_BYTES + len(labels) + record_count * packed_bytes(b"")
+    fits = len(labels) <= HEADERS_BYTES_MAX and size <= ENTRY_BYTES_MAX
+    return encode_entry([b""] * record_count, 0, labels) if fits else b""
+
+
+def indexed_entry(row: Row, codec: EntryCodec) -> bytes:
+    """Return an ordinary entry that has the streams and keys of a row."""
+    if not row.details.is_joined:
+        return row.entry
+    value = value_of(row, codec)
+    return labels_only(value.record_count, value.headers)
+
+
 class OpenRow:
     """A decoded row that has labels. Creating it may raise one of `UNREADABLE`.
 

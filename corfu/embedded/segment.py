@@ -154,9 +154,12 @@ class SegmentEncoder:
         """Whether the segment has reached `POSTINGS_MAX`."""
         return self._postings.count(0, self.rows) >= POSTINGS_MAX
 
-    def add(self, row: Row, sizes: Mapping[StreamId, int]) -> None:
-        """Add a row, given the result of `stream_sizes`."""
+    def add(self, row: Row, sizes: Mapping[StreamId, int], indexed: bytes) -> None:
+        """Add a row, given the results of `stream_sizes` and `indexed_entry`."""
         assert self.rows < SPAN_MAX
+        if row.details.is_joined and self._open_rows:
+            # A block is read whole, so a large append does not share one with earlier rows.
+            self._finish_block()
         time_us = time_us_of(row)
         for stream, size in sizes.items():
             if (known := self._streams.get(stream)) is None:
@@ -167,7 +170,7 @@ class SegmentEncoder:
                 known.oldest_us = min(known.oldest_us, time_us)
                 known.newest_us = max(known.newest_us, time_us)
         # An empty entry matches every filter.
-        self._postings.put(self.rows, b"" if row.details.is_joined else row.entry)
+        self._postings.put(self.rows, indexed)
         self.rows += 1
         self._open_rows.append(row)
         self._open_bytes += len(row.entry)

@@ -190,6 +190,8 @@ class LocalStore:
         """Whether tables are compacted although the manifest has never changed."""
         self.has_reserve = False
         """Whether the folder had the file of a `DiskReserve`."""
+        self.durable_until = self.next
+        """The entries below this offset are durable."""
         self._reserved_durable = store.unit_state.window_end
         self._freed_at_serial = store.journal.serial
 
@@ -278,6 +280,7 @@ class LocalStore:
         """Record that everything appended so far is durable."""
         store = self._store
         self._reserved_durable = store.unit_state.window_end
+        self.durable_until = self.next
         store.release_committed()
         store.fresh.clear()
         store.files.drain_finished()

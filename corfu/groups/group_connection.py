@@ -38,8 +38,6 @@ class GroupConnection(Protocol):
     """The lease clock."""
     lock: AbstractContextManager[object]
     """Protects the state that heartbeats share with the rest of the member."""
-    allows_large: bool
-    """Whether a dead letter may be a large append."""
     member: MemberId
     """The member's id, which is not zero."""
 
@@ -71,8 +69,6 @@ class GroupConnection(Protocol):
 
 class ClusterGroupConnection:
     """A member's connection to the leader of a cluster. See `GroupConnection`."""
-
-    allows_large = True
 
     def __init__(
         self,

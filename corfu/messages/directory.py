@@ -53,6 +53,10 @@ class DirectoryIs(SequencerMessage, frozen=True):
     is_open: bool
 
 
+FEATURE_UPGRADED = 1 << 29
+"""The replica has applied the command of `EnableFeatures`, as a new cluster does at its start."""
+
+
 @numbered(116, Role.ADMIN)
 class EnableFeatures(SequencerMessage, frozen=True):
     """To the leader: enable the features that no request uses, and so no first use enables.

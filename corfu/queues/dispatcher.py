@@ -242,7 +242,7 @@ class QueueDispatcher:
             await self._wait(now, due_in_s)
 
     async def _commit(self, batch: WriteBatch, results: list[WriteResult]) -> None:
-        began, large = self._context.now(), self._connection.allows_large
+        began = self._context.now()
         try:
             if batch.letters and batch.dead is not None and batch.dead not in self._dead_streams:
                 # The view may change meanwhile, so the next step plans the batch again.
@@ -250,7 +250,7 @@ class QueueDispatcher:
                 self._dead_streams.add(batch.dead)
                 return
             change = batch.change.build()
-            self._written_until = await self._table.commit(change, batch.letters, large=large)
+            self._written_until = await self._table.commit(change, batch.letters, large=True)
         except UsageError as refusal:
             if not batch.letters:
                 raise

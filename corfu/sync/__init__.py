@@ -41,7 +41,7 @@ def connect(
     *,
     key: KeyFile | AccessKey | None = None,
     ordered: bool = False,
-    large: bool = False,
+    large: bool | None = None,
     timeout: float | None = None,
     compression: CodecName | Compression | None = None,
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
@@ -77,12 +77,14 @@ def local(
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
     tracing: Tracing = False,
     row_cache_bytes: int | None = None,
+    large: bool | None = None,
 ) -> SyncLog:
     """Open the embedded log in a folder. See `corfu.local`."""
     opening = corfu.embedded.opening.local(
         path,
         file_bytes=file_bytes,
         row_cache_bytes=row_cache_bytes,
+        large=large,
         compression=compression,
         dictionary=dictionary,
         tracing=tracing,

@@ -195,17 +195,18 @@ async def open_guarded(
     return checked_kind(found, kind)
 
 
-def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> None:
-    """Raise TooLargeError unless the records fit in one entry, or in a `large` append."""
+def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> bool:
+    """Return whether the records need a `large` append. Raise TooLargeError if they do not fit."""
     if not EntrySize(records).is_large:
-        return
+        return False
     if not large:
         what = f"these {len(records):,} records must be appended atomically, but exceed"
         raise TooLargeError(
             f"{what if len(records) > 1 else 'the record exceeds'} one entry (1 MiB, and 64 KB of "
-            "keys and headers): write less at a time, or connect with large=True"
+            "keys and headers): write less at a time, or open the log with large=True"
         )
     try:
         check_large(records)
     except UsageError as error:
         raise TooLargeError(str(error)) from None
+    return True

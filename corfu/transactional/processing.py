@@ -86,7 +86,6 @@ class ProcessOptions(NamedTuple):
     dead: str | None
     group: str
     done: Table
-    allows_large: bool
     streams: tuple[str, ...]
     original_streams: tuple[str, ...]
 
@@ -217,7 +216,9 @@ class Processor:
             tx._expect_keys(_keys_to_validate(records))
             with tx._running():
                 progress = await self._handle(tx, records, processed)
-            await self._caller.in_loop(tx._commit())
+            # A large append delays readers, so by default only a single record's writes make one.
+            large = None if progress.records <= 1 else False
+            await self._caller.in_loop(tx._commit(large=large))
         except TooLargeError as error:
             # Rule `one-entry`.
             self._size = max(1, progress.records // 2)
@@ -308,7 +309,7 @@ class Processor:
                 if not await self._read_done(tx, [record]):
                     tx.append_records([letter])
                     tx.put(options.done, *done_row(record.slot, record.position))
-                    await tx.commit(large=options.allows_large)
+                    await tx.commit(large=True)
 
         async def attempt() -> _Progress:
             assert options.dead is not None

@@ -227,8 +227,11 @@ class Transaction:
         self._has_ended = True
         self._reads.end()
 
-    async def _commit(self, *, large: bool = False) -> None:
-        """Append the writes, if any. `large` allows a large append, whatever the log's setting.
+    async def _commit(self, *, large: bool | None = None) -> None:
+        """Append the writes, if any.
+
+        With `large`, that may be a large append whatever the log's setting is. If it is False, the
+        caller can split its work, so only a log with `large=True` makes one.
 
         Without writes, the transaction took effect in its snapshot. Raises TooLargeError, and the
         errors of `Log.append`.
@@ -241,7 +244,9 @@ class Transaction:
             await self._reads.confirm_tables(self._deadline())
             return
         try:
-            check_one_append(records, large=large or backend.allows_large)
+            may_be_large = backend.allows_large if large is None else large or bool(backend.large)
+            if check_one_append(records, large=may_be_large) and not large:
+                await backend.require_large(self._deadline())
         except TooLargeError:
             # The writes may be this large only because the function has read outdated rows.
             if self._reads.is_unconfirmed:
@@ -347,7 +352,8 @@ class Transaction:
         deadline: float,
         slots: list[int | None] | None,
     ) -> Awaitable[tuple[Position, ...]]:
-        return self._log.backend.append_if(records, condition, deadline, slots)
+        # `_commit` has checked whether a large append is allowed.
+        return self._log.backend.append_if(records, condition, deadline, slots, large=True)
 
     async def _open_streams(self, deadline: float) -> None:
         """Learn the ids of all streams that are written, and create those that do not exist."""

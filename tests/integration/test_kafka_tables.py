@@ -4,7 +4,7 @@ import pytest
 from confluent_kafka import KafkaError, Producer
 
 from tests.integration.gateways import read_topic
-from tests.integration.running import DEADLINE_S, complaint, corfu, output_of, small_cluster
+from tests.integration.running import DEADLINE_S, corfu, output_of, small_cluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -26,5 +26,4 @@ def test_consumer_reads_a_compacted_table_and_a_producer_is_refused(tmp_path):
         assert errors == [KafkaError.POLICY_VIOLATION] * 2
 
         put, large = ("table", "put", "users", "photo", "-"), bytes(2 << 20)
-        assert "use --large" in complaint(corfu(*put, cluster=cluster.cluster, stdin=large))
-        assert corfu(*put, "--large", cluster=cluster.cluster, stdin=large).returncode == 0
+        assert corfu(*put, cluster=cluster.cluster, stdin=large).returncode == 0

@@ -20,16 +20,16 @@ def cluster(tmp_path_factory):
         yield running.cluster
 
 
-def test_commands_append_and_read_a_long_line_only_with_large(cluster):
+def test_commands_append_and_read_a_long_line_only_in_a_stream(cluster):
     def told(line, stdin=b""):
         return output_of(cluster, *line.split(), stdin=stdin).encode()
 
     start = int(told("tail"))
     lines = b"first\n" + b"x" * 2_000_000 + b"\nlast\n"
-    refused = command("append", "--stream", "lines", cluster=cluster, stdin=lines[6:])
-    assert "--stream with --large allows" in complaint(refused)
+    refused = command("append", cluster=cluster, stdin=lines[6:])
+    assert "--stream allows" in complaint(refused)
     assert b"add --stream" in command("append", "--large", cluster=cluster).stderr
-    totals = json.loads(told("append --stream lines --large -o json", lines))
+    totals = json.loads(told("append --stream lines -o json", lines))
     assert totals["records"] == 3
     assert told("read --stream lines") == told(f"read --from {start}") == lines
     assert told("read --last 2") == lines[6:]
@@ -40,7 +40,7 @@ def test_commands_append_and_read_a_long_line_only_with_large(cluster):
 
 def test_blocking_api_appends_and_reads_the_largest_record(cluster):
     data = random.Random(0).randbytes(LARGE_BYTES_MAX)
-    with corfu.sync.connect(cluster, large=True) as log:
+    with corfu.sync.connect(cluster) as log:
         position = log.stream("scans").append(data, key=b"k")
         assert log.read(position).data == data
         assert [(each.key, each.data) for each in log.stream("scans").scan()] == [(b"k", data)]

@@ -107,10 +107,10 @@ def test_transaction_that_is_too_large_names_the_remedy_and_writes_nothing(clien
         for _ in range(2 * megabytes):
             tx.append(f"{api}.blobs", bytes(500_000))
 
-    log, large = client.connect(), client.connect(large=True)
+    log, large = client.connect(large=False), client.connect()
     client.wait(log.transact(write, log, 1))
     tail = client.wait(log.tail())
-    with pytest.raises(corfu.TooLargeError, match="write less at a time, or connect with large"):
+    with pytest.raises(corfu.TooLargeError, match="write less at a time, or open the log with"):
         client.wait(log.transact(write, log, 2))
     with pytest.raises(corfu.TooLargeError, match="append less at a time"):
         client.wait(large.transact(write, large, 20))

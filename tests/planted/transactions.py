@@ -237,7 +237,7 @@ BUGS = (
     _bug(
         "cursor-in-second-entry",
         "A member commits its outputs first, and the rows of the done table afterwards.",
-        *(Processor, "_attempt", "await self._caller.in_loop(tx._commit())"),
+        *(Processor, "_attempt", "await self._caller.in_loop(tx._commit(large=large))"),
         "done = self._options.done\n"
         "        rows = {r: tx._writes.pop(r) for r in list(tx._writes) if r[0] == done.name}\n"
         "        await self._caller.in_loop(tx._commit())\n"

@@ -106,7 +106,6 @@ async def test_error_follows_the_records_before_it(log, world):
 @pytest.mark.more
 @simulated
 async def test_large_record_is_one_row(log, world):
-    log.internals.backend.allows_large = True
     data = bytes(range(256)) * 4200
     position = await log.stream("s").append(data, key=b"k", headers={"a": b"1"})
     for table in (await log.stream("s").to_arrow(), await log.to_arrow()):

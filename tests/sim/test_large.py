@@ -286,9 +286,7 @@ def test_appends_beyond_the_limits_are_refused_and_name_the_limit(native_share):
         ]:
             with pytest.raises(UsageError, match=text):
                 await call
-        with pytest.raises(UsageError, match="only `append` and `append_many`"):
-            a.submit(big)
-        reader.internals.backend.allows_large = False
+        reader.internals.backend.large = False
         for call in (reader.stream("a").append(big), reader.append_many([large])):
             with pytest.raises(UsageError, match="large=True"):
                 await call

@@ -141,8 +141,8 @@ async def test_transaction_sees_its_writes_and_is_atomic_across_tables_and_strea
     assert (len(found), len({r.position.offset for r in found})) == (4, 1)
     with pytest.raises(UsageError, match="has ended"):
         ended.put(stock, "late", "1")
-    with pytest.raises(TooLargeError, match="large=True"):
-        await log.transact(lambda tx: [tx.put(stock, str(n), bytes(600_000)) for n in range(2)])
+    with pytest.raises(TooLargeError, match="bytes of data"):
+        await log.transact(lambda tx: [tx.put(stock, str(n), bytes(9 << 20)) for n in range(2)])
 
 
 @pytest.mark.parametrize("rows", [1, 4500])
@@ -263,7 +263,7 @@ async def test_failed_and_oversized_results_become_dead_letters_without_their_wr
     await fill_carts(log, 12)
 
     def sell(tx, record):
-        for _ in range(2 if record.data == b"7" else 1):
+        for _ in range(30 if record.data == b"7" else 1):
             tx.append("sold", record.data, headers={"h": bytes(40_000 * (int(record.data) > 5))})
         if record.data == b"3":
             raise KeyError("sold out")

@@ -291,7 +291,7 @@ def test_manifest_of_an_embedded_log_example_agrees() -> None:
 
 def test_segment_of_an_embedded_log_example_agrees() -> None:
     (offset, entry, sizes), encoder = value_of("embedded-segment"), SegmentEncoder(1)
-    encoder.add(Row(offset, NO_DETAILS, hex_of(entry)), sizes)
+    encoder.add(Row(offset, NO_DETAILS, hex_of(entry)), sizes, hex_of(entry))
     encoder.finish()
     assert encoder.take().data == hex_of("embedded-segment")
 

@@ -21,6 +21,7 @@ from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED, WriteBarrier
 from corfu.client.appends.deadlines import CallDeadlines
 from corfu.client.appends.fan_out import FAN_OUT_BYTES_MAX, FeatureCache
 from corfu.client.appends.fast_path import FastPathAppender, FastPathBinding, Handover, PendingLoad
+from corfu.client.appends.large_limits import NOT_UPGRADED
 from corfu.client.appends.large_writer import LargeEntry, LargeWriter
 from corfu.client.appends.packing import (
     EARLIER_APPEND_FAILED,
@@ -49,7 +50,14 @@ from corfu.client.directory import DirectoryClient
 from corfu.client.gateway_level import check_large_allowed
 from corfu.client.process_info import ProcessInfo
 from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
-from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError, UsageError
+from corfu.errors import (
+    AppendError,
+    AppendUnknownError,
+    CorfuError,
+    NotAppendedError,
+    TooLargeError,
+    UsageError,
+)
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES, contents_of, encode_entry
 from corfu.formats.entry_ids import EntryIds
@@ -241,16 +249,19 @@ class Appender:
             return False
         return self.is_idle
 
-    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
+    async def append(
+        self, records: tuple[AnyRecord, ...], deadline: float, *, large: bool = False
+    ) -> tuple[Position, ...]:
         """Append records atomically, as one entry or a large append, and return their positions.
 
-        See `withdraw` for the effect of cancelling.
+        See `withdraw` for the effect of cancelling, and `Backend.append` for `large`.
 
         Raises:
             NotAppendedError: The records are not in the log and never will be.
             AppendUnknownError: The deadline passed before the outcome was known.
         """
-        return positions_from(await self.wait(self.begin_append(records, deadline)), len(records))
+        future = self.begin_append(records, deadline, large=large)
+        return positions_from(await self.wait(future), len(records))
 
     async def wait(self, future: asyncio.Future[Position]) -> Position:
         """Return the result of a call that has begun. Cancelling withdraws the call."""
@@ -261,7 +272,7 @@ class Appender:
             raise
 
     def begin_append(
-        self, records: Sequence[AnyRecord], deadline: float
+        self, records: Sequence[AnyRecord], deadline: float, *, large: bool = False
     ) -> asyncio.Future[Position]:
         """Queue records like `append`, and return a future of the first one's position."""
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
@@ -269,10 +280,10 @@ class Appender:
         if self.uses_fan_out and EntrySize(records).packed <= FAN_OUT_BYTES_MAX:
             fast_path = None
         if fast_path is None:
-            self._enqueue(Call(records, deadline, future, self._endpoint.now()))
+            self._enqueue(Call(records, deadline, future, self._endpoint.now(), large=large))
             self._schedule_flush()
         elif not fast_path.client.append(records, deadline, future):
-            fast_path.defer(Call(records, deadline, future, self._endpoint.now()))
+            fast_path.defer(Call(records, deadline, future, self._endpoint.now(), large=large))
         return future
 
     def new_buffer(self, first: AnyRecord) -> AnyBuffer:
@@ -362,13 +373,15 @@ class Appender:
         condition: Condition,
         deadline: float,
         slots: Sequence[int | None] | None,
+        *,
+        large: bool = False,
     ) -> tuple[Position, ...]:
         """Like `append`, but bypass the queue, and get each token only if `condition` holds.
 
         The ids of the records' streams must be known.
         """
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
-        call = Call(records, deadline, future, self._endpoint.now())
+        call = Call(records, deadline, future, self._endpoint.now(), large=large)
         call.slots = slots
         if call.is_large:
             self._begin_single(self._large_entry(call), condition)
@@ -434,6 +447,11 @@ class Appender:
         call = Call((), deadline, future, self._endpoint.now())
         self._begin_single(LargeEntry(call, self._ids, contents, ordered=False))
         return future
+
+    async def require_large(self, deadline: float) -> None:
+        """Raise TooLargeError if large appends need `large=True`. May raise UnavailableError."""
+        if not (self._settings.large or await self._names.is_upgraded(deadline)):
+            raise TooLargeError(NOT_UPGRADED)
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """Queue a record for appending and return an awaitable for its position.
@@ -699,7 +717,12 @@ class Appender:
             call.records, names.known, names.shapes, slot, now_us, call.slots
         )
         contents = LargeAppend(data_of([call]), headers, now_us)
-        check = partial(check_large_allowed, names)
+
+        async def check(deadline: float) -> None:
+            if not call.may_be_large:
+                await self.require_large(deadline)
+            await check_large_allowed(names, deadline)
+
         return LargeEntry(call, self._ids, contents, ordered=self._settings.ordered, check=check)
 
     def _put_in_flight(self, entry: OutgoingEntry, *, is_delayed: bool = False) -> None:

@@ -11,7 +11,12 @@ from corfu.formats.entry import RECORD_LENGTH_BYTES
 from corfu.formats.labels import HEADERS_BYTES_MAX, RUNS_MAX, NewRecord, frame_bytes
 from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
 
-ONLY_LARGE = "only `append` and `append_many` after connect(large=True) accept this record"
+NOT_UPGRADED = (
+    "the append exceeds one entry (1 MiB, and 64 KB of keys and headers), and this cluster may "
+    "have older readers: run `corfu sequencer upgrade`, or use --large or large=True"
+)
+
+_NEEDS_LARGE = "this record needs large=True"
 
 _HEADER_NAME_BYTES_MAX = 2**16 - 1
 
@@ -24,13 +29,13 @@ def check_record_size(record: NewRecord, *, large: bool) -> None:
     most = HEADERS_BYTES_MAX - frame_bytes(record.columns, 1, 1)
     if record.label_bytes > most:
         raise UsageError(
-            f"{ONLY_LARGE}: its key and headers of {record.label_bytes} bytes exceed the limit "
+            f"{_NEEDS_LARGE}: its key and headers of {record.label_bytes} bytes exceed the limit "
             f"of {most}"
         )
     size, over = len(record.data or b""), EntrySize((record,)).entry_bytes - ENTRY_BYTES_MAX
     if over > 0:
         raise UsageError(
-            f"{ONLY_LARGE}: with its key and headers, a record of {size} bytes exceeds the limit "
+            f"{_NEEDS_LARGE}: with its key and headers, a record of {size} bytes exceeds the limit "
             f"of {size - over}"
         )
 

@@ -32,10 +32,10 @@ def test_cancellations_and_replays_outlast_the_process(log, tmp_path):
 
 
 def test_letter_without_contents_is_replayed_only_while_its_job_exists(log):
-    position = log.stream("jobs").append(bytes((1 << 20) - 100))
+    position = log.stream("jobs").append(b"job", headers={"h": bytes((1 << 20) - 100)})
     reject_next(log)
     assert log.replay_dead_letters("q") == 1
-    assert len(reject_next(log).data) > 1_000_000
+    assert reject_next(log).data == b"job"
     log.trim(position.offset + 1)
     with pytest.raises(corfu.LogStateError, match="1 of the dead letters"):
         log.replay_dead_letters("q")

@@ -58,8 +58,8 @@ def test_threads_share_the_jobs_of_one_worker(log):
     assert sorted(seen) == list(range(10_000))
 
 
-def test_dead_letter_that_exceeds_an_entry_omits_the_data(log):
-    log.stream("large").append(bytes(1_048_400), key="k")
+def test_dead_letter_that_exceeds_a_large_append_omits_the_data(log):
+    log.stream("large").append(b"job", key="k", headers={"h": bytes(1_048_480)})
     with log.queue("q", streams=["large"], dead="dead") as queue:
         next(queue).reject(ValueError("too large"))
     (letter,) = log.stream("dead").scan()

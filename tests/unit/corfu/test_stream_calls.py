@@ -21,13 +21,13 @@ def with_log(request, tmp_path, each_way):
     """Runs a test with a log of each kind."""
 
     async def embedded(test):
-        async with corfu.local(tmp_path, file_bytes=4 << 20) as log:
+        async with corfu.local(tmp_path, file_bytes=4 << 20, large=False) as log:
             await test(log)
 
     if request.param == "embedded":
         return lambda test: asyncio.run(embedded(test))
     compression = corfu.Compression("zstd" if request.param == "zstd" else None)
-    return lambda test: run(lambda _, log: test(log), compression=compression)
+    return lambda test: run(lambda _, log: test(log), compression=compression, large=False)
 
 
 pytestmark = pytest.mark.usefixtures("each_way")
@@ -188,7 +188,7 @@ def test_mistakes_are_refused_and_nothing_is_appended():
             ("must be a pair", lambda: a.submit(b"", headers=[(b"a", b"1")])),
             ("not valid Unicode", lambda: a.submit(b"", headers=[("\ud800", b"")])),
             ("pairs or a mapping", lambda: a.submit(b"", headers=5)),
-            ("the limit of", lambda: a.submit(b"", headers={"a" * 70_000: None})),
+            ("name of a header", lambda: a.submit(b"", headers={"a" * 70_000: None})),
             ("out of range", lambda: a.submit(b"", time=9e11)),
             ("out of range", lambda: a.submit(b"", time=float("nan"))),
             ("timeout", lambda: a.submit(b"", timeout=0)),

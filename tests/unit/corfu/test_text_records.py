@@ -22,11 +22,11 @@ def test_blocking_appends_store_text_in_call_order(tmp_path):
 
 
 def test_invalid_text_is_refused(tmp_path):
-    with corfu.sync.local(tmp_path) as log:
+    with corfu.sync.local(tmp_path, large=False) as log:
         for handle in (log, log.stream("s")):
             with pytest.raises(UsageError, match="a record is not valid Unicode"):
                 handle.append("\ud800")
-            with pytest.raises(UsageError, match="large=True"):
+            with pytest.raises(UsageError, match="exceeds the limit"):
                 handle.append("é" * (RECORD_BYTES_MAX // 2 + 1))
             with pytest.raises(UsageError, match="list of records, not str"):
                 handle.append_many("text")

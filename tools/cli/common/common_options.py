@@ -51,7 +51,10 @@ class CommonOptions:
 
         async def connected() -> Result:
             async with corfu.connect(
-                self.cluster, timeout=self.timeout, dictionary=self.dictionaries, large=large
+                self.cluster,
+                timeout=self.timeout,
+                dictionary=self.dictionaries,
+                large=large or None,
             ) as log:
                 return await work(log)
 

@@ -64,12 +64,13 @@ Examples:
   corfu append --compression zstd access.log
   corfu append --stream clicks --key-sep '\\t' clicks.tsv
   echo mug | corfu append --stream clicks --record-key user-9 --header source=web
-  corfu append --stream scans --large --frames scans.bin
+  corfu append --stream scans --frames scans.bin
   find . -print0 | corfu append --delimiter '\\0'
   corfu read -o jsonl --cluster A | corfu append --jsonl --cluster B
 
 Each line becomes one record, without its line ending, in input order and exactly once. If the
-command fails, it reports on stderr how many records are certainly in the log.
+command fails, it reports on stderr how many records are certainly in the log. A record may have
+16 MiB in a stream, and otherwise 1 MiB.
 
 Lines end with LF, or with CRLF if the first line does. A byte order mark is removed, and UTF-16 or
 UTF-32 text that has one is converted to UTF-8. --binary, --delimiter and --frames change no byte.
@@ -105,7 +106,7 @@ that are not UTF-8. With it, --stream replaces the stream of every record.
 @click.option("--binary", is_flag=True, help="Split at LF, and store every other byte unchanged.")
 @click.option("--frames", is_flag=True, help="Read the output of `corfu read -o frames`.")
 @click.option("--jsonl", is_flag=True, help="Read the output of `corfu read -o jsonl`.")
-@click.option("--large", is_flag=True, help="Allow the records of a stream to have up to 16 MiB.")
+@click.option("--large", is_flag=True, help="Allow records above 1 MiB in an older cluster too.")
 @compression_options
 @dictionary_option
 @common_options
@@ -123,7 +124,7 @@ def append(
         opts.cluster,
         key=key,
         ordered=True,
-        large=options.large,
+        large=options.large or None,
         timeout=opts.timeout,
         compression=chosen,
     )
@@ -181,7 +182,7 @@ def _line_format(options: _InputOptions) -> InputFormat[bytes]:
     if not delimiter:
         raise click.UsageError("--delimiter must not be empty")
     bytes_max = RECORD_BYTES_MAX
-    if options.large:
+    if options.stream is not None:
         # A line may hold a key too. The client checks the key and the data separately.
         bytes_max = LARGE_BYTES_MAX + LARGE_LABEL_BYTES_MAX * bool(separator)
 

@@ -15,7 +15,6 @@ from typing import BinaryIO, Generic, TypeVar
 import click
 
 import corfu
-from corfu.client.appends.large_limits import ONLY_LARGE
 from corfu.client.appends.packing import Submitted
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.runtime.standard_streams import read_blocking
@@ -210,10 +209,7 @@ class AppendPipeline(Generic[Item]):
         except AccessError:
             raise
         except UsageError as error:
-            problem = str(error)
-            if problem.startswith(ONLY_LARGE):
-                problem = problem.removeprefix(f"{ONLY_LARGE}: ") + " without --large"
-            text = f"{self._noun} {self._totals.records + 1:,}: {problem}"
+            text = f"{self._noun} {self._totals.records + 1:,}: {error}"
             raise CommandError(text, Status.USAGE) from error
         self._totals.count(1, len(item), position, position)
 

@@ -83,7 +83,7 @@ def split(
 
 def _advice(length: int, bytes_max: int) -> str:
     fits_large = bytes_max < length <= LARGE_BYTES_MAX
-    return "; --stream with --large allows records of up to 16 MiB" if fits_large else ""
+    return "; --stream allows records of up to 16 MiB" if fits_large else ""
 
 
 def _batched(lines: Lines) -> Iterator[Lines]:

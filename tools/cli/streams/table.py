@@ -12,7 +12,7 @@ from contextlib import aclosing
 import click
 
 from corfu.client.log_client import LogClient
-from corfu.errors import TableDroppedError, TooLargeError
+from corfu.errors import TableDroppedError
 from corfu.escaping import escape_bytes
 from corfu.tools.cli.clients.table_client import find_table, table_names
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
@@ -99,20 +99,12 @@ def get(name: str, row: str | None, prefix: str, skip_lost: bool, opts: CommonOp
 @click.argument("name")
 @click.argument("row", metavar="KEY")
 @click.argument("value")
-@click.option("--large", is_flag=True, help="Allow a value of up to 16 MiB.")
+@click.option("--large", is_flag=True, help="Allow a value above 1 MiB in an older cluster too.")
 @common_options
 def put(name: str, row: str, value: str, large: bool, opts: CommonOptions) -> None:
     """Set a row, and create the table if necessary. A VALUE of - is read from stdin."""
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
-    try:
-        _report(
-            opts.run(lambda log: log.table(name).put(os.fsencode(row), data), large=large), opts
-        )
-    except TooLargeError as error:
-        if large:
-            raise
-        text = "the row exceeds one entry (1 MiB, and 64 KB for the key): use --large for its value"
-        raise CommandError(text, Status.USAGE) from error
+    _report(opts.run(lambda log: log.table(name).put(os.fsencode(row), data), large=large), opts)
 
 
 @table.command(epilog="\b\nExamples:\n  corfu table rm stock mug")
