@@ -38,6 +38,12 @@ def test_stored_folder_keeps_its_records_policies_and_pending_erasure(tmp_path):
         assert not has_secret(folder)
 
 
+def test_stored_folder_keeps_its_large_records_and_skips_an_incomplete_one(tmp_path):
+    with corfu.sync.local(unpacked("1f944475", tmp_path) / "local", file_bytes=FILE_BYTES) as log:
+        found = [(each.key, each.data) for each in log.scan()]
+    assert found == [(b"segment", b"a" * 2_000_000), (b"journal", b"b" * 2_000_000)]
+
+
 def test_old_release_shares_a_folder_until_the_first_deletion(tmp_path):
     folder = tmp_path / "local"
     env = old_environment("8c6af613", tmp_path / "old") | {"CORFU_LANE": "off"}

@@ -196,6 +196,8 @@ Examples:
 Run this command after you have upgraded all replicas, and while all of them run. It enables the
 changes to failover and repair that older replicas cannot follow, such as failover while a chain is
 down. It cannot be undone: older replicas can no longer start. A new cluster does not need it.
+
+Records above 1 MiB then need no option. Readers of release 0.1.0 cannot read such records.
 """,
 )
 @common_options
