@@ -17,6 +17,7 @@ from .fan_out.planted import FAN_OUT_BUGS
 from .key_shared import KEY_SHARED_BUGS
 from .membership import MEMBERSHIP_BUGS
 from .mirrors import MIRROR_BUGS
+from .mixed_writers import MIXED_WRITER_BUGS
 from .model import Model, Report
 from .models import models
 from .open_tokens import OPEN_TOKEN_BUGS
@@ -27,6 +28,7 @@ from .queues import QUEUE_BUGS
 from .replication_factor import COPIES_BUGS
 from .restriping import RESTRIPING_BUGS
 from .retained import RETAINED_BUGS
+from .stream_pauses import STREAM_PAUSE_BUGS
 from .stream_removal import REMOVAL_BUGS
 from .tables import TABLE_BUGS
 from .transactions import TRANSACTION_BUGS
@@ -89,6 +91,8 @@ PLANTED = {
         | COPIES_BUGS
         | RESTRIPING_BUGS
         | OPEN_TOKEN_BUGS
+        | MIXED_WRITER_BUGS
+        | STREAM_PAUSE_BUGS
         | CLOSED_READ_BUGS
         | RETAINED_BUGS
         | UNSEALED_CHAIN_BUGS

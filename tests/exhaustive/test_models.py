@@ -13,11 +13,13 @@ from . import (
     key_shared,
     membership,
     mirrors,
+    mixed_writers,
     open_tokens,
     queues,
     replication_factor,
     restriping,
     retained,
+    stream_pauses,
     stream_removal,
     tables,
     transactions,
@@ -116,6 +118,7 @@ def test_models_are_all_explored_by_more_than_a_million_states() -> None:
     apart |= membership.models() | replication_factor.models() | stream_removal.models()
     apart |= closed_reads.models() | trimmed.models() | restriping.models()
     apart |= open_tokens.models() | retained.models() | unsealed_chains.models()
+    apart |= mixed_writers.models() | stream_pauses.models()
     assert EXHAUSTED.keys() | BOUNDED.keys() == models().keys() - apart.keys()
     assert sum(EXHAUSTED.values()) + sum(BOUNDED.values()) > 1_000_000
 
