@@ -228,6 +228,15 @@ class Backend(abc.ABC):
     async def remove_group(self, name: str, deadline: float) -> None:
         """Remove a consumer group, if it exists. Raises UsageError if it has members."""
 
+    async def require_plain_conditions(self, _deadline: float, /) -> None:
+        """Confirm that conditions may read plain streams. Only the first success costs a request.
+
+        Raises:
+            OldReplicaError: A replica is too old.
+            UsageError: The operator has not run `corfu sequencer upgrade`.
+        """
+        return
+
     def is_expired(self, _name: str, /) -> bool:
         """Return True if a stream in `guarded` must be looked up again before it is used."""
         return False

@@ -24,6 +24,7 @@ from corfu.limits import usage_counters
 from corfu.maintenance import COPIED_COUNTER
 from corfu.messages import (
     CONSUMER_HOLDS_COUNTER,
+    FEATURE_MIXED_WRITERS,
     FEATURE_QUEUE_CALLS,
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
@@ -153,6 +154,7 @@ from .state.dropped_tables import dropped_tables
 from .state.guarded_rows import has_mirrors
 from .state.marks import log_start_of
 from .state.membership import find_replica, is_only_replica
+from .state.mixed_writers import with_plain_writers
 from .state.model import (
     ApplyResult,
     Command,
@@ -536,6 +538,7 @@ class ReplicaCore:
             self._reports, self._times,
         )  # fmt: skip
         self._token_handler = TokenHandler(granted, self._settings)
+        self._token_handler.expect_plain_writers(with_plain_writers(self.directory))
         self._token_handler.refuse_tables(dropped_tables(self.directory))
         self._relay_handler = None
         if self._settings.carries:
@@ -611,7 +614,7 @@ class ReplicaCore:
         self._times.forget_below(self.state.closed_until)
         if handler is not None:
             handler.grants.forget_below(self.state.closed_until)
-        if handler is not None:
+            handler.expect_plain_writers(with_plain_writers(self.directory))
             handler.refuse_tables(dropped_tables(self.directory))
         if handler is not None and self.state.active.epoch != handler.epoch:
             # The epoch is over, and the units are sealed against its tokens. Waiting requests are
@@ -779,6 +782,7 @@ class ReplicaCore:
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
         features = FEATURE_TOKEN_STREAMS | FEATURE_WRITE_MARKS | FEATURE_QUEUE_CALLS
+        features |= FEATURE_MIXED_WRITERS
         if self._relay_handler is not None:
             features |= FEATURE_RELAY | FEATURE_RELAY_IF
         if self.directory.is_enabled(ClusterFeature.CHAINS):

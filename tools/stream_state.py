@@ -152,7 +152,7 @@ PROTOCOL_SETTINGS = StateKind(
 )
 TABLES = StateKind(
     "tables",
-    "directory.GUARDED directory.DROPPED Topic.is_read_only",
+    "directory.GUARDED directory.PLAIN_WRITERS directory.DROPPED Topic.is_read_only",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=_COPIED,

@@ -38,6 +38,7 @@ from corfu.client.empty_ranges import record_empty_range
 from corfu.client.erasures import ErasureClient, Waiter
 from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.id_expiry import expire_deleted_ids
+from corfu.client.mixed_writers import MixedWriterClient
 from corfu.client.reads.archive_reader import ArchiveReader
 from corfu.client.reads.cache import ValueCache
 from corfu.client.reads.chain_reader import EvictedError
@@ -140,6 +141,7 @@ class ClusterBackend(Backend):
         self.directory = directory
         self.guarded = directory.guarded
         self.guarded_directory = GuardedDirectory(cluster, directory)
+        self._mixed_writers = MixedWriterClient(cluster, directory, self.guarded_directory)
         self.on_removed = directory.on_removed
         self.on_dropped = directory.on_dropped
         self._row_locks = RowLockClient(cluster, self._spawn)
@@ -326,6 +328,11 @@ class ClusterBackend(Backend):
         if self.is_read_only or self._end_error is not None:
             return None
         return self._row_locks.lock(rows, lease_s, released)
+
+    async def require_plain_conditions(self, deadline: float) -> None:
+        """See `Backend`."""
+        if not self._mixed_writers.allows_conditions:
+            await self._run(self._mixed_writers.allow_conditions(deadline))
 
     def is_expired(self, name: str) -> bool:
         """See `Backend`."""

@@ -63,7 +63,7 @@ from corfu.messages import (
 from corfu.ports import Network, UnansweredError
 from corfu.refusals import GuardedStreamError, error_of
 from corfu.runtime.loggers import LOG
-from corfu.types import StreamId
+from corfu.types import Address, StreamId
 
 if TYPE_CHECKING:
     from corfu.client.cluster import Cluster
@@ -187,6 +187,8 @@ class DirectoryClient:
         """See `Backend`."""
         self.find_guarded: Callable[[Sequence[str], float], Awaitable[None]] | None = None
         """Caches those of some names that are guarded. Without it, they cannot be read."""
+        self.allow_plain_appends: Callable[[str, float], Awaitable[None]] | None = None
+        """Adds a guarded stream to `permanent`. See `MixedWriterClient`."""
         self.deleted: set[str] = set()
         """The streams that this client has deleted. Creating one again needs a request."""
         self.stream_count = 0
@@ -428,12 +430,21 @@ class DirectoryClient:
     async def _ask(
         self, message: Message, deadline: float, doing: str, budget_s: float | None
     ) -> Message:
+        return await self.ask_with(self._cluster.features.ask, message, deadline, doing, budget_s)
+
+    async def ask_with(
+        self,
+        ask_replica: Callable[[Address, Message, float], Awaitable[Message]],
+        message: Message,
+        deadline: float,
+        doing: str,
+        budget_s: float | None = None,
+    ) -> Message:
+        """Like `ask`, but `ask_replica` sends each request, and must detect old replicas."""
         cluster = self._cluster
         backoff = cluster.backoff()
         while True:
-            reply = await cluster.ask_leader(
-                message, deadline, doing, budget_s, ask=cluster.features.ask
-            )
+            reply = await cluster.ask_leader(message, deadline, doing, budget_s, ask=ask_replica)
             if not isinstance(reply, Rejected):
                 return reply
             if reply.reason is not Rejection.BUSY:
@@ -492,14 +503,18 @@ class DirectoryClient:
         try:
             reply = await self.expect(StreamsAre, message, deadline, doing)
         except GuardedStreamError:
-            if create or self.find_guarded is None:
+            if self.find_guarded is None or self.allow_plain_appends is None:
                 raise
             await self.find_guarded(names, deadline)
             plain = tuple(name for name in names if name not in self.guarded)
             if len(plain) == len(names):
                 raise
+            if create:
+                for name in [name for name in names if name in self.guarded]:
+                    await self.allow_plain_appends(name, deadline)
+                plain = tuple(self._unknown_names(names, create=True))
             if plain:
-                await self._find(plain, deadline, doing, create=False)
+                await self._find(plain, deadline, doing, create=create)
             return
         self._record_count(reply.total)
         await self._learn(reply.streams, deadline)
@@ -527,6 +542,7 @@ class DirectoryClient:
         """Forget a dropped table or removed guarded stream. Its id keeps its name, for scans."""
         if self.guarded.get(table.name) == table:
             del self.guarded[table.name], self.known[table.name]
+            self.expire_ids((table.name,))
             for callback in self.on_dropped:
                 callback(table)
             if is_removable(table):

@@ -37,8 +37,8 @@ _VERSION_CHECK_AFTER_S = 0.05
 class GuardedDirectory:
     """Creates, finds and drops guarded streams. Calls raise the errors of `DirectoryClient.ask`.
 
-    Their ids enter `DirectoryClient.known`, so that they can be read, but never `permanent`, which
-    plain appends use (rule `guarded-from-birth`).
+    Their ids enter `DirectoryClient.known`, so that they can be read, but not `permanent`, which
+    plain appends use (rule `plain-writers-recorded`).
     """
 
     def __init__(self, cluster: Cluster, directory: DirectoryClient) -> None:
@@ -75,7 +75,7 @@ class GuardedDirectory:
                 await self._directory.require_support(ClusterFeature.GUARDED)
             message = CreateGuarded(self._cluster.endpoint.new_request(), name, kind)
             await self._look_up(message, (name,), deadline, f"create {name!r}")
-            if name in self._directory.permanent:
+            if name in self._directory.permanent and name not in self._directory.guarded:
                 raise UsageError(not_guarded_refusal(name))
         return found
 

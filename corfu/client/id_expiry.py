@@ -28,6 +28,8 @@ async def expire_deleted_ids(
         deadline = checked_at + ID_VALID_S
         await endpoint.sleep(max(0.0, checked_at + ID_VALID_S / 2 - endpoint.now()))
         checked_at = endpoint.now()
+        # Rule `guarded-id-expires`.
+        directory.expire_ids(directory.guarded)
         try:
             # A process that was suspended is already past the deadline.
             async with asyncio.timeout(deadline - endpoint.now()):

@@ -18,7 +18,7 @@ from corfu.messages import CONDITION_HASHES_MAX
 from corfu.types import Offset, StreamId
 
 HASH_MASK = 2**64 - 1
-"""The simulator narrows the hashes, to cause collisions."""
+"""The simulator narrows the hashes of keys, to cause collisions."""
 
 ReadKeys = Collection[bytes] | None
 """The keys that were read from one stream. None stands for the whole stream."""
@@ -34,6 +34,12 @@ _ANY_RECORD, _EVERY_KEY = 1 << 32, 2 << 32
 
 Every write marks the first, which readers of the whole stream check (rule `write-marks-stream`).
 A write of too many keys marks the second instead of them, which all readers of keys check.
+"""
+
+PLAIN_READ_TAG = 0xFFFF_FFFE
+"""The high half of a read that has a plain stream's id in its low half, instead of a hash.
+
+It makes the leader check that stream's plain tokens (rule `plain-token-marks-streams`).
 """
 
 
@@ -59,17 +65,23 @@ class Condition:
         read: Mapping[StreamId, ReadKeys],
         written: Mapping[StreamId, Collection[bytes]],
         check_log: CheckLog,
+        plain: Container[StreamId] = (),
     ) -> None:
-        """Both mappings together must have at most `CONDITION_HASHES_MAX` / 2 streams."""
-        read_count = sum(1 + len(keys or ()) for keys in read.values())
+        """Both mappings together must have at most `CONDITION_HASHES_MAX` / 2 streams.
+
+        `plain` must contain each stream of `read` that is not guarded. If `written` omits a stream
+        of the entry, other than a guarded one, all its keys count as written.
+        """
+        tags = [PLAIN_READ_TAG << 32 | id_ for id_ in read if id_ in plain]
+        read_count = len(tags) + sum(1 + len(keys or ()) for keys in read.values())
         written_count = sum(1 + len(keys) for keys in written.values())
-        if len(read) + written_count > CONDITION_HASHES_MAX:
+        if len(read) + len(tags) + written_count > CONDITION_HASHES_MAX:
             writes = [_hash(id_ + seed) for id_ in written for seed in (_ANY_RECORD, _EVERY_KEY)]
         else:
             writes = [h for id_, keys in written.items() for h in _hashes(id_, keys, _ANY_RECORD)]
         if (excess := read_count + len(writes) - CONDITION_HASHES_MAX) > 0:
             read = _with_whole_streams(read, excess)
-        reads = [
+        reads = tags + [
             each
             for id_, keys in read.items()
             for each in _hashes(id_, keys or (), _ANY_RECORD if keys is None else _EVERY_KEY)
@@ -129,8 +141,8 @@ def row_hashes(stream: StreamId, keys: Iterable[bytes]) -> list[int]:
     return [xxh3_64_intdigest(key, stream) & HASH_MASK for key in keys]
 
 
-def _hash(seed: int, key: bytes = b"") -> int:
-    return xxh3_64_intdigest(key, seed) & HASH_MASK
+def _hash(seed: int) -> int:
+    return xxh3_64_intdigest(b"", seed)
 
 
 def _hashes(stream: StreamId, keys: Iterable[bytes], seed: int) -> list[int]:

@@ -114,6 +114,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.LockRows: "locking rows",
     messages.EnableFeatures: "enabling features",
     messages.DropTable: "dropping a table",
+    messages.AllowMixedWriters: "appending",
     messages.CreateGuarded: "creating a guarded stream or table",
     messages.RelayAppendIf: "appending",
     messages.Write: "appending",

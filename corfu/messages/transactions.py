@@ -22,6 +22,11 @@ GUARDED_VERSION = ClusterFeature.GUARDED.version
 ROW_LOCKS_VERSION = DROPS_VERSION = ClusterFeature.DROPS.version
 """The version from which a replica supports `LockRows` and `DropTable`."""
 
+FEATURE_MIXED_WRITERS = 1 << 28
+"""The replica answers `AllowMixedWriters`."""
+
+MIXED_WRITERS_REMEDY = "upgrade all replicas, and run corfu sequencer upgrade"
+
 LOCK_POLL_S = 0.2
 """The leader answers a request that waits for a row lock after at most this long."""
 
@@ -95,9 +100,8 @@ def guarded_name_problem(name: str) -> str | None:
 def guarded_refusal(name: str) -> str:
     """Return the reason for refusing a plain append to a guarded stream."""
     return (
-        f"the stream {name!r} {IS_GUARDED}: write to it with log.stream(name, guarded=True) or "
-        "log.table(name), or corfu table put. Programs from before guarded streams cannot read it "
-        "either"
+        f"the stream {name!r} {IS_GUARDED}: write to it with log.table(name) or corfu table put "
+        "if it is a table, and otherwise upgrade this client"
     )
 
 
@@ -156,6 +160,17 @@ class GuardedAre(SequencerMessage, frozen=True):
 
     streams: tuple[GuardedInfo, ...]
     more: bool = False
+
+
+@numbered(310, Role.WRITER)
+class AllowMixedWriters(SequencerMessage, frozen=True):
+    """Client to leader: confirm that this and all later leaders check conditions on plain tokens.
+
+    With the empty name, that concerns all plain streams, and otherwise one guarded stream. The
+    reply is a `GuardedAre`, with that stream if it exists.
+    """
+
+    name: str
 
 
 @numbered(123, Role.ADMIN)

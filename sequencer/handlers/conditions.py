@@ -1,6 +1,6 @@
 """What the leader remembers of the conditional appends of one epoch. No I/O.
 
-Python fallback for the fast path's `conditions.rs`.
+Python fallback for the fast path's `conditions.rs` and `plain_marks.rs`.
 """
 
 from __future__ import annotations
@@ -9,19 +9,87 @@ import struct
 from collections.abc import Collection, Iterable
 from itertools import repeat
 
-from corfu.messages import CONDITION_HASHES_MAX, GetTokenIf
-from corfu.types import Offset
+from corfu.formats.conditions import PLAIN_READ_TAG, stream_hashes
+from corfu.formats.token_streams import TokenStreams
+from corfu.messages import (
+    CONDITION_HASHES_MAX,
+    TOKEN_STREAMS_MAX,
+    GetStreamToken,
+    GetStreamTokenIf,
+    GetToken,
+    GetTokenIf,
+)
+from corfu.types import Offset, StreamId
 
 _HASHES_PER_S, _HASHES_BURST, _HASHES_PER_REQUEST = 500_000, 50_000, 30
 """While plain tokens are requested too, conditions get about a tenth of the leader's time."""
 
 _PLAIN_RECENT_S = 1.0
 
+_NAMED = GetStreamToken, GetStreamTokenIf
+
 
 def is_well_formed(request: GetTokenIf) -> bool:
     """Return True if a request's counts agree with each other and with the limits."""
     count, rest = divmod(len(request.hashes), 8)
     return request.count == 1 and not rest and request.reads <= count <= CONDITION_HASHES_MAX
+
+
+def named_streams(request: GetToken) -> TokenStreams:
+    """Return the streams whose records a request's tokens may hold."""
+    if not isinstance(request, _NAMED):
+        return None
+    return request.streams if len(request.streams) <= TOKEN_STREAMS_MAX else None
+
+
+def plain_writes(request: GetToken) -> TokenStreams:
+    """Return those streams of a well-formed request whose written keys it does not list."""
+    streams = named_streams(request)
+    if not (streams and isinstance(request, GetTokenIf)):
+        return streams
+    count = len(request.hashes) // 8 - request.reads
+    writes = set(struct.unpack_from(f">{count}Q", request.hashes, 8 * request.reads))
+    # Rule `write-marks-stream`: the keys of a stream come with its first hash.
+    return tuple([each for each in streams if stream_hashes(each)[0] not in writes])
+
+
+class PlainMarks:
+    """For each stream, the offset after the last token that may have written any of its keys.
+
+    They are kept apart from `WriteMarks`, so that plain tokens need no hashing, and never raise the
+    floor of tables. That floor also covers the plain tokens of earlier epochs.
+    """
+
+    def __init__(self, streams_max: int) -> None:
+        self._streams_max = streams_max
+        self._of_stream: dict[StreamId, Offset] = {}
+        self._of_all = Offset(0)
+        self.guarded: dict[int, StreamId] = {}
+        """The guarded streams that have plain writers, by both of their hashes."""
+
+    def mark(self, streams: TokenStreams, end: Offset) -> None:
+        """Record tokens that end at `end`."""
+        if streams is None:
+            # Rule `unnamed-token-marks-all`.
+            self._of_all = end
+            return
+        for each in streams:
+            self._of_stream[each] = end
+        if len(self._of_stream) > self._streams_max:
+            self._of_stream, self._of_all = {}, end
+
+    def streams_read(self, reads: Iterable[int]) -> list[StreamId]:
+        """Return the streams whose plain tokens conflict with these reads."""
+        return [
+            self.guarded.get(each, StreamId(each & 0xFFFF_FFFF))
+            for each in reads
+            if each >> 32 == PLAIN_READ_TAG or each in self.guarded
+        ]
+
+    def snapshot_needed(self, reads: Iterable[int]) -> Offset:
+        """Return the lowest snapshot that no plain token for one of `reads` has followed."""
+        marks = [self._of_stream.get(each, Offset(0)) for each in self.streams_read(reads)]
+        return max(self._of_all, *marks) if marks else Offset(0)
 
 
 class WriteMarks:

@@ -70,6 +70,10 @@ class FeatureHandler:
         """The version that a new replica needs, which includes the commands still in flight."""
         return max([required_version(self._core.directory), *(e.version for e in self._proposed)])
 
+    def is_enabling(self, feature: ClusterFeature) -> bool:
+        """Return True if one of `INITIAL_FEATURES` will be enabled without a further request."""
+        return feature in self._proposed or (self._enables_all and self._is_new_cluster)
+
     def enable(self, feature: ClusterFeature, now: float) -> None:
         """Start enabling a feature, as the leader. Repeat the call until the feature is enabled."""
         self._enable((feature,), now)

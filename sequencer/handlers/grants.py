@@ -5,6 +5,7 @@ No I/O. This module is the Python fallback for the fast path's classes of the sa
 
 from __future__ import annotations
 
+import struct
 from collections import OrderedDict, deque
 from typing import TYPE_CHECKING
 
@@ -17,9 +18,9 @@ from corfu.formats.token_streams import (
 from corfu.messages import GetToken, GetTokenIf
 from corfu.sequencer.settings import STEADY_S, SequencerSettings
 from corfu.transactional.lock_queue import RowHashes
-from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
+from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, StreamId
 
-from .conditions import ConditionBudget, WriteMarks
+from .conditions import ConditionBudget, PlainMarks, WriteMarks
 from .open_tokens import OpenGrant, OpenTokens
 
 if TYPE_CHECKING:
@@ -228,6 +229,7 @@ class Grants:
         self._rate = _Rate()
         self._open = OpenTokens()
         self._marks = WriteMarks(first, settings.written_hashes_max)
+        self._plain = PlainMarks(settings.written_hashes_max)
         self._budget = ConditionBudget()
         self._locked: set[int] = set()
         self._dropped: set[int] = set()
@@ -287,6 +289,21 @@ class Grants:
         self._locked.update(added)
         self._locked.difference_update(removed)
 
+    def watch_paused(self, added: list[StreamId], removed: list[StreamId]) -> None:
+        """Do nothing. The fast path leaves the plain writes of paused streams to Python."""
+
+    def add_guarded(self, stream: StreamId, hashes: list[int]) -> None:
+        """Make the reads of these hashes conflict with the plain tokens of a guarded stream."""
+        self._plain.guarded.update(dict.fromkeys(hashes, stream))
+
+    def streams_read(self, reads: list[int]) -> list[StreamId]:
+        """Return the streams whose plain tokens conflict with these reads."""
+        return self._plain.streams_read(reads)
+
+    def mark_plain(self, streams: TokenStreams, end: Offset) -> None:
+        """Record that the tokens that end at `end` may write any key of these streams."""
+        self._plain.mark(streams, end)
+
     def watch_dropped(self, added: list[int]) -> None:
         """Add hashes of dropped tables. The fast path leaves their requests to Python."""
         self._dropped.update(added)
@@ -304,11 +321,13 @@ class Grants:
 
     def snapshot_needed(self, request: GetTokenIf) -> Offset:
         """Return the lowest snapshot at which the request's reads are certainly unchanged."""
-        return self._marks.snapshot_needed(request)
+        reads = struct.unpack_from(f">{request.reads}Q", request.hashes)
+        return max(self._marks.snapshot_needed(request), self._plain.snapshot_needed(reads))
 
     def write_marks(self, hashes: list[int]) -> list[Offset]:
         """Return for each hash the lowest snapshot at which it is certainly unchanged."""
-        return self._marks.get(hashes)
+        marks = zip(hashes, self._marks.get(hashes), strict=True)
+        return [max(mark, self._plain.snapshot_needed((each,))) for each, mark in marks]
 
     def mark(self, request: GetTokenIf, offset: Offset) -> None:
         """Record the writes of a request. The caller must grant `offset` to it next."""

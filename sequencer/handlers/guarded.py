@@ -7,7 +7,10 @@ from itertools import islice
 
 from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
+    IS_GUARDED,
+    MIXED_WRITERS_REMEDY,
     NAMES_PER_MESSAGE_MAX,
+    AllowMixedWriters,
     CreateGuarded,
     DropTable,
     FindGuarded,
@@ -17,11 +20,13 @@ from corfu.messages import (
     Rejection,
     StreamUpdates,
     guarded_name_problem,
+    guarded_refusal,
     is_removable,
 )
 from corfu.sequencer.state.dropped_tables import RemoveTable
 from corfu.sequencer.state.guarded import AddGuarded, group_of_done_table, retention_refusal
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded
+from corfu.sequencer.state.mixed_writers import RecordPlainWriters, has_plain_writers
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import ChangeStarts, state_of
 from corfu.types import Address, Offset, RequestId
@@ -31,7 +36,7 @@ from .directory import DirectoryHandler
 
 
 class GuardedHandler:
-    """Handles `CreateGuarded`, `FindGuarded` and `DropTable`."""
+    """Handles `CreateGuarded`, `FindGuarded`, `AllowMixedWriters` and `DropTable`."""
 
     def __init__(
         self,
@@ -52,6 +57,7 @@ class GuardedHandler:
         self.handlers: dict[type[Message], Handler] = {
             CreateGuarded: self._on_create,
             FindGuarded: self._on_find,
+            AllowMixedWriters: self._on_allow,
             DropTable: self._on_drop,
         }
 
@@ -75,6 +81,45 @@ class GuardedHandler:
             self._core.reject(message.request, sender, Rejection.BUSY, "the slots are changing")
         else:
             self._propose(AddGuarded(message.name, message.kind), message, sender, now)
+
+    def _on_allow(self, message: AllowMixedWriters, sender: Address, now: float) -> None:
+        if not self._directory.admits(message, sender, changes=False):
+            return
+        name, directory = message.name, self._core.directory
+        stream = find_guarded(directory, name)
+        if self._tail() is None:
+            # Until the units are sealed, the previous leader can still grant tokens.
+            self._core.reject(message.request, sender, Rejection.BUSY, "its epoch has not begun")
+        elif stream is not None and not is_removable(stream):
+            self._directory.refuse(message, sender, guarded_refusal(name))
+        elif not directory.is_enabled(ClusterFeature.CHAINS):
+            self._refuse_before_upgrade(message, sender, is_guarded=stream is not None)
+        elif stream is None or has_plain_writers(directory, stream.id):
+            self._directory.send(sender, self._named(message, (name,)))
+        elif message.request not in self._proposed:
+
+            def done(outcome: ApplyResult | None) -> None:
+                self._proposed.discard(message.request)
+                if outcome is not None and has_plain_writers(self._core.directory, stream.id):
+                    self._directory.send(sender, GuardedAre(message.request, (stream,)))
+                else:
+                    self._directory.ask_to_retry(message, sender)
+
+            self._proposed.add(message.request)
+            self._directory.propose(RecordPlainWriters(name), done, now)
+
+    def _refuse_before_upgrade(
+        self, message: AllowMixedWriters, sender: Address, *, is_guarded: bool
+    ) -> None:
+        """Rule `mixed-needs-upgrade`. Only the operator ends the possibility of a rollback."""
+        if self._directory.features.is_enabling(ClusterFeature.CHAINS):
+            why = "not every replica has confirmed its version"
+            self._core.reject(message.request, sender, Rejection.BUSY, why)
+            return
+        what = "conditions on plain streams"
+        if is_guarded:
+            what = f"the stream {message.name!r} {IS_GUARDED}: plain appends to it"
+        self._directory.refuse(message, sender, f"{what} are not enabled: {MIXED_WRITERS_REMEDY}")
 
     def _on_drop(self, message: DropTable, sender: Address, now: float) -> None:
         if not self._directory.admits(message, sender):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -15,6 +14,7 @@ from corfu.messages import (
     CONDITION_HASHES_MAX,
     LOCK_LEASE_S_MAX,
     LOCK_POLL_S,
+    GetToken,
     GetTokenIf,
     LockRows,
     LockState,
@@ -22,9 +22,10 @@ from corfu.messages import (
     RowsLocked,
 )
 from corfu.transactional.lock_queue import LockQueue, RowHashes
-from corfu.types import Address, Incarnation, RequestId
+from corfu.types import Address, Incarnation, RequestId, StreamId
 
 from .grants import Grants
+from .stream_pauses import LockId, Resume, StreamPauses
 
 _LOCKS_MAX, _HASHES_MAX, _DELAYED_MAX = 1024, 65_536, 4096
 """Beyond these limits, transactions compete without locks."""
@@ -34,15 +35,16 @@ _ENDED_MAX = 4096
 _REPEAT_S = 0.3
 """A waiting client loses its place unless it repeats its request this soon after a reply."""
 
-_LockId = tuple[Incarnation, int]
-
 
 @dataclass(eq=False, slots=True)
 class _Lock:
     """A lock, and the unanswered request for it. At `due`, that is answered or the lock ends."""
 
-    id: _LockId
+    id: LockId
     rows: RowHashes
+    streams: frozenset[StreamId]
+    """The streams that it reads, and that may have plain writers."""
+    lease_s: float
     request: tuple[LockRows, Address] | None = None
     due: float = math.inf
     is_held: bool = False
@@ -60,13 +62,14 @@ class RowLocks:
 
     def __init__(self, grants: Grants) -> None:
         self._grants = grants
+        self._pauses = StreamPauses(grants)
         self._queue: LockQueue[_Lock] = LockQueue()
-        self._locks: dict[_LockId, _Lock] = {}
+        self._locks: dict[LockId, _Lock] = {}
         self._ready: dict[_Lock, None] = {}
         """The locks that wait for no other lock, but are not held yet."""
         self._holders: dict[int, list[Incarnation]] = {}
         """For each hash that held locks read, their clients."""
-        self._ended: OrderedDict[_LockId, None] = OrderedDict()
+        self._ended: OrderedDict[LockId, None] = OrderedDict()
         """Recently released locks, which a late duplicate must not take again."""
         self._delayed: dict[RequestId, _DelayedWrite] = {}
         self._refused: dict[tuple[Incarnation, frozenset[int]], float] = {}
@@ -97,8 +100,20 @@ class RowLocks:
         if lock.is_held:
             self._answer(lock, now)
 
-    def delays(self, request: GetTokenIf, sender: Address, now: float) -> bool:
+    def delays(self, request: GetToken, sender: Address, now: float) -> bool:
         """Return True if a well-formed request must wait. `serve` then resumes or answers it."""
+        if isinstance(request, GetTokenIf) and self._delays_rows(request, sender, now):
+            return True
+        return self._pauses.delays(request, sender)
+
+    def on_checked(self, request: GetTokenIf, now: float, *, is_granted: bool) -> None:
+        """Record the outcome of a condition, which may begin or end a pause of its streams."""
+        if self._pauses.on_checked(request, is_granted=is_granted):
+            # No plain token may be granted between a refusal and its pause.
+            self._pauses.begin_pending(now)
+            self.deadline = min(self.deadline, max(now, self._pauses.deadline))
+
+    def _delays_rows(self, request: GetTokenIf, sender: Address, now: float) -> bool:
         if not (self._holders or self._refused) or len(self._delayed) >= _DELAYED_MAX:
             return False
         client = request.request.client
@@ -118,14 +133,15 @@ class RowLocks:
 
     def is_delayed(self, request: RequestId) -> bool:
         """Return True if a token request is waiting for a lock."""
-        return request in self._delayed
+        return request in self._delayed or request in self._pauses.delayed
 
-    def delayed(self) -> list[tuple[GetTokenIf, Address]]:
+    def delayed(self) -> list[tuple[GetToken, Address]]:
         """Return the delayed token requests with their senders."""
-        return [(each.request, each.sender) for each in self._delayed.values()]
+        paused = [(each.request, each.sender) for each in self._pauses.delayed.values()]
+        return [*paused, *((each.request, each.sender) for each in self._delayed.values())]
 
     def serve(
-        self, now: float, resume: Callable[[GetTokenIf, Address, float], None]
+        self, now: float, resume: Resume, resume_paused: Resume
     ) -> list[tuple[Address, RowsLocked | MayHaveChanged]]:
         """End leases, resume delayed writes, and then grant locks. Return the replies to send."""
         for lock in [each for each in self._locks.values() if each.due <= now]:
@@ -133,6 +149,7 @@ class RowLocks:
                 self._remove(lock)
             else:
                 self._answer(lock, now)
+        self._pauses.end_due(now, resume_paused)
         if self._has_released or now >= self.deadline:
             self._serve_writes(now, resume)
         wanted = {each for write in self._delayed.values() for each in write.writes}
@@ -140,15 +157,16 @@ class RowLocks:
         wanted.update(*(writes for _, writes in self._refused))
         # Otherwise overlapping locks of readers could delay a write forever.
         for lock in [each for each in self._ready if wanted.isdisjoint(each.rows.reads)]:
-            self._grant(lock, now)
+            if self._pauses.may_begin(lock.streams):
+                self._grant(lock, now)
+        self._pauses.begin_pending(now)
         times = [*self._refused.values(), *(each.due for each in self._locks.values())]
-        self.deadline = min([math.inf, *times, *(each.due for each in self._delayed.values())])
+        times.append(max(now, self._pauses.deadline))
+        self.deadline = min([*times, *(each.due for each in self._delayed.values())])
         replies, self._replies, self._has_released = self._replies, [], False
         return replies
 
-    def _serve_writes(
-        self, now: float, resume: Callable[[GetTokenIf, Address, float], None]
-    ) -> None:
+    def _serve_writes(self, now: float, resume: Resume) -> None:
         for id_, write in list(self._delayed.items()):
             if self._holders_of(write.writes) <= {id_.client}:
                 del self._delayed[id_]
@@ -164,13 +182,15 @@ class RowLocks:
     def _holders_of(self, writes: frozenset[int]) -> set[Incarnation]:
         return {client for each in writes for client in self._holders.get(each, ())}
 
-    def _add(self, id_: _LockId, message: LockRows) -> _Lock | None:
+    def _add(self, id_: LockId, message: LockRows) -> _Lock | None:
         count, rest = divmod(len(message.hashes), 8)
         is_valid = not rest and message.reads <= count <= CONDITION_HASHES_MAX
         has_room = len(self._locks) < _LOCKS_MAX and self._hashes + count <= _HASHES_MAX
         if id_ in self._ended or not (is_valid and has_room):
             return None
-        lock = self._locks[id_] = _Lock(id_, RowHashes.decode(message.reads, message.hashes))
+        rows = RowHashes.decode(message.reads, message.hashes)
+        streams = frozenset(self._grants.streams_read(list(rows.reads)))
+        lock = self._locks[id_] = _Lock(id_, rows, streams, message.lease_ms / 1000)
         self._hashes += lock.rows.size
         if self._queue.add(lock, lock.rows):
             self._ready[lock] = None
@@ -182,6 +202,7 @@ class RowLocks:
         for each in lock.rows.reads:
             self._holders.setdefault(each, []).append(lock.id[0])
         self._grants.watch_locked(list(lock.rows.reads), [])
+        self._pauses.add(lock.id, lock.rows.reads, lock.streams, lock.lease_s)
         self._answer(lock, now)
 
     def _remove(self, lock: _Lock) -> None:
@@ -191,6 +212,7 @@ class RowLocks:
         self._ready |= dict.fromkeys(self._queue.remove(lock))
         if lock.is_held:
             self._has_released = True
+            self._pauses.remove(lock.id)
             for each in lock.rows.reads:
                 self._holders[each].remove(lock.id[0])
                 if not self._holders[each]:

@@ -10,21 +10,17 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.formats.conditions import stream_hashes
-from corfu.formats.token_streams import (
-    TokenStreams,
-)
 from corfu.messages import (
     TABLE_WAS_DROPPED,
     TOKEN_STREAMS_MAX,
     Deliver,
-    GetStreamToken,
-    GetStreamTokenIf,
     GetToken,
     GetTokenIf,
     Grant,
@@ -39,10 +35,10 @@ from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.state.dropped_tables import DroppedTable
 from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.transactional.lock_queue import RowHashes
-from corfu.types import Address, Epoch, Offset, RequestId
+from corfu.types import Address, Epoch, Offset, RequestId, StreamId
 
 from .capacity import FullChain
-from .conditions import is_well_formed
+from .conditions import is_well_formed, named_streams, plain_writes
 from .grants import GrantFields, Grants
 from .row_locks import RowLocks
 
@@ -51,12 +47,6 @@ if TYPE_CHECKING:
 
 _RANGES_MAX = 64
 """The most grants in a reply to `GetTokenStreams`."""
-
-
-def _streams_of(request: GetToken) -> TokenStreams:
-    if not isinstance(request, GetStreamToken | GetStreamTokenIf):
-        return None
-    return request.streams if len(request.streams) <= TOKEN_STREAMS_MAX else None
 
 
 class TokenReply(Struct, frozen=True):
@@ -87,6 +77,7 @@ class TokenHandler:
         self._ran_out = False
         self.locks = RowLocks(grants)
         self._dropped: set[int] = set()
+        self._with_plain_writers: set[StreamId] = set()
         self.outage = NO_OUTAGE
         """The chains that accept no appends."""
         self.full_chain: FullChain | None = None
@@ -115,7 +106,13 @@ class TokenHandler:
         return None if is_unusual else self._fast_handler
 
     def handle(
-        self, request: GetToken, sender: Address, now: float, *, paused: bool
+        self,
+        request: GetToken,
+        sender: Address,
+        now: float,
+        *,
+        paused: bool,
+        ignores_locks: bool = False,
     ) -> list[TokenReply]:
         """Handle a token request; return the replies that are due, possibly none yet.
 
@@ -124,6 +121,7 @@ class TokenHandler:
             sender: The client's address.
             now: The current time.
             paused: A new layout is pending, so the request must wait.
+            ignores_locks: The request has waited for a paused stream, and must not wait again.
         """
         if not 1 <= request.count <= TOKENS_PER_REQUEST_MAX:
             return [self._reject(request, sender, Rejection.MALFORMED, "count")]
@@ -143,12 +141,12 @@ class TokenHandler:
             return [self._reject(request, sender, Rejection.TOO_OLD, "")]
         if request.request in self._waiting or self.locks.is_delayed(request.request):
             return []
-        is_full = self.full_chain and not self.full_chain.admits(_streams_of(request))
+        is_full = self.full_chain and not self.full_chain.admits(named_streams(request))
         if (self.outage.is_total or is_full) and not paused:
             return [self._reject_for_outage(request, sender)]
         if isinstance(request, GetTokenIf) and (refusal := self._admit(request, sender, now)):
             return [refusal]
-        if isinstance(request, GetTokenIf) and self.locks.delays(request, sender, now):
+        if not ignores_locks and self.locks.delays(request, sender, now):
             return []
         grants.record_request(request, now)
         if not self._waiting and not paused and self._has_room(request.count):
@@ -182,10 +180,15 @@ class TokenHandler:
         """Return the replies to lock requests, and to token requests that locks have delayed."""
         answers: list[TokenReply] = []
 
-        def resume(request: GetTokenIf, sender: Address, at: float) -> None:
-            answers.extend(self.handle(request, sender, at, paused=paused))
+        def resume(
+            request: GetToken, sender: Address, at: float, *, ignores_locks: bool = False
+        ) -> None:
+            answers.extend(
+                self.handle(request, sender, at, paused=paused, ignores_locks=ignores_locks)
+            )
 
-        answers.extend([TokenReply(*each) for each in self.locks.serve(now, resume)])
+        replies = self.locks.serve(now, resume, partial(resume, ignores_locks=True))
+        answers.extend([TokenReply(*each) for each in replies])
         return [each for answer in answers for each in self.after_wait(answer, now)]
 
     @property
@@ -254,6 +257,14 @@ class TokenHandler:
             self._dropped.update(hashes)
             self.grants.watch_dropped(list(hashes))
 
+    def expect_plain_writers(self, latest_first: Iterable[StreamId]) -> None:
+        """Check the conditions on these guarded streams against plain tokens too."""
+        for stream in latest_first:
+            if stream in self._with_plain_writers:
+                break
+            self._with_plain_writers.add(stream)
+            self.grants.add_guarded(stream, list(stream_hashes(stream)))
+
     def _uses_dropped_table(self, request: GetTokenIf) -> bool:
         if not (self._dropped and self.grants.is_watched(request)):
             return False
@@ -290,15 +301,18 @@ class TokenHandler:
             if self._uses_dropped_table(request):
                 return self._reject(request, sender, Rejection.MALFORMED, TABLE_WAS_DROPPED)
             if (until := self.grants.snapshot_needed(request)) > request.snapshot:
+                self.locks.on_checked(request, now, is_granted=False)
                 return TokenReply(sender, MayHaveChanged(request.request, self.epoch, until))
             self.grants.mark(request, offsets.start)
+            self.locks.on_checked(request, now, is_granted=True)
+        self.grants.mark_plain(plain_writes(request), offsets.end)
         if offsets.start > self.next:
             self._passed_over += offsets.start - self.next
             self.grants.skip(offsets.start - self.next, now)
         # The grant is short if a chain that accepts no appends intervenes. The client then requests
         # the rest.
         count = offsets.end - offsets.start
-        granted = self.grants.grant(request.request, count, _streams_of(request), sender, now)
+        granted = self.grants.grant(request.request, count, named_streams(request), sender, now)
         return self._answer(request, sender, granted)
 
     def _answer(self, request: GetToken, sender: Address, granted: GrantFields) -> TokenReply:

@@ -61,6 +61,7 @@ class Kind(enum.IntEnum):
     ERASURE = 27
     INPUTS = 30
     LETTERS = 31
+    PLAIN_WRITERS = 35
 
 
 _LIMITS = {

@@ -1,7 +1,7 @@
 """The directory's rows for guarded streams. No I/O.
 
 They are a kind of their own, so requests for plain streams never reveal their ids (rule
-`guarded-from-birth`).
+`plain-writers-recorded`).
 """
 
 from __future__ import annotations

@@ -72,6 +72,7 @@ from .groups import (
 )
 from .guarded import AddGuarded, OpenGuarded
 from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive
+from .mixed_writers import RecordPlainWriters
 from .policies import (
     AddGatewayStream,
     ChangeGatewayStream,
@@ -567,6 +568,7 @@ KINDS: dict[int, type[Command]] = {
     93: FinishErasures,
     94: ChangeInputs,
     95: ExtendLetterHold,
+    100: RecordPlainWriters,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

@@ -211,6 +211,7 @@ def set_guarded_policies(directory: Directory, streams: Iterable[GuardedInfo]) -
 def expire_stream(directory: Directory, stream: StreamId) -> None:
     """Delete the records of a stream that has lost its name, and then forget its state."""
     state = state_of(directory, stream)
+    directory.remove(Kind.PLAIN_WRITERS, _key(stream))
     directory.remove(Kind.GATEWAY_STREAM, _key(stream))
     if directory.has_policies and not _has_many_removed(directory):
         # The worker forgets a state like that of a deleted topic.

@@ -21,9 +21,10 @@ def test_consumer_reads_a_compacted_table_and_a_producer_is_refused(tmp_path):
         output_of(cluster, "stream", "create", "--guarded", "orders")
         errors, producer = [], Producer({"bootstrap.servers": cluster.kafka})
         for topic in ("users", "orders"):
-            producer.produce(topic, b"x", on_delivery=lambda error, _: errors.append(error.code()))
+            producer.produce(topic, b"x", on_delivery=lambda error, _: errors.append(error))
         producer.flush(DEADLINE_S)
-        assert errors == [KafkaError.POLICY_VIOLATION] * 2
+        assert [each.code() for each in errors if each] == [KafkaError.POLICY_VIOLATION]
+        assert output_of(cluster, "read", "--stream", "orders").split()[-1] == "x"
 
         put, large = ("table", "put", "users", "photo", "-"), bytes(2 << 20)
         assert corfu(*put, cluster=cluster.cluster, stdin=large).returncode == 0

@@ -1,9 +1,10 @@
-"""Guarded streams and tables as read-only Kafka topics."""
+"""Guarded streams and tables as Kafka topics."""
 
 import asyncio
 
 import pytest
 
+from corfu.errors import ChangedError
 from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -11,12 +12,20 @@ from corfu.gateway.kafka.broker.upgrade import raise_level
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.archive import archive_test
 from tests.sim.archived_topics import consume
+from tests.sim.cluster import FIRST_USE
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import SET, alter
 
 
 async def topics(scenario):
     return sorted(each.name for each in (await scenario.ask(m.MetadataRequest(None))).topics)
+
+
+async def produce(scenario):
+    kind = m.ProduceRequest
+    part = kind.Partition(0, memoryview(make_batch([(b"k", b"v", (), 1)])))
+    reply = await scenario.ask(kind(None, -1, 30_000, [kind.Topic("t", [part])]))
+    return reply.responses[0].partition_responses[0]
 
 
 async def rows(scenario, topic):
@@ -55,14 +64,12 @@ async def test_gateways_agree_on_records_from_before_the_level_was_raised(scenar
 
 
 @scenario_test()
-async def test_kafka_clients_cannot_change_a_guarded_stream(scenario):
+async def test_kafka_clients_cannot_change_a_table(scenario):
     log = await scenario.log()
-    await log.stream("t", guarded=True).append(b"kept", key="k")
+    await log.table("t").put("k", b"kept")
     assert await topics(scenario) == ["t"]
-    kind, tail = m.ProduceRequest, await log.tail()
-    part = kind.Partition(0, memoryview(make_batch([(b"k", b"v", (), 1)])))
-    reply = await scenario.ask(kind(None, -1, 30_000, [kind.Topic("t", [part])]))
-    (produced,) = reply.responses[0].partition_responses
+    tail = await log.tail()
+    produced = await produce(scenario)
     assert "can only read" in produced.error_message
     more = m.CreatePartitionsRequest([m.CreatePartitionsRequest.Topic("t", 7, None)])
     kind = m.DeleteRecordsRequest
@@ -86,3 +93,22 @@ async def test_consumer_reads_a_compacted_table_at_unchanged_offsets(scenario):
     before = await rows(scenario, "t")
     await scenario.run_archive(log)
     assert await rows(scenario, "t") == {at: e for at, e in before.items() if int(e[1]) >= 8}
+
+
+@pytest.mark.more
+@scenario_test(sequencer=FIRST_USE)
+async def test_producer_writes_a_guarded_stream_after_the_upgrade_and_conditions_see_it(scenario):
+    log = await scenario.log()
+    stream = log.stream("t", guarded=True)
+    await stream.create()
+    assert await topics(scenario) == ["t"]
+    refused = await produce(scenario)
+    assert refused.error_code == Code.POLICY_VIOLATION
+    assert "corfu sequencer upgrade" in refused.error_message
+    await log.directory.enable_features(log.internals.deadline(None))
+    tail = await log.tail()
+    assert [(await produce(scenario)).base_offset for _ in range(2)] == [0, 1]
+    assert list((await rows(scenario, "t")).values()) == [(b"k", b"v")] * 2
+    with pytest.raises(ChangedError):
+        await stream.append(b"late", key="k", unchanged_since=tail)
+    await stream.append(b"unrelated", key="j", unchanged_since=tail)

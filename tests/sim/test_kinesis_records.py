@@ -152,14 +152,16 @@ async def test_native_and_kinesis_clients_share_records(scenario):
     ]
     assert records[0]["ApproximateArrivalTimestamp"] != 5.0
 
-    await log.stream("guarded", guarded=True).append(b"read only", key=LOW)
-    assert await client.data(name="guarded") == [b"read only"]
-    for name, expected in (("guarded", "InvalidArgument"), ("missing", "ResourceNotFound")):
+    await log.stream("guarded", guarded=True).append(b"native", key=LOW)
+    await client.put_many([(LOW, b"put")], name="guarded")
+    assert await client.data(name="guarded") == [b"native", b"put"]
+    await log.table("table").put("k", "read only")
+    for name, expected in (("table", "InvalidArgument"), ("missing", "ResourceNotFound")):
         error = await client.error("PutRecord", StreamName=name, Data=b"", PartitionKey="k")
         assert error == f"{expected}Exception"
     internal = await client.error("ListShards", StreamARN=arn("kinesis:streams"))
     assert internal == "ResourceNotFoundException"
-    assert await log.streams() == ["guarded", "s"]
+    assert await log.streams() == ["guarded", "s", "table"]
 
 
 @kinesis_test()

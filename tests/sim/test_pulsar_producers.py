@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from corfu.backend import STRICT
+from corfu.errors import ChangedError
 from corfu.formats.origins import origins_of
 from corfu.gateway.core.pulsar_rows import NamespaceRow
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -394,3 +395,15 @@ def test_simulated_pulsar_run_does_not_depend_on_the_hash_seed():
 @pytest.mark.parametrize("seed", range(sized(5, 5, 300)))
 def test_simulated_pulsar_run_breaks_no_rule(seed):
     assert simulate(seed, draw_with_features(seed, {"pulsar"})).problem is None
+
+
+@pytest.mark.more
+@gateway_test()
+async def test_producer_writes_a_guarded_stream_and_conditions_see_it(gateway):
+    stream = (await gateway.scenario.log()).stream(TOPIC, guarded=True)
+    await stream.create()
+    ((offset, _),) = await gateway.send([(b"k", b"sent")])
+    with pytest.raises(ChangedError):
+        await stream.append(b"late", key="k", unchanged_since=offset)
+    await stream.append(b"next", key="k", unchanged_since=offset + 1)
+    assert [each.data async for each in stream.scan()] == [b"sent", b"next"]

@@ -58,6 +58,7 @@ from corfu.sequencer.state.groups import add_group, highest_fence, restart_group
 from corfu.sequencer.state.guarded_rows import all_guarded, readable_id, store_guarded
 from corfu.sequencer.state.idle_archive import pause_idle_archive
 from corfu.sequencer.state.marks import ARCHIVED, LOG_START, log_start_of, mark_of, raise_mark
+from corfu.sequencer.state.mixed_writers import RecordPlainWriters
 from corfu.sequencer.state.model import enabling_command
 from corfu.sequencer.state.policies import (
     manage_topics,
@@ -138,6 +139,9 @@ class DirectoryUpdate:
             self._add_topics(contents, topics)
         self._add_streams(contents)
         self._sort_streams()
+        # Rule `plain-writers-recorded`: running clients may rely on a row that was lost.
+        for stream in all_guarded(directory):
+            self._execute(RecordPlainWriters(stream.name))
         fence = max([highest_fence(directory), *(() if topics is None else topics.fences)])
         restart_groups(
             directory, Position(self._log.end, 0), fence + generations * _NUMBERS_SKIPPED

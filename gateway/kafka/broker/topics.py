@@ -158,13 +158,13 @@ async def _name_guarded_streams(broker: StateWriter) -> None:
         await asyncio.gather(*map(broker.write, commands))
 
 
-def check_writable(topic: Topic) -> None:
+def _check_changeable(topic: Topic) -> None:
     """Raise RefusedError, which clients do not retry, if a topic is a guarded stream."""
     if topic.is_read_only:
         raise RefusedError(
             Code.POLICY_VIOLATION,
-            f"{topic.name} is a guarded stream or a table, which Kafka clients can only read: "
-            "write to it with corfu's own client",
+            f"{topic.name} is a guarded stream or a table, which Kafka clients cannot configure "
+            "or delete: use corfu stream or corfu table",
         )
 
 
@@ -255,7 +255,7 @@ async def delete_topic(broker: StateWriter, topic: Topic) -> None:
 
     Its records are deleted too if its configs decide its stream's policy.
     """
-    check_writable(topic)
+    _check_changeable(topic)
     if await broker.log.archive.has_policies():
         await check_deletion(broker.registry, topic)
         await broker.catch_up()
@@ -270,7 +270,7 @@ async def delete_topic(broker: StateWriter, topic: Topic) -> None:
 
 async def add_partitions(broker: StateWriter, topic: Topic, partitions: int) -> None:
     """Increase a topic's partition count. May raise RefusedError."""
-    check_writable(topic)
+    _check_changeable(topic)
     # The policy has retention.bytes for all partitions together.
     if "retention.bytes" in topic.configs and await broker.log.archive.is_on():
         await require_mark(broker.log, f"raise the size limit of the topic {topic.name}")
@@ -311,7 +311,7 @@ async def check_configs(
     broker: StateWriter, topic: Topic, wanted: Mapping[str, str], *, dry_run: bool = False
 ) -> tuple[Mapping[str, str], bool]:
     """Return the configs to store, and whether they change the policy. May raise RefusedError."""
-    check_writable(topic)
+    _check_changeable(topic)
     log, registry = broker.log, broker.registry
     before, partitions, has_archive = (
         topic.configs,
@@ -370,7 +370,7 @@ async def _set_shape(broker: StateWriter, name: str, shape: Shape) -> None:
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
     except GuardedStreamError as error:
         why = (
-            f"{name} is a guarded stream or a table. Kafka clients can only read it, and that "
+            f"{name} is a guarded stream or a table. Its topic appears by itself, and that "
             f"needs gateway level {COMMAND_LEVELS[CreateReadOnlyTopic]}."
         )
         raise RefusedError(Code.POLICY_VIOLATION, why) from error

@@ -42,7 +42,6 @@ from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.full_disk import FULL_DISK_TEXT
 from corfu.gateway.kafka.broker.partition_quota import check_produce
 from corfu.gateway.kafka.broker.read_cache import ReadCache
-from corfu.gateway.kafka.broker.topics import check_writable
 from corfu.gateway.kafka.broker.writer import on_batch_result
 from corfu.gateway.kafka.messages import (
     ClientSession,
@@ -56,11 +55,13 @@ from corfu.gateway.kafka.state.deferred import DeferredOperation
 from corfu.gateway.kafka.state.errors import Code, LevelTooLowError, RefusedError
 from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
+from corfu.gateway.kafka.state.topics import Topic
 from corfu.gateway.kafka.wire import produce_codec
 from corfu.rights import Operation, ResourceType
 from corfu.steps import Steps
 
 from .coalescing import Coalescer
+from .guarded_topics import GuardedTopics
 from .produce_rights import authorize_batch
 from .produce_routes import BatchLimits, ProduceRoute, ProduceRoutes, violations
 from .refused_batches import RefusedBatches
@@ -170,6 +171,7 @@ class ProduceHandler:
 
     def __init__(self, broker: Broker, cache: ReadCache) -> None:
         self._broker = broker
+        self._guarded = GuardedTopics(broker.log)
         self._cache = cache
         self._loop = asyncio.get_running_loop()
         self._codec = produce_codec()
@@ -213,7 +215,7 @@ class ProduceHandler:
                 for topic in request.topic_data
                 for each in topic.partition_data
             ]
-            if Code not in map(type, found):
+            if Code not in map(type, found) and not self._topics_to_look_up(found):
                 queueing = budget.start_all(self._enqueue_request(request, context, pending, found))
                 if queueing is None:
                     return pending.done
@@ -256,9 +258,8 @@ class ProduceHandler:
         if (tenant := context.session.tenant) is not None:
             async for each in context.budget.paced(request.topic_data, _LOOKUP_US):
                 name, topic = each.name, self._broker.state.topic(each.name)
-                is_writable = topic is not None and not topic.is_read_only
                 if (
-                    is_writable
+                    topic is not None
                     and name not in codes
                     and tenant.allows(Operation.WRITE, ResourceType.TOPIC, name)
                 ):
@@ -300,7 +301,7 @@ class ProduceHandler:
             not BATCH_HEAD_BYTES <= size <= BATCH_BYTES_MAX
             or size > limits.bytes_max
             or limits.uses_append_time
-            or led.topic.is_read_only
+            or (led.topic.is_read_only and self._guarded.needs_lookup(led.topic))
             or is_compressed(view)
             or not context.budget.try_spend(_BATCH_US + size // _CHECKED_BYTES_PER_US)
         ):
@@ -360,8 +361,19 @@ class ProduceHandler:
             await before.wait()
         refusals = await self._check_quota(request, context)
         found = await context.budget.run(self._find_all(request, tenant, refusals))
+        for topic in self._topics_to_look_up(found):
+            await self._guarded.look_up(topic)
         for steps in self._enqueue_request(request, context, pending, found):
             await context.budget.run_limited(steps)
+
+    def _topics_to_look_up(self, found: _Found) -> list[Topic]:
+        """Return the guarded topics that the client may write, but this gateway not yet."""
+        guarded = {
+            each.led.topic.name: each.led.topic
+            for each in found
+            if isinstance(each, ProduceRoute) and each.led.topic.is_read_only
+        }
+        return list(filter(self._guarded.needs_lookup, guarded.values()))
 
     def _enqueue_request(
         self,
@@ -415,7 +427,7 @@ class ProduceHandler:
         response.log_start_offset = self._cache.start(led)
         now_ms = self._broker.wall_ms()
         try:
-            check_writable(led.topic)
+            self._guarded.check(led.topic)
             _check_size(len(batch), limits, self._broker.state.level)
             checked = yield from _validate_batch(batch, limits, context, now_ms)
         except RefusedError as error:

@@ -36,7 +36,7 @@ class Topic(Struct):
     is_removable: bool = False
     """Whether a gateway created the stream at level 2, and it holds no native records."""
     is_read_only: bool = False
-    """Whether the stream is guarded. Its writers' conditions would miss a producer's batches."""
+    """Whether the stream is guarded. Its settings are fixed. See `GuardedTopics` for batches."""
 
     @property
     def stream(self) -> StreamId:

@@ -16,6 +16,8 @@ from corfu.gateway.kinesis.positions import record_number
 from corfu.gateway.kinesis.requests import PutRecordInput, PutRecordsInput, PutRecordsRequestEntry
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.gateway.kinesis.shards import HASH_HEADER, HASH_KEYS, hash_key
+from corfu.messages import is_removable
+from corfu.refusals import GuardedStreamError
 from corfu.rights import Operation, QuotaKind
 from corfu.types import Position
 
@@ -142,8 +144,8 @@ async def _writable_stream(
             f"a record of {record_bytes:,} bytes exceeds the limit of stream {name}, {limit:,}: "
             "raise it with UpdateMaxRecordSize",
         )
-    if name in service.log.directory.guarded:
-        raise invalid_argument(f"stream {name} is guarded, so only native clients can write to it")
+    if (guarded := service.log.directory.guarded.get(name)) and not is_removable(guarded):
+        raise invalid_argument(f"stream {name} is a table, so only native clients can write to it")
     return stream
 
 
@@ -155,6 +157,8 @@ async def _append(
     for part in chunks(tuple(records), ENTRY_BYTES_MAX):
         try:
             positions += await service.log.internals.backend.append(part, deadline)
+        except GuardedStreamError as error:
+            raise invalid_argument(str(error)) from error
         except CorfuError as error:
             return positions, error
         service.catalog.on_appended(positions[-1].offset)

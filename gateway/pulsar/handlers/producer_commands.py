@@ -16,6 +16,8 @@ from corfu.gateway.pulsar.protocol.wire import AccessMode, Buffer, Command, Prot
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.session import Session, check_attachment
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
+from corfu.messages import is_removable
+from corfu.refusals import GuardedStreamError
 from corfu.rights import Operation
 
 from .creation import open_topic
@@ -82,15 +84,16 @@ async def _create_subscription(
 
 
 async def _make_appendable(service: PulsarService, topic: LoadedTopic) -> None:
-    """Keep the stream from being removed with a Kafka topic. Refuse guarded streams and tables."""
+    """Keep the stream from being removed with a Kafka topic. Refuse tables."""
     log, stream = service.log, topic.stream
-    if stream.name in log.directory.guarded:
-        raise not_allowed(
-            f"{topic.name} is a guarded stream or a table, which Pulsar can only read"
+    if (guarded := log.directory.guarded.get(stream.name)) and not is_removable(guarded):
+        raise not_allowed(f"{topic.name} is a table, which Pulsar can only read")
+    try:
+        (id_,) = await log.internals.backend.stream_ids(
+            (stream.name,), log.internals.deadline(None), create=True
         )
-    (id_,) = await log.internals.backend.stream_ids(
-        (stream.name,), log.internals.deadline(None), create=True
-    )
+    except GuardedStreamError as error:
+        raise not_allowed(str(error)) from error
     if id_ != stream.id:
         topic.close("its stream was removed")
         raise not_ready(f"the stream of {topic.name} was removed")

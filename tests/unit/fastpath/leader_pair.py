@@ -8,6 +8,7 @@ from collections import Counter
 
 from msgspec.structs import astuple
 
+from corfu.formats.conditions import PLAIN_READ_TAG, stream_hashes
 from corfu.messages import (
     CONDITION_HASHES_MAX,
     GetStreamToken,
@@ -33,6 +34,9 @@ SETTINGS = SequencerSettings(window_offsets_min=16, written_hashes_max=4)
 
 FIRST = 10
 
+HASHES = [*range(12), PLAIN_READ_TAG << 32, stream_hashes(0)[0], *stream_hashes(1)]
+"""Those of some rows, of the plain stream 0 and of the guarded stream 1."""
+
 
 def new_handler(implementation):
     reports, times = implementation.WriteReports(), implementation.GrantTimes()
@@ -45,7 +49,7 @@ def random_request(rng, sequence, tail, *, is_large):
     request = RequestId(SESSION, sequence)
     if rng.random() < 0.2:
         return GetToken(request, EPOCH, 1, 0, 0, 0, 0)
-    reads, writes = (rng.choices(range(12), k=rng.randrange(3)) for _ in range(2))
+    reads, writes = (rng.choices(HASHES, k=rng.randrange(3)) for _ in range(2))
     if is_large:
         writes += [99] * (CONDITION_HASHES_MAX - 3)
     hashes = struct.pack(f">{len(reads + writes)}Q", *reads, *writes)
@@ -74,6 +78,7 @@ def compare_leaders(fast_path, seed, *, is_large=False):
         if sequence % 40 == 39:
             for each in (one, other):
                 each.grants.watch_locked([sequence // 40 + 1], [sequence // 40])
+                each.expect_plain_writers([1])
         answered = front.plain
         replies = front.ask(other, request, SENDER, now)
         assert replies == one.handle(request, SENDER, now, paused=False), seed
@@ -81,7 +86,7 @@ def compare_leaders(fast_path, seed, *, is_large=False):
             reply = replies[0].message
             name = reply.reason.name if isinstance(reply, Rejected) else type(reply).__name__
             outcomes[name, front.plain > answered] += 1
-        assert one.grants.write_marks([*range(12)]) == other.grants.write_marks([*range(12)]), seed
+        assert one.grants.write_marks(HASHES) == other.grants.write_marks(HASHES), seed
         wanted = one.reserve(now)
         assert other.reserve(now) == wanted, seed
         until = wanted or until

@@ -362,7 +362,7 @@ class _VersionWriter:
         """Append one record. Raises AppendError or UnavailableError."""
         log, rng = self._log, self._rng
         if rng.random() < 0.2:
-            # Rule `guarded-from-birth`: the leader would not see this write.
+            # Rule `mixed-needs-upgrade` refuses this write in a cluster that is not upgraded.
             with suppress(UsageError):
                 data = name + b" after " + _UNCONDITIONAL
                 await log.stream(GUARDED).append(data, key=key, timeout=TIMEOUT_S)

@@ -296,6 +296,27 @@ impl Grants {
         });
     }
 
+    fn watch_paused(&self, added: Vec<u32>, removed: Vec<u32>) {
+        self.0.with(|grants| {
+            grants.watched.paused.extend(added);
+            for stream in removed {
+                grants.watched.paused.remove(&stream);
+            }
+        });
+    }
+
+    fn add_guarded(&self, stream: u32, hashes: Vec<u64>) {
+        self.0.with(|grants| grants.plain.guarded.extend(hashes.iter().map(|&it| (it, stream))));
+    }
+
+    fn streams_read(&self, reads: Vec<u64>) -> Vec<u32> {
+        self.0.with(|grants| reads.iter().filter_map(|&it| grants.plain.stream_of(it)).collect())
+    }
+
+    fn mark_plain(&self, streams: Option<Vec<u32>>, end: u64) {
+        self.0.with(|grants| grants.plain.mark(&streams, end));
+    }
+
     fn watch_dropped(&self, added: Vec<u64>) {
         self.0.with(|grants| grants.watched.dropped.extend(added));
     }

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use crate::link::token_messages::Condition;
 use crate::planted::planted;
+use crate::token_streams::TokenStreams;
 
 /// While plain tokens are requested too, this many hashes are checked per second.
 const HASHES_PER_S: f64 = 500_000.0;
@@ -61,16 +62,24 @@ impl WriteMarks {
     }
 }
 
-/// The hashes of locked rows and dropped tables. Python handles the requests that they affect.
+/// Locked rows, dropped tables and paused streams. Python handles the requests that they affect.
 #[derive(Debug, Default)]
 pub struct WatchedHashes {
     /// A request that writes one of these may have to wait.
     pub locked: HashSet<u64>,
     /// A request that reads or writes one of these is refused.
     pub dropped: HashSet<u64>,
+    /// A plain write of one of these streams may have to wait.
+    pub paused: HashSet<u32>,
 }
 
 impl WatchedHashes {
+    /// Returns true if one of the streams may be paused.
+    pub fn has_paused(&self, streams: &TokenStreams) -> bool {
+        !self.paused.is_empty()
+            && streams.as_ref().is_none_or(|ids| ids.iter().any(|id| self.paused.contains(id)))
+    }
+
     /// Returns true if a condition writes a locked row, or uses a dropped table.
     pub fn matches(&self, condition: &Condition<&[u8]>) -> bool {
         condition.writes().any(|hash| self.locked.contains(&hash))

@@ -4,6 +4,7 @@
 //! and that do not make a new reservation necessary.
 
 use std::collections::{BTreeMap, HashMap};
+use std::iter::once;
 use std::net::SocketAddr;
 
 use crate::link::frame::Request;
@@ -14,6 +15,7 @@ use crate::planted::planted;
 use crate::sequencer::conditions::{ConditionBudget, WatchedHashes, WriteMarks};
 use crate::sequencer::grant_times::GrantTimes;
 use crate::sequencer::open_tokens::{OpenGrant, OpenTokens};
+use crate::sequencer::plain_marks::{PlainMarks, plain_writes};
 use crate::sequencer::relay::{RelayAppend, Relayer};
 use crate::sequencer::write_reports::WriteReports;
 use crate::shared::Shared;
@@ -147,6 +149,8 @@ pub struct Grants {
     clients: Clients,
     rate: Rate,
     marks: WriteMarks,
+    /// The marks of the writes whose keys are unknown.
+    pub plain: PlainMarks,
     budget: ConditionBudget,
     /// The hashes whose requests Python must handle.
     pub watched: WatchedHashes,
@@ -179,6 +183,7 @@ impl Grants {
             clients: Clients::default(),
             rate: Rate::default(),
             marks: WriteMarks::new(first, settings.written_hashes_max),
+            plain: PlainMarks::new(settings.written_hashes_max),
             budget: ConditionBudget::default(),
             watched: WatchedHashes::default(),
             granted: 0,
@@ -255,12 +260,16 @@ impl Grants {
 
     /// Returns the lowest snapshot at which a condition's reads are certainly unchanged.
     pub fn snapshot_needed(&self, condition: &Condition<&[u8]>) -> u64 {
-        self.marks.snapshot_needed(condition.reads())
+        self.marks
+            .snapshot_needed(condition.reads())
+            .max(self.plain.snapshot_needed(condition.reads()))
     }
 
     /// Returns for each hash the lowest snapshot at which it is certainly unchanged.
     pub fn write_marks(&self, hashes: Vec<u64>) -> Vec<u64> {
-        hashes.into_iter().map(|hash| self.marks.snapshot_needed(std::iter::once(hash))).collect()
+        let mark =
+            |it| self.marks.snapshot_needed(once(it)).max(self.plain.snapshot_needed(once(it)));
+        hashes.into_iter().map(mark).collect()
     }
 
     /// Records the writes of a condition. The caller must grant `offset` to its request next.
@@ -318,6 +327,26 @@ impl Grants {
 }
 
 impl Grants {
+    /// Marks all writes of the next `count` tokens, unless a stream is paused or `check_and_mark`
+    /// fails. This then changes nothing and returns false.
+    fn try_mark(
+        &mut self,
+        condition: Option<Condition<&[u8]>>,
+        streams: &TokenStreams,
+        count: u64,
+        now: f64,
+    ) -> bool {
+        let unlisted = condition.map(|condition| plain_writes(&condition, streams));
+        let plain = unlisted.as_ref().unwrap_or(streams);
+        if self.watched.has_paused(plain)
+            || condition.is_some_and(|condition| !self.check_and_mark(&condition, now))
+        {
+            return false;
+        }
+        self.plain.mark(plain, self.next + count);
+        true
+    }
+
     /// Marks a condition's writes at the next offset, if it holds, fits in the budget and is not
     /// watched. Otherwise this changes nothing and returns false, and Python handles the request.
     fn check_and_mark(&mut self, condition: &Condition<&[u8]>, now: f64) -> bool {
@@ -362,11 +391,12 @@ impl Grants {
         if !eligible || !relayer.may_send(append, self.next, now) {
             return false;
         }
-        if append.condition.is_some_and(|condition| !self.check_and_mark(&condition, now)) {
+        let streams = streams_of_entry(append.entry);
+        if !self.try_mark(append.condition, &streams, 1, now) {
             return false;
         }
         self.record_request(&append.token_request, now);
-        let granted = self.grant(request, 1, streams_of_entry(append.entry), message.sender, now);
+        let granted = self.grant(request, 1, streams, message.sender, now);
         if !self.reserving {
             self.rate.count(0, now);
         }
@@ -411,7 +441,7 @@ impl FastPathHandler for Grants {
             None => {
                 // Rule `checked-at-grant`: there is no cached grant, and nothing else can prevent
                 // this one.
-                if condition.is_some_and(|condition| !self.check_and_mark(&condition, now)) {
+                if !self.try_mark(condition, &streams, token_request.count, now) {
                     return false;
                 }
                 self.record_request(&token_request, now);

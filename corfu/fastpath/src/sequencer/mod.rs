@@ -4,5 +4,6 @@ pub mod conditions;
 pub mod grant_times;
 pub mod grants;
 pub mod open_tokens;
+pub mod plain_marks;
 pub mod relay;
 pub mod write_reports;

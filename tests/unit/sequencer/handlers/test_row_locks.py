@@ -31,7 +31,9 @@ class Leader:
 
     def wait(self, seconds):
         self.now += seconds
-        replies = self.locks.serve(self.now, lambda _, client, __: self.resumed.append(client))
+        replies = self.locks.serve(
+            self.now, lambda _, client, __: self.resumed.append(client), None
+        )
         return {client: getattr(reply, "state", type(reply)) for client, reply in replies}
 
 

@@ -1,0 +1,80 @@
+"""A client's permission to use conditions on plain streams, and plain appends on guarded ones.
+
+An older leader would check a condition without regard to plain tokens. The permission is therefore
+given only once no older replica can lead again, and never expires (rule `mixed-needs-upgrade`).
+"""
+
+from __future__ import annotations
+
+from corfu.client.cluster import Cluster
+from corfu.client.directory import DirectoryClient
+from corfu.client.guarded_directory import GuardedDirectory
+from corfu.errors import OldReplicaError, UnavailableError
+from corfu.messages import (
+    FEATURE_MIXED_WRITERS,
+    IS_GUARDED,
+    MIXED_WRITERS_REMEDY,
+    AllowMixedWriters,
+    GuardedAre,
+    GuardedInfo,
+    GuardedKind,
+    Message,
+    is_removable,
+)
+from corfu.refusals import GuardedStreamError
+from corfu.types import Address
+
+
+class MixedWriterClient:
+    """Sends `AllowMixedWriters`. Calls raise the errors of `DirectoryClient.ask`."""
+
+    def __init__(
+        self, cluster: Cluster, directory: DirectoryClient, guarded: GuardedDirectory
+    ) -> None:
+        self._cluster = cluster
+        self._directory = directory
+        self._guarded = guarded
+        self.allows_conditions = False
+        directory.allow_plain_appends = self.allow_plain_appends
+
+    async def allow_conditions(self, deadline: float) -> None:
+        """See `Backend.require_plain_conditions`."""
+        await self._ask("", deadline, "use a condition")
+        self.allows_conditions = True
+
+    async def allow_plain_appends(self, name: str, deadline: float) -> None:
+        """Put a guarded stream's id into `DirectoryClient.permanent`, and restore it if deleted.
+
+        Does nothing if the name is no longer guarded.
+
+        Raises:
+            GuardedStreamError: It is a table or internal, or the cluster is not upgraded.
+        """
+        directory, cached = self._directory, self._guarded.cached((name,))
+        try:
+            found = await self._ask(name, deadline, f"append to {name!r}")
+        except OldReplicaError as error:
+            raise GuardedStreamError(
+                f"the stream {name!r} {IS_GUARDED}: {error.replicas[0]} is too old for plain "
+                f"appends to it: {MIXED_WRITERS_REMEDY}"
+            ) from error
+        self._guarded.update(cached, found)
+        for stream in filter(is_removable, found):
+            self._guarded.expire_id(stream.id)
+            if await self._guarded.create(name, GuardedKind.STREAM, deadline) == stream:
+                directory.permanent[name] = stream.id
+                directory.deleted.discard(name)
+
+    async def _ask(self, name: str, deadline: float, doing: str) -> tuple[GuardedInfo, ...]:
+        message = AllowMixedWriters(self._cluster.endpoint.new_request(), name)
+        reply = await self._directory.ask_with(self._ask_replica, message, deadline, doing)
+        if not isinstance(reply, GuardedAre):
+            raise UnavailableError(f"{doing}: the leader answered {type(reply).__name__}")
+        return reply.streams
+
+    async def _ask_replica(self, to: Address, message: Message, budget_s: float) -> Message:
+        features = self._cluster.features
+        reply = await features.ask_optimistically(to, message, FEATURE_MIXED_WRITERS, budget_s)
+        if reply is None:
+            raise OldReplicaError((f"the replica at {to}",), "conditions on plain streams")
+        return reply

@@ -1,0 +1,107 @@
+"""Plain and conditional writers of one stream: upgrades, failovers, deletions and progress."""
+
+import asyncio
+
+import pytest
+
+from corfu.errors import ChangedError, OldReplicaError, UsageError
+from corfu.formats.conditions import Condition
+from corfu.messages import AllowMixedWriters
+from corfu.sequencer import replica
+from corfu.tools.lab.sim.disk_worker import DiskLatency
+from tests.sim.archive import archive_test
+from tests.sim.cluster import FIRST_USE, cluster_test
+
+pytestmark = pytest.mark.more
+
+
+async def create_guarded(log, name="s"):
+    stream = log.stream(name, guarded=True)
+    await stream.create()
+    assert name in log.directory.guarded
+    return stream
+
+
+@pytest.mark.rule("mixed-needs-upgrade")
+@cluster_test(sequencer=FIRST_USE)
+async def test_mixed_writers_are_refused_until_the_operator_ends_the_upgrade(world):
+    log = await world.log()
+    await create_guarded(log)
+    with pytest.raises(UsageError, match="run corfu sequencer upgrade"):
+        await log.internals.backend.require_plain_conditions(world.within())
+    with pytest.raises(UsageError, match=r"is guarded.*run corfu sequencer upgrade"):
+        await log.stream("s").submit(b"refused")
+    await log.directory.enable_features(world.within())
+    await log.internals.backend.require_plain_conditions(world.within())
+    await log.stream("s").submit(b"accepted")
+    assert [each.data async for each in log.stream("s").scan()] == [b"accepted"]
+
+
+@cluster_test(sequencer=FIRST_USE)
+async def test_older_leader_is_reported_at_once(world, monkeypatch):
+    monkeypatch.setattr(replica, "FEATURE_MIXED_WRITERS", 0)
+    log = await world.log()
+    await create_guarded(log)
+    world.leader.process.core._handlers[AllowMixedWriters] = lambda *_: None
+    with pytest.raises(OldReplicaError, match="without conditions on plain streams"):
+        await log.internals.backend.require_plain_conditions(world.within(1))
+    with pytest.raises(UsageError, match=r"is guarded.*too old"):
+        await log.stream("s").submit(b"refused")
+
+
+@pytest.mark.rule("plain-writers-recorded")
+@cluster_test()
+async def test_condition_on_a_guarded_stream_sees_plain_appends_at_every_leader(world):
+    log, other = await world.log(), await world.log()
+    stream = await create_guarded(log)
+    for has_failover in (False, True):
+        if has_failover:
+            world.leader.kill()
+        at = await other.stream("s").submit(b"plain", key="k")
+        with pytest.raises(ChangedError):
+            await stream.append(b"late", key="k", unchanged_since=at.offset)
+        await stream.append(b"unrelated", key="j", unchanged_since=at.offset)
+
+
+@archive_test()
+async def test_plain_writer_restores_a_deleted_guarded_stream(scenario):
+    log, other = await scenario.archive_on(), await scenario.log()
+    stream = await create_guarded(log)
+    await stream.append(b"deleted")
+    await stream.delete()
+    await other.stream("s").submit(b"new")
+    assert await log.streams() == ["s"]
+    assert [each.data async for each in stream.scan()] == [b"new"]
+
+
+@pytest.mark.rule("lock-pauses-stream")
+@pytest.mark.parametrize("writer", ["named", "unnamed", "same client"])
+@cluster_test(latency=DiskLatency(stall_probability=0))
+async def test_conditional_writer_commits_beside_busy_plain_writers(world, writer, monkeypatch):
+    advance, waits = Condition.advance, []
+
+    async def advance_slowly(condition, until, deadline):
+        await advance(condition, until, deadline)
+        await asyncio.sleep(0.02)
+
+    async def write():
+        while not committing.done():
+            began = other.internals.now()
+            await other.stream("s").submit(b"plain", key="busy")
+            waits.append(other.internals.now() - began)
+
+    async def commit():
+        for key in "abc":
+            await asyncio.sleep(0.01)
+            await stream.append(b"first", key=key, unchanged_since=0, timeout=1)
+
+    monkeypatch.setattr(Condition, "advance", advance_slowly)
+    if writer == "unnamed":
+        monkeypatch.setattr(replica, "FEATURE_TOKEN_STREAMS", 0)
+    log = await world.log()
+    other = log if writer == "same client" else await world.log()
+    stream = await create_guarded(log)
+    await other.stream("s").submit(b"plain", key="busy")
+    committing = asyncio.ensure_future(commit())
+    await asyncio.gather(committing, write())
+    assert 0.01 < max(waits) < 0.08
