@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     )
     from corfu.formats.compression import Compression
     from corfu.formats.labels import NewRecord
+    from corfu.guarded import GuardedStream
     from corfu.keys import AccessKey
     from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, Place
     from corfu.member import Member
@@ -61,7 +62,6 @@ if TYPE_CHECKING:
     from corfu.queues.work_queue import WorkQueue
     from corfu.read_batch import Batch
     from corfu.streams import Stream, StreamRecord
-    from corfu.transactional.guarded import GuardedStream
     from corfu.transactional.tables import Change, Table
     from corfu.transactional.transactions import Transaction
     from corfu.types import Position, Record, State
@@ -161,7 +161,7 @@ _HOMES = {
     "ChangedError": "corfu.errors",
     "TableDroppedError": "corfu.errors",
     "TooLargeError": "corfu.errors",
-    "GuardedStream": "corfu.transactional.guarded",
+    "GuardedStream": "corfu.guarded",
     "Change": "corfu.transactional.tables",
     "Table": "corfu.transactional.tables",
     "Transaction": "corfu.transactional.transactions",

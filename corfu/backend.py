@@ -18,6 +18,7 @@ from corfu.formats.filters import Filter
 from corfu.formats.partial import IndexRange
 from corfu.formats.value import Value
 from corfu.messages import (
+    ErasedKey,
     GuardedInfo,
     GuardedKind,
     LetterHold,
@@ -78,6 +79,26 @@ class Deletions(NamedTuple):
     manifest: int = 0
 
 
+class ReplacedRecords(NamedTuple):
+    """A scan's report that compaction or erasure may have removed wanted records below `until`."""
+
+    until: Offset
+    revision: int
+    """A number that rises with each change of a stream's policy."""
+
+
+class KeyRemovals(NamedTuple):
+    """The compaction and the erasures of one stream."""
+
+    is_compacted: bool
+    finished: int
+    """A number that changes whenever an erasure finishes."""
+    pending: Mapping[ErasedKey, Offset]
+    """The offset below which each unfinished erasure removes its key."""
+    next_erasure: Offset
+    """For any later erasure, `ReplacedRecords.until` is at least this offset."""
+
+
 class QueueRules(NamedTuple):
     """The rules of a log's append queue, which a queue in front of it must follow too."""
 
@@ -123,6 +144,8 @@ class ScanRules(NamedTuple):
     """Whether a read by key may omit the parts of a large append that have only other keys."""
     omits_other_streams: bool = False
     """Whether units should remove the records of other streams, even if all slots are wanted."""
+    on_replaced: Callable[[ReplacedRecords], None] | None = None
+    """Called for each page of archived records."""
 
     def continued(self) -> ScanRules:
         """Return the rules for a new scan that continues after this one has delivered entries."""
@@ -161,6 +184,8 @@ class Backend(abc.ABC):
     cache: ValueCache
     """Final values that were recently read or appended."""
     queue_rules: QueueRules
+    known_ids: Mapping[str, StreamId]
+    """The ids of the streams and tables that are known so far, which entries use."""
     guarded: Mapping[str, GuardedInfo]
     """The guarded streams that are known so far."""
     on_dropped: list[Callable[[GuardedInfo], None]]
@@ -323,6 +348,10 @@ class Backend(abc.ABC):
         """Return what the policies of some streams have deleted."""
 
     @abc.abstractmethod
+    async def key_removals(self, stream: StreamId, deadline: float) -> KeyRemovals:
+        """Return the present state of a stream for which a scan has called `on_replaced`."""
+
+    @abc.abstractmethod
     async def set_policy(self, stream: str, policy: StreamPolicy, deadline: float) -> None:
         """Give an existing stream its own policy. See `Stream.retain`."""
 
@@ -371,6 +400,10 @@ class Backend(abc.ABC):
         tail = (await self.edges(deadline)).tail
         await self.refresh_guarded((name,), deadline)
         return RowMarks(self.guarded.get(name), tail, tail, (tail,) * len(keys))
+
+    def expect_conditions(self, name: str, stream: StreamId) -> None:
+        """Record that conditions will read a stream. This must precede their `append_if`."""
+        return
 
     async def has_key_index(self) -> bool:
         """Return False if a search for one key is known to cost a scan of its stream."""

@@ -1,5 +1,29 @@
-"""The public import path of `GuardedStream`."""
+"""`GuardedStream`: the handle that conditions needed before they worked on every stream."""
 
-from corfu.transactional.guarded import GuardedStream
+# ruff: noqa: ASYNC109 - a timeout says what became of the call; asyncio.timeout cannot.
+
+from __future__ import annotations
+
+from corfu.streams import Stream
+from corfu.transactional.stream_conditions import open_stream
+
+
+class GuardedStream(Stream):
+    """A `Stream` for programs that share it with earlier versions. See `Log.stream`.
+
+    Its `create`, `append` and `append_many` store a missing stream as *guarded*, which earlier
+    servers and clients need for conditions. Those appends are atomic and not batched, and only
+    those that follow one another are ordered.
+    """
+
+    _is_guarded = True
+
+    def __repr__(self) -> str:
+        return f"<GuardedStream {self._name!r}>"
+
+    async def create(self, *, timeout: float | None = None) -> None:
+        """See `Stream.create`."""
+        await open_stream(self._log.backend, self._name, self._log.deadline(timeout), guarded=True)
+
 
 __all__ = ["GuardedStream"]

@@ -29,6 +29,7 @@ from corfu.formats.labels import NewRecord
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
 from corfu.groups.group_connection import GroupConnection
+from corfu.guarded import GuardedStream
 from corfu.log_context import OTHER_LOOP
 from corfu.log_internals import LogInternals
 from corfu.member import GroupOptions, Member, OnSlots
@@ -59,7 +60,7 @@ from corfu.scans.whole_log import renumbered, slice_from
 from corfu.stats import AppendStats, LogStats, stats_of
 from corfu.stream_records import record_in_batch
 from corfu.streams import Stream, StreamRecord
-from corfu.transactional.guarded import GuardedStream
+from corfu.transactional.stream_conditions import append_if_unchanged
 from corfu.transactional.tables import Table
 from corfu.transactional.transactions import Caller, Transaction, run_transaction
 from corfu.types import Offset, Position, Record, State
@@ -105,7 +106,7 @@ class Log(abc.ABC):
         """Return a handle for appending to and reading a stream: a named subset of the log.
 
         This sends no request. A name has 1 to 249 letters, digits, dots, underscores and hyphens.
-        Appends to a `guarded` stream can be conditional. Its writers must all pass that argument.
+        `guarded` is needed only for conditions beside servers or clients of earlier versions.
         """
         self.internals.check()
         if guarded:
@@ -151,7 +152,7 @@ class Log(abc.ABC):
     ) -> object:
         """Call `function(tx, *args)` with a `Transaction`, commit that, and return the result.
 
-        Transactions are strictly serializable. If another one changes a row that the function has
+        Transactions are strictly serializable. If another one changes what the function has
         read, it is called again, so it must have no effects outside the transaction. If it raises,
         nothing is written. Transactions that have had a conflict take turns, so none starves.
 
@@ -194,7 +195,11 @@ class Log(abc.ABC):
         return (await self.internals.backend.append(records, self.internals.deadline(timeout)))[0]
 
     async def append_many(
-        self, records: Sequence[bytes | str | NewRecord], *, timeout: float | None = None
+        self,
+        records: Sequence[bytes | str | NewRecord],
+        *,
+        unchanged_since: int | None = None,
+        timeout: float | None = None,
     ) -> list[Position]:
         """Append records in order, and return their positions.
 
@@ -206,14 +211,24 @@ class Log(abc.ABC):
         several streams is always atomic, so it must fit in one entry, or else in a large append
         of 16 MiB and 4,096 records.
 
+        With `unchanged_since`, the call is atomic too, and the condition of `Stream.append` must
+        hold for every record. For a condition on only some of them, use `Transaction.append`.
+
         Raises:
+            ChangedError: The condition does not hold. Nothing was appended.
             UsageError: The records belong to several streams and exceed these limits.
             NotAppendedError: The remaining records are not in the log.
             AppendUnknownError: The records of one entry may be in the log. Later records are not.
         """
         deadline = self.internals.deadline(timeout)
         # Validate all records before packing any, so that an invalid one fails only this call.
-        return await self.internals.append_all(checked_records(records), deadline)
+        checked = checked_records(records)
+        if unchanged_since is None:
+            return await self.internals.append_all(checked, deadline)
+        of_streams = tuple(each for each in checked if isinstance(each, NewRecord))
+        if len(of_streams) < len(checked):
+            raise UsageError("unchanged_since needs records of streams: use stream.record(data)")
+        return await append_if_unchanged(self.internals, of_streams, unchanged_since, deadline)
 
     def submit(self, data: bytes | str, *, timeout: float | None = None) -> Submitted:
         """Queue one record for appending, and return immediately.

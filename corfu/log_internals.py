@@ -22,6 +22,7 @@ from corfu.places import Edge, checked_offset, trim_end
 from corfu.queues.view_cache import ViewCache
 from corfu.scans.scanner import Scanner
 from corfu.transactional.contention import ClientLocks
+from corfu.transactional.histories import HistoryReader
 from corfu.transactional.table_cache import TableCache
 from corfu.transactional.table_follower import TableFollower
 from corfu.types import Offset, Position
@@ -53,6 +54,7 @@ class LogInternals(LogContext):
         tables: All rows of the internal tables that were read, as of one offset.
         row_cache: Single rows of the other tables.
         table_cache: Chooses the source of a read, and serves stale reads.
+        histories: Reads the records of streams for transactions.
         locks: The row locks of transactions that have had a conflict.
         counter: The indexes of the backlogs that were counted.
         queue_views: The decoded rows of the queues that were counted or changed.
@@ -84,6 +86,7 @@ class LogInternals(LogContext):
         self.tables = TableFollower(self.scanner)
         self.table_cache = TableCache(self.scanner, self.tables)
         self.row_cache = self.table_cache.row_cache
+        self.histories = HistoryReader(self.scanner)
         self.locks = ClientLocks(self)
         backend.on_dropped += self.row_cache.on_dropped, self.table_cache.on_dropped
         self.counter = RecordCounter(self.scanner)

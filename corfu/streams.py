@@ -39,6 +39,7 @@ from corfu.queues.rows import due_header
 from corfu.scans.arrow import table_of
 from corfu.scans.scanner import ScanOptions
 from corfu.stream_records import TIME_RANGE_US, StreamRecord
+from corfu.transactional.stream_conditions import append_if_unchanged
 from corfu.types import Offset, Position
 
 if TYPE_CHECKING:
@@ -58,6 +59,8 @@ class Stream:
     in the order of the calls. When more than one entry's worth of records is queued, concurrent
     records of different streams may be reordered, unless the log was opened with `ordered=True`.
     """
+
+    _is_guarded = False
 
     def __init__(self, log: LogInternals, name: str) -> None:
         """Create a handle for a validated name. This sends no request."""
@@ -241,21 +244,45 @@ class Stream:
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         delay: Duration | None = None,
+        unchanged_since: int | None = None,
         timeout: float | None = None,
     ) -> Position:
         """Append one record, and return its position once it is durable.
 
         See `record` for the arguments, and `Log.append` for the guarantees and errors.
+
+        With `unchanged_since`, the record is appended only if the stream has no record of its key
+        from that offset on; without a key, no record at all. Pass the tail up to which you have
+        read or, if the key has a record, one more than the offset of its last one. Such an append
+        is not batched, and may overtake unfinished appends.
+
+        Raises:
+            ChangedError: The condition does not hold, or a record that breaks it may have been
+                deleted or lost. Nothing was appended: read again, and decide again.
+            UsageError: `unchanged_since` is above the tail.
         """
         records = (self.record(data, key=key, headers=headers, time=time, delay=delay),)
+        if unchanged_since is not None or self._is_guarded:
+            return (await self._append_all(records, unchanged_since, timeout))[0]
         return (await self._log.backend.append(records, self._log.deadline(timeout)))[0]
 
     async def append_many(
-        self, records: Sequence[bytes | str | NewRecord], *, timeout: float | None = None
+        self,
+        records: Sequence[bytes | str | NewRecord],
+        *,
+        unchanged_since: int | None = None,
+        timeout: float | None = None,
     ) -> list[Position]:
         """Append bytes, strings or results of `record` to this stream. See `Log.append_many`."""
-        deadline = self._log.deadline(timeout)
-        return await self._log.append_all(self._own_records(records), deadline)
+        return await self._append_all(self._own_records(records), unchanged_since, timeout)
+
+    async def _append_all(
+        self, records: tuple[NewRecord, ...], since: int | None, timeout: float | None
+    ) -> list[Position]:
+        log, deadline = self._log, self._log.deadline(timeout)
+        if since is None and not self._is_guarded:
+            return await log.append_all(records, deadline)
+        return await append_if_unchanged(log, records, since, deadline, guarded=self._is_guarded)
 
     def _own_records(self, records: Sequence[bytes | str | NewRecord]) -> tuple[NewRecord, ...]:
         own = [

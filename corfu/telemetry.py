@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
-from functools import wraps
+from functools import partial, wraps
 from typing import ParamSpec, TypeVar
 
 from opentelemetry import context, trace
@@ -24,7 +24,6 @@ from corfu.log import Log
 from corfu.places import checked_data
 from corfu.runtime.event_loop import background_task
 from corfu.streams import Stream
-from corfu.transactional.guarded import GuardedStream
 from corfu.types import Position, Record, State
 
 P = ParamSpec("P")
@@ -52,9 +51,9 @@ def trace_calls(log: Log, name: str, provider: TracerProvider | None) -> None:
     """
     tracer = trace.get_tracer("corfu", tracer_provider=provider)
     ending: set[asyncio.Task[None]] = set()
-    spans, new_stream = _Spans(log, name, tracer, ending), log._new_stream
+    spans = _Spans(log, name, tracer, ending)
 
-    def traced_stream(name: str) -> Stream:
+    def traced_stream(new_stream: Callable[[str], Stream], name: str) -> Stream:
         stream, own = new_stream(name), _Spans(log, name, tracer, ending)
         vars(stream).update(
             append=own.around(stream.append, _appended),
@@ -63,17 +62,9 @@ def trace_calls(log: Log, name: str, provider: TracerProvider | None) -> None:
         )
         return stream
 
-    def traced_guarded_stream(name: str) -> Stream:
-        stream, own = GuardedStream(log.internals, name), _Spans(log, name, tracer, ending)
-        vars(stream).update(
-            append=own.around(stream.append, _appended),
-            append_many=own.around(stream.append_many, _all_appended),
-        )
-        return stream
-
     vars(log).update(
-        _new_stream=traced_stream,
-        _new_guarded_stream=traced_guarded_stream,
+        _new_stream=partial(traced_stream, log._new_stream),
+        _new_guarded_stream=partial(traced_stream, log._new_guarded_stream),
         transact=spans.around(log.transact, lambda _: {}),
         append=spans.around(log.append, _appended),
         append_many=spans.around(log.append_many, _all_appended),

@@ -17,6 +17,7 @@ from corfu.backend import (
     Deletions,
     Edges,
     GroupCursors,
+    KeyRemovals,
     QueueRules,
     RowMarks,
     ScanRules,
@@ -139,6 +140,7 @@ class ClusterBackend(Backend):
         self.known = self.cluster = cluster
         self.appender = appender
         self.directory = directory
+        self.known_ids = directory.known
         self.guarded = directory.guarded
         self.guarded_directory = GuardedDirectory(cluster, directory)
         self._mixed_writers = MixedWriterClient(cluster, directory, self.guarded_directory)
@@ -501,6 +503,15 @@ class ClusterBackend(Backend):
     async def deletions(self, streams: Sequence[StreamId], deadline: float) -> Deletions:
         """See `Backend`."""
         return await self._run(backlog_queries.deletions(self.archive, streams, deadline))
+
+    async def key_removals(self, stream: StreamId, deadline: float) -> KeyRemovals:
+        """See `Backend`."""
+        tail = self.cluster.tail
+        state = await self._run(self.archive.state_of(stream, deadline))
+        erasures = await self._run(self.archive.erasures(deadline))
+        own = [each for each in erasures.pending if each.key.stream == stream]
+        pending = {each.key: each.until for each in sorted(own, key=lambda each: each.until)}
+        return KeyRemovals(state.policy.compacts, erasures.finished, pending, tail)
 
     async def _prepare_change(self, stream: str, deadline: float) -> StreamId:
         """Return a stream's id once the archive is on. An unknown name leaves it idle."""

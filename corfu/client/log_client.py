@@ -399,6 +399,7 @@ class _FastPathStream(Stream):
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         delay: Duration | None = None,
+        unchanged_since: int | None = None,
         timeout: float | None = None,
     ) -> Position:
         """See `Stream`."""
@@ -407,6 +408,7 @@ class _FastPathStream(Stream):
         log, client = self._owner, self._owner._client
         if (
             client is not None
+            and unchanged_since is None
             and not log._backend.appender.uses_fan_out
             and log.internals.in_own_loop()
         ):
@@ -417,4 +419,11 @@ class _FastPathStream(Stream):
                 except asyncio.CancelledError:
                     log._backend.withdraw(future)
                     raise
-        return await super().append(data, key=key, headers=headers, time=time, timeout=timeout)
+        return await super().append(
+            data,
+            key=key,
+            headers=headers,
+            time=time,
+            unchanged_since=unchanged_since,
+            timeout=timeout,
+        )

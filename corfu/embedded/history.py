@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from corfu.backend import ScanRules, TombstoneCheck
+from corfu.backend import ReplacedRecords, ScanRules, TombstoneCheck
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import first_offset, time_us_of, value_of
 from corfu.errors import MissedTombstoneError, TrimmedError
@@ -101,6 +101,8 @@ class HistoryScan:
                 raise MissedTombstoneError(
                     f"compaction has removed a tombstone at or after offset {at}"
                 )
+            if rules.on_replaced is not None:
+                rules.on_replaced(ReplacedRecords(state.replaced_until, manifest.revision))
             if rules.extends_end and self.end is not None:
                 # Otherwise a key could be missed whose only record is beyond the original end.
                 self.end = max(self.end, state.replaced_until)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from contextlib import ExitStack
 from functools import partial
 
 from corfu.backend import (
@@ -13,6 +14,7 @@ from corfu.backend import (
     Deletions,
     Edges,
     GroupCursors,
+    KeyRemovals,
     QueueRules,
     ScanRules,
     Suffix,
@@ -22,6 +24,7 @@ from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.reads.cache import ValueCache
 from corfu.embedded import history
+from corfu.embedded.append_pauses import AppendPauses
 from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.cleaner import Cleaner
 from corfu.embedded.groups import LocalCoordinator
@@ -54,6 +57,7 @@ from corfu.ports import DiskWorker
 from corfu.runtime.committer import SPARE_RETRY_S, Committer
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded, wait_until_done
 from corfu.stats import AppendStats, ThroughputCounter
+from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Offset, Position, State, StreamId
 
 TIMEOUT_S = 30.0
@@ -67,6 +71,9 @@ _POLL_S = 0.02
 
 _CLEANER_CLOSE_S = 2.5
 """Closing waits this long for the cleaner, or short-lived programs would never free space."""
+
+_PAUSED_CHECK_OFFSETS_MAX = 256
+"""An older condition is first checked while other appends continue."""
 
 _UNSEARCHED_OFFSETS_MAX = 4
 """So few offsets, which a follower usually finds in the cache, are read without the index."""
@@ -99,6 +106,7 @@ class LocalBackend(Backend):
         self._on_close = on_close
         self._catalog = catalog = SegmentCatalog(store, worker, codec, self._on_manifest)
         self._names = LocalNames(store.streams, worker, lambda: len(self._deleted_streams()))
+        self.known_ids = self._names.known
         self.guarded = self._names.guarded
         self.on_removed = []
         self.on_dropped = self._names.on_dropped
@@ -109,6 +117,7 @@ class LocalBackend(Backend):
         )
         self._tasks: set[asyncio.Task[None]] = set()
         self._queue = Queue(self._names.permanent, ordered=True)
+        self._pauses = AppendPauses(self._queue, self.resume_appends)
         self._batch: list[tuple[Value, list[Call]]] = []
         self._large: LargeWrite | None = None
         """The large append that has begun. Its call stays queued until the last part is added."""
@@ -264,7 +273,10 @@ class LocalBackend(Backend):
         await self.coordinator.remove(name)
 
     async def _wait_for_batch(self) -> None:
-        """Wait for the batch, which may hold a conditional append that was given up."""
+        """Wait for the appends that have begun, including a conditional one that was given up."""
+        large = self._large
+        while large is not None and self._large is large and not self._stopped:
+            await wait_until_done(self._progress, _POLL_S)
         batch = self._batch
         while batch and self._batch is batch and not self._stopped:
             await shielded(self._progress)
@@ -272,6 +284,30 @@ class LocalBackend(Backend):
     def is_appendable(self, name: str) -> bool:
         """See `Backend`."""
         return name in self._names.permanent
+
+    def expect_conditions(self, name: str, stream: StreamId) -> None:
+        """See `Backend`."""
+        self._pauses.add_stream(name, stream)
+
+    def lock_rows(
+        self, rows: RowHashes, lease_s: float, released: asyncio.Future[None]
+    ) -> asyncio.Future[Offset | None] | None:
+        """See `Backend`. Only plain appends need this: all other writes take the client's locks."""
+        if not (streams := self._pauses.streams_read(rows)):
+            return None
+
+        async def acquire() -> Offset | None:
+            # The appends that an earlier lock has delayed come first, so that they do not starve.
+            if queued := [call.future for call in self._queue]:
+                await asyncio.wait(queued)
+            async with self._condition_lock:
+                pause = ExitStack()
+                pause.enter_context(self._pauses.pause(streams))
+                released.add_done_callback(lambda _: pause.close())
+            await self._wait_for_batch()
+            return self.known.tail
+
+        return background_task(self._loop, acquire())
 
     async def append_if(
         self,
@@ -286,16 +322,22 @@ class LocalBackend(Backend):
         assert slots is None, "only mirrors give slots, and their target is a cluster"
         names = {getattr(each, "stream", "") for each in records}
         written, is_locked = list(filter(None, map(self.guarded.get, names))), False
+        streams = self._pauses.streams_read(RowHashes.decode(condition.reads, condition.hashes))
         try:
             async with asyncio.timeout_at(deadline):
+                if streams and self.known.tail - condition.snapshot > _PAUSED_CHECK_OFFSETS_MAX:
+                    await condition.advance(self.known.tail, deadline)
+                    condition.checks_left += 1
                 is_locked = await self._condition_lock.acquire()
-                await self._wait_for_batch()
-                if any(self.guarded.get(each.name) != each for each in written):
-                    raise TableDroppedError("a table was dropped")
-                await condition.advance(self.known.tail, deadline)
-            if self._stopped or self._closing:
-                raise NotAppendedError("the log was closed")
-            return await self._enqueue(records, deadline, resolves=False).positions()
+                with self._pauses.pause(streams):
+                    await self._wait_for_batch()
+                    if any(self.guarded.get(each.name) != each for each in written):
+                        raise TableDroppedError("a table was dropped")
+                    await condition.advance(self.known.tail, deadline)
+                    if self._stopped or self._closing:
+                        raise NotAppendedError("the log was closed")
+                    call = self._enqueue(records, deadline, is_conditional=True)
+            return await call.positions()
         except (TimeoutError, UnavailableError):
             raise NotAppendedError("not written in time: the disk is slow") from None
         finally:
@@ -351,15 +393,18 @@ class LocalBackend(Backend):
         deadline: float,
         *,
         collecting: bool = False,
-        resolves: bool = True,
+        is_conditional: bool = False,
     ) -> Call:
         now, future = self._loop.time(), self._loop.create_future()
         call = Call(records, deadline, future, now, collecting=collecting)
         expiry = self._loop.call_at(deadline, self._expire, call)
         call.future.add_done_callback(lambda _: expiry.cancel())
-        self._queue.put(call)
-        if call.columns and resolves:
-            self._resolver.resolve(call)
+        if is_conditional:
+            self._pauses.put_conditional(call, self._large.call if self._large else None)
+        else:
+            self._queue.put(call)
+            if call.columns:
+                self._resolver.resolve(call)
         if call.columns and not self._catalog.manifest.revision and call.is_large:
             call.unresolved += 1
             self._start(self._upgrade_for(call))
@@ -459,6 +504,13 @@ class LocalBackend(Backend):
         starts = {stream: each.start for stream, each in states.items()}
         return Deletions(starts, until, manifest.revision if until else 0)
 
+    async def key_removals(self, stream: StreamId, deadline: float) -> KeyRemovals:
+        """See `Backend`. Readers apply an erasure at once, so none is pending."""
+        manifest = self._catalog.manifest
+        state = manifest.state_of(stream)
+        is_compacted = state.policy.compacts or state.compacted_until > 0
+        return KeyRemovals(is_compacted, manifest.revision, {}, Offset(0))
+
     def _deleted_streams(self) -> list[StreamId]:
         return [id_ for id_, each in self._catalog.manifest.streams.items() if each.is_hidden]
 
@@ -515,9 +567,6 @@ class LocalBackend(Backend):
             self._schedule()
             await asyncio.sleep(_POLL_S)
         self._schedule()
-        large = self._large
-        while large is not None and self._large is large:
-            await wait_until_done(self._progress, _POLL_S)
         await self._wait_for_batch()
         return self.known.tail
 
@@ -638,6 +687,9 @@ class LocalBackend(Backend):
             first = self._queue.first()
             if first is None or first.unresolved:
                 return
+            is_blocked = not (self._closing or self._large) and self._pauses.blocks_queue()
+            if is_blocked and first is not self._pauses.conditional:
+                return
             if first.columns and first.is_large:
                 if self._add_large_entry(first):
                     continue
@@ -646,7 +698,7 @@ class LocalBackend(Backend):
             room = self._store.entry_room(max(needed, _ENTRY_BYTES_TARGET))
             if needed > room:
                 break
-            calls = self._queue.take(min(_ENTRY_BYTES_TARGET, room))
+            calls = self._queue.take(0 if is_blocked else min(_ENTRY_BYTES_TARGET, room))
             timestamp_us = self._wall_us()
             id_ = self._store.next.to_bytes(8)
             entry = encode_calls(self.codec, self._names.known, calls, id_, timestamp_us)

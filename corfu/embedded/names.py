@@ -30,6 +30,7 @@ from corfu.messages import (
     GuardedKind,
     Shape,
     guarded_refusal,
+    is_removable,
     not_guarded_refusal,
 )
 from corfu.ports import Disk, DiskWorker
@@ -56,6 +57,10 @@ class StoredNames(NamedTuple):
 
     ids: dict[str, StreamId]
     guarded: dict[str, GuardedInfo]
+
+    def is_appendable(self, name: str) -> bool:
+        """Return False for a table or an internal stream, which accept no plain appends."""
+        return name not in self.guarded or is_removable(self.guarded[name])
 
 
 def encode_names(names: StoredNames) -> bytes:
@@ -111,8 +116,8 @@ class LocalNames:
         """`worker` writes the file. `count_deleted` counts streams that the limit ignores."""
         known = self.known = dict(stored.ids)
         self.guarded = dict(stored.guarded)
-        self.permanent = {name: id_ for name, id_ in known.items() if name not in self.guarded}
-        """The plain streams."""
+        self.permanent = {name: id_ for name, id_ in known.items() if stored.is_appendable(name)}
+        """The streams that accept plain appends."""
         self._guarded = dict(stored.guarded)
         self.shapes: dict[str, Shape] = {}
         self._ids = dict(known)
@@ -156,7 +161,7 @@ class LocalNames:
         for name in names:
             if name not in self.known and not create:
                 raise UnknownStreamError(name, nearest(name, self.known))
-            if create and name in self._guarded:
+            if create and not StoredNames(self._ids, self._guarded).is_appendable(name):
                 raise UsageError(guarded_refusal(name))
             if name not in self._ids:
                 self._add(name)
@@ -228,7 +233,7 @@ class LocalNames:
                 self._dropping = [e for e in self._dropping if guarded.get(e.name) == e]
                 self.known.update(kept)
                 self.guarded.update(each for each in guarded.items() if each[0] in kept)
-                self.permanent.update(each for each in ids.items() if each[0] not in guarded)
+                self.permanent.update(each for each in kept.items() if names.is_appendable(each[0]))
             writing.set_result(error)
 
         self._worker.background(replace_file(STREAMS_NAME, encode_names(names)), done)

@@ -9,7 +9,7 @@ import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, TypeVarTuple, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, TypeVarTuple, overload
 
 from corfu.backlog.statistics import QueueStats
 from corfu.errors import UsageError
@@ -31,7 +31,6 @@ from corfu.sync.submitter import Submitter
 from corfu.sync.tables import BlockingCaller, SyncTable, SyncTransaction
 from corfu.sync.thread import LogThread, run_blocking
 from corfu.sync.work_queue import SyncWorkQueue
-from corfu.transactional.guarded import GuardedStream
 from corfu.transactional.transactions import run_transaction
 from corfu.types import Offset, Position, Record, State
 
@@ -124,10 +123,16 @@ class SyncLog:
         return self._thread.call(self._log.append(data, timeout=timeout))
 
     def append_many(
-        self, records: Sequence[bytes | str | NewRecord], *, timeout: float | None = None
+        self,
+        records: Sequence[bytes | str | NewRecord],
+        *,
+        unchanged_since: int | None = None,
+        timeout: float | None = None,
     ) -> list[Position]:
         """See `Log.append_many`."""
-        return self._thread.call(self._log.append_many(records, timeout=timeout))
+        return self._thread.call(
+            self._log.append_many(records, unchanged_since=unchanged_since, timeout=timeout)
+        )
 
     def submit(
         self, data: bytes | str, *, timeout: float | None = None
@@ -634,20 +639,33 @@ class SyncStream:
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         delay: Duration | None = None,
+        unchanged_since: int | None = None,
         timeout: float | None = None,
     ) -> Position:
         """See `Stream.append`."""
         return self._log._thread.call(
             self._stream.append(
-                data, key=key, headers=headers, time=time, delay=delay, timeout=timeout
+                data,
+                key=key,
+                headers=headers,
+                time=time,
+                delay=delay,
+                unchanged_since=unchanged_since,
+                timeout=timeout,
             )
         )
 
     def append_many(
-        self, records: Sequence[bytes | str | NewRecord], *, timeout: float | None = None
+        self,
+        records: Sequence[bytes | str | NewRecord],
+        *,
+        unchanged_since: int | None = None,
+        timeout: float | None = None,
     ) -> list[Position]:
         """See `Stream.append_many`."""
-        return self._log._thread.call(self._stream.append_many(records, timeout=timeout))
+        return self._log._thread.call(
+            self._stream.append_many(records, unchanged_since=unchanged_since, timeout=timeout)
+        )
 
     def submit(
         self,
@@ -785,44 +803,8 @@ class SyncStream:
 class SyncGuardedStream(SyncStream):
     """A guarded stream with blocking methods. See `corfu.GuardedStream`."""
 
-    _stream: GuardedStream
-
-    def __init__(self, log: SyncLog, stream: GuardedStream) -> None:
-        self._log = log
-        self._stream = stream
-
     def __repr__(self) -> str:
         return f"<SyncGuardedStream {self.name!r}>"
-
-    def append(
-        self,
-        data: bytes | str | None,
-        *,
-        key: bytes | str | None = None,
-        headers: GivenHeaders = None,
-        time: float | datetime | None = None,
-        delay: Duration | None = None,
-        unchanged_since: int | None = None,
-        timeout: float | None = None,
-    ) -> Position:
-        """See `GuardedStream.append`."""
-        record = self._stream.record(data, key=key, headers=headers, time=time, delay=delay)
-        return self.append_many([record], unchanged_since=unchanged_since, timeout=timeout)[0]
-
-    def append_many(
-        self,
-        records: Sequence[bytes | str | NewRecord],
-        *,
-        unchanged_since: int | None = None,
-        timeout: float | None = None,
-    ) -> list[Position]:
-        """See `GuardedStream.append_many`."""
-        work = self._stream.append_many(records, unchanged_since=unchanged_since, timeout=timeout)
-        return self._log._thread.call(work)
-
-    def submit(self, *args: object, **options: object) -> NoReturn:
-        """See `GuardedStream.submit`."""
-        self._stream.submit(*args, **options)
 
 
 async def _awaited(open_log: Callable[[], Awaitable[Log]]) -> Log:

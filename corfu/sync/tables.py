@@ -8,8 +8,9 @@ from typing import Any, Protocol, TypeVar, overload
 
 from corfu.errors import UsageError
 from corfu.handler_calls import refuse_coroutine
+from corfu.places import Edge, OnLost, Place
 from corfu.policy_arguments import Duration
-from corfu.streams import GivenHeaders, Stream
+from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.sync.iterators import blocking
 from corfu.sync.thread import LogThread
 from corfu.transactional.tables import Change, Table
@@ -129,6 +130,18 @@ class SyncTransaction:
         """See `Transaction.items`."""
         return self._thread.call(self._tx.items(_table_of(table), prefix))
 
+    def scan(
+        self,
+        stream: _StreamHandle | str,
+        *,
+        key: bytes | str | None = None,
+        start: Place | Edge | None = None,
+        on_lost: OnLost = "raise",
+    ) -> list[StreamRecord]:
+        """See `Transaction.scan`."""
+        own: Any = getattr(stream, "_stream", stream)
+        return self._thread.call(self._tx.scan(own, key=key, start=start, on_lost=on_lost))
+
     def put(self, table: SyncTable, key: bytes | str, value: bytes | str) -> None:
         """See `Transaction.put`."""
         self._tx.put(_table_of(table), key, value)
@@ -146,10 +159,19 @@ class SyncTransaction:
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         delay: Duration | None = None,
+        unchanged_since: int | None = None,
     ) -> None:
         """See `Transaction.append`."""
         own: Any = getattr(stream, "_stream", stream)
-        self._tx.append(own, data, key=key, headers=headers, time=time, delay=delay)
+        self._tx.append(
+            own,
+            data,
+            key=key,
+            headers=headers,
+            time=time,
+            delay=delay,
+            unchanged_since=unchanged_since,
+        )
 
 
 def _table_of(table: SyncTable) -> Table:

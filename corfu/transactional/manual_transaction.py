@@ -46,4 +46,5 @@ class ManualTransaction(Transaction):
             TooLargeError: The writes do not fit.
             AppendError: See `Log.append`.
         """
+        await self._check_appends()
         await self._commit(large=large)

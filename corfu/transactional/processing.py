@@ -284,6 +284,8 @@ class Processor:
                     work = call(options.handle, tx, record)
                     if (rest := start_in_context(copy_context(), work)) is not None:
                         await rest
+                    if tx._unchecked:
+                        await self._caller.in_loop(tx._check_appends(savepoint))
                 except NotAwaitedError:
                     raise
                 except Exception as error:  # noqa: BLE001 - it is retried, raised or a dead letter

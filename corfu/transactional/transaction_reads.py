@@ -1,7 +1,8 @@
 """`TransactionReads`: the reads of one attempt of a transaction, all in one snapshot.
 
-Single rows come from the `RowCache`, and whole tables from their followers. If a source has only a
-later state, the snapshot advances, provided that no earlier read has changed (rule `one-snapshot`).
+Single rows come from the `RowCache`, whole tables from their followers, and the records of streams
+from the `HistoryReader`. If a source has only a later state, the snapshot advances, provided that
+no earlier read has changed (rule `one-snapshot`).
 """
 
 from __future__ import annotations
@@ -11,20 +12,23 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from corfu.backend import RowMarks
-from corfu.errors import ChangedError, TableDroppedError, TrimmedError
+from corfu.errors import ChangedError, TableDroppedError, TrimmedError, UsageError
 from corfu.formats.conditions import ReadKeys
 from corfu.log_internals import LogInternals
 from corfu.places import OnLost
+from corfu.stream_records import StreamRecord
+from corfu.transactional.histories import HistoryQuery, OpenedStream
 from corfu.transactional.row_cache import CachedTable
+from corfu.transactional.stream_conditions import check_stream, check_streams
 from corfu.transactional.table_follower import ReadSet, TableFollower
 from corfu.transactional.table_reader import Rows, TableSource
 from corfu.transactional.tables import Table
 from corfu.types import Offset, StreamId
 
-CHANGED = "another transaction has changed a row that this one has read"
+CHANGED = "another writer has changed what this transaction has read"
 
 UNCONTENDED_COMMITS_MIN, UNCONFIRMED_S_MAX = 16, 0.25
-"""After this many commits, a table's cached rows are used for this long after each validation."""
+"""After this many commits, cached rows and the known tail are used until they are this old."""
 
 
 class ScanPolicy(NamedTuple):
@@ -58,6 +62,10 @@ class TransactionReads:
         """Whether the snapshot may precede the call (rule `commit-confirms-snapshot`)."""
         self._uncontended: CachedTable | None = None
         """The table of the first read, if that row was cached, until the commit."""
+        self.streams: dict[OpenedStream, set[bytes] | None] = {}
+        """The keys that were read from each stream. None stands for the whole stream."""
+        self._histories: dict[HistoryQuery, list[StreamRecord]] = {}
+        self._has_committed = False
         self._log = log
         self._snapshot: Offset | None = None
         self._highest_id = 0
@@ -74,10 +82,15 @@ class TransactionReads:
         return [*(name for name, _ in self._single), *self._followed_reads.keys]
 
     @property
+    def _source_count(self) -> int:
+        return len(self.table_names) + len(self.streams)
+
+    @property
     def row_count(self) -> int:
-        """The number of rows that were read by key."""
+        """The number of histories that were read, and of rows that were read by key."""
         followed = sum(len(keys or ()) for keys in self._followed_reads.keys.values())
-        return followed + sum(len(each.values) for each in self._single.values())
+        single = sum(len(each.values) for each in self._single.values())
+        return followed + single + len(self._histories)
 
     def by_stream(self) -> dict[StreamId, ReadKeys]:
         """Return what was read, for a `Condition`."""
@@ -90,7 +103,7 @@ class TransactionReads:
         for table, values in self._single.values():
             if values and (others := found.get(table.stream.id, ())) is not None:
                 found[table.stream.id] = {*others, *values} if others else values
-        return found
+        return found | {stream.id: keys for stream, keys in self.streams.items()}
 
     def cached(self, table: Table, key: bytes) -> Mapping[bytes, bytes | None] | None:
         """Like `read_row`, but return None if the read must wait."""
@@ -131,6 +144,9 @@ class TransactionReads:
     async def _confirm(self, deadline: float) -> None:
         if not self.is_unconfirmed:
             return
+        if not self._single:
+            await self._advance_to_tail(deadline)
+            return
         ((table, values),) = self._single.values()
         highest_id = self._log.row_cache.highest_id
         marks = await self._log.row_cache.validate(table, values, deadline)
@@ -139,6 +155,7 @@ class TransactionReads:
 
     def on_committed(self) -> None:
         """Record that the attempt has committed its writes."""
+        self._has_committed = True
         if self._uncontended is not None:
             self._uncontended.uncontended_commits += 1
             self._uncontended = None
@@ -178,7 +195,7 @@ class TransactionReads:
             marks = await self._add_table(table, self._expected_keys(table, key), deadline)
         cached, values = self._single[name, table._on_lost]
         assert self._snapshot is not None
-        if not (values or self._followed) and len(self._single) == 1:
+        if not (values or self._followed or self.streams) and len(self._single) == 1:
             # Another task may have committed the row meanwhile.
             self._snapshot = cached.rows.newest_snapshot(key, self._snapshot)
             if (known := cached.rows.get(key)) is not None and known.until >= self._snapshot:
@@ -255,6 +272,74 @@ class TransactionReads:
         await self._advance(follower.offset, deadline)
         return found
 
+    async def read_history(
+        self, stream: OpenedStream, query: HistoryQuery, deadline: float
+    ) -> list[StreamRecord]:
+        """Return a key's or a stream's records. Raises ChangedError; see `HistoryReader.read`."""
+        async with self._lock:
+            if (records := self._histories.get(query)) is not None:
+                return records
+            read = self._log.histories.read
+            snapshot = await self._snapshot_from("start", query.first_offset, deadline)
+            try:
+                while (records := await read(stream, query, snapshot, deadline)) is None:
+                    snapshot = await self._advance_to_tail(deadline)
+            except TrimmedError:
+                # The start may come from a row that was replaced before the trim.
+                await self._advance_to_tail(deadline)
+                raise
+            self._histories[query] = records
+            self._add_key(stream, query.key)
+            return records
+
+    async def find_change(
+        self, stream: OpenedStream, key: bytes | None, since: Offset, deadline: float
+    ) -> ChangedError | None:
+        """Return why `unchanged_since` fails in the snapshot. Raises ChangedError for conflicts."""
+        async with self._lock:
+            snapshot = await self._snapshot_from("unchanged_since", since, deadline)
+            keys = None if key is None else (key,)
+            try:
+                await check_stream(self._log, stream, keys, since, snapshot, deadline)
+            except ChangedError as change:
+                return change
+            self._add_key(stream, key)
+            return None
+
+    def _add_key(self, stream: OpenedStream, key: bytes | None) -> None:
+        if key is None:
+            self.streams[stream] = None
+        elif (keys := self.streams.setdefault(stream, set())) is not None:
+            keys.add(key)
+
+    async def _snapshot_from(self, argument: str, offset: Offset, deadline: float) -> Offset:
+        """Return the snapshot for a read of a stream, which is at least the argument `offset`."""
+        log = self._log
+        if (
+            self._snapshot is None
+            and self.is_optimistic
+            and log.histories.uncontended_commits >= UNCONTENDED_COMMITS_MIN
+            and log.now() - log.histories.attempted_at < UNCONFIRMED_S_MAX
+        ):
+            # Rule `commit-confirms-snapshot`.
+            self._snapshot, self.is_unconfirmed = log.backend.known.tail, True
+        elif self._single:
+            await self._confirm(deadline)
+        snapshot = self._snapshot
+        if snapshot is None or snapshot < offset:
+            snapshot = await self._advance_to_tail(deadline)
+        if snapshot < offset:
+            raise UsageError(f"{argument}={offset} is above the tail of this log")
+        return snapshot
+
+    async def _advance_to_tail(self, deadline: float) -> Offset:
+        """Raise the snapshot to a confirmed tail, and return it. Raises ChangedError."""
+        highest_id = self._log.row_cache.highest_id
+        await self._advance((await self._log.backend.edges(deadline)).tail, deadline)
+        self._highest_id, self.is_unconfirmed = highest_id, False
+        assert self._snapshot is not None
+        return self._snapshot
+
     async def _advance(self, until: Offset, deadline: float) -> None:
         """Raise the snapshot to a granted offset. Raises ChangedError."""
         self._check_followed()
@@ -277,10 +362,15 @@ class TransactionReads:
         for table, values in self._single.values() if start < until else ():
             if await self._log.row_cache.has_changed(table, values, start, until, deadline):
                 raise ChangedError(CHANGED)
+        if self.streams and start < until:
+            await check_streams(self._log, self.streams, start, until, deadline)
+            # Compaction may have removed a change in favour of a record beyond `until`.
+            if self._log.backend.archived_until > until:
+                raise ChangedError(CHANGED)
         for follower in self._followed:
             await follower.reach(until, (), deadline)
         self._check_followed()
-        if self._followed and not self._single:
+        if self._followed and not (self._single or self.streams):
             return min(follower.offset for follower in self._followed)
         return max(start, until)
 
@@ -299,7 +389,7 @@ class TransactionReads:
 
     async def confirm_tables(self, deadline: float) -> None:
         """Raise TableDroppedError if one table may have been read after the drop of another."""
-        for follower, sources in self._followed.items() if len(self.table_names) > 1 else ():
+        for follower, sources in self._followed.items() if self._source_count > 1 else ():
             await follower.confirm(sources.values(), deadline)
 
     def continue_after(self, earlier: TransactionReads, tail: Offset) -> None:
@@ -307,8 +397,11 @@ class TransactionReads:
         if earlier.is_unconfirmed:
             return
         # Only a confirmed tail shows that several tables of single rows exist at the same time.
-        if earlier._snapshot is None or (earlier._single and len(earlier.table_names) > 1):
+        if earlier._snapshot is None or (earlier._single and earlier._source_count > 1):
             return
+        if earlier.streams:
+            # A shared lease's tail precedes the appends that were made during it.
+            tail = max(tail, self._log.backend.known.tail)
         self._snapshot = max(earlier._snapshot, tail, self._log.tables.written_until)
         for name, (table, _) in earlier._single.items():
             if table is self._log.row_cache.cached(*name):
@@ -318,6 +411,9 @@ class TransactionReads:
         """Stop tracking the reads. Any thread may call this."""
         # An interrupted thread's append may not be cancelled yet, and must keep its snapshot.
         self._followed_reads.has_changed = True
+        if self.streams:
+            is_uncontended = self._has_committed and not (self._single or self._followed)
+            self._log.histories.on_attempt(is_uncontended=is_uncontended)
         if (uncommitted := self._uncontended) is not None:
             uncommitted.uncontended_commits = 0
         for follower in list(self._followed):

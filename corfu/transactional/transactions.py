@@ -1,10 +1,10 @@
-"""`Transaction`: reads of tables, and writes that are committed only if those are unchanged."""
+"""`Transaction`: reads, and writes that are committed only if what was read is unchanged."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any, TypeVar, overload
@@ -16,17 +16,18 @@ from corfu.errors import (
     TableDroppedError,
     TooLargeError,
     UnavailableError,
-    UnknownStreamError,
     UsageError,
 )
 from corfu.formats.conditions import Condition, written_keys
-from corfu.formats.labels import NewRecord
+from corfu.formats.labels import NewRecord, slot_of
 from corfu.log_internals import LogInternals
-from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
+from corfu.places import LATEST, Edge, OnLost, Place, check_on_lost, checked_offset, checked_place
 from corfu.policy_arguments import Duration
-from corfu.streams import GivenHeaders, Stream
+from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_bytes
 from corfu.transactional.contention import RUNNING, TransactionLock, append_with_locks, is_nested
-from corfu.transactional.guarded import GuardedStream, check_one_append, open_guarded
+from corfu.transactional.guarded import check_one_append
+from corfu.transactional.histories import HistoryQuery, OpenedStream
+from corfu.transactional.stream_conditions import check_ids, checked_condition, open_stream
 from corfu.transactional.tables import (
     Table,
     checked_key,
@@ -40,11 +41,14 @@ from corfu.transactional.transaction_reads import (
     ScanPolicy,
     TransactionReads,
 )
-from corfu.types import Offset, Position
+from corfu.types import OFFSET_MAX, Offset, Position
 
 T = TypeVar("T")
 
 _RowName = tuple[str, bytes]
+
+_KEYED_APPENDS_MAX = 64
+"""With more appends, the leader learns only the keys of the plain streams that were read."""
 
 _READS_PER_PAUSE = 256
 """A function with a lock yields to the event loop after this many reads, to renew its lease."""
@@ -53,7 +57,7 @@ _READS_PER_PAUSE = 256
 class Transaction:
     """One attempt of a function that was passed to `Log.transact` or `Member.process`.
 
-    Its reads see one state of all tables, and its own writes. Its writes are buffered, and appended
+    Its reads see one state of the log, and its own writes. Its writes are buffered, and appended
     in one entry when the function returns. A read may raise ChangedError if an earlier one is out
     of date; let that propagate, and the function is called again.
     """
@@ -78,7 +82,10 @@ class Transaction:
         self._slots: list[int | None] = []
         """The hash slots of `_appends`, if they come from `ManualTransaction.append_copy`."""
         self._named_streams: dict[str, Stream] = {}
-        self._guarded: dict[str, GuardedStream] = {}
+        self._guarded: set[str] = set()
+        self._written_streams: list[OpenedStream] = []
+        self._unchecked: list[tuple[NewRecord, Offset]] = []
+        """The appends with `unchanged_since` that `_check_appends` has not seen yet."""
         self._failure: ChangedError | UnavailableError | None = None
         """Why a read has failed. The attempt is void then, even if the function caught that."""
         self._has_ended = False
@@ -118,6 +125,46 @@ class Transaction:
         writes = {key: value for (own, key), value in self._writes.items() if own == name}
         return sorted_rows(rows, writes, start)
 
+    async def scan(
+        self,
+        stream: Stream | str,
+        *,
+        key: bytes | str | None = None,
+        start: Place | Edge | None = None,
+        on_lost: OnLost = "raise",
+    ) -> list[StreamRecord]:
+        """Return the records of one key, or of a whole stream, in log order.
+
+        The commit depends on no further such record being appended. The list ends with this
+        transaction's own appends, whose positions are placeholders above every real one.
+
+        Args:
+            stream: A stream or its name. It is created if it does not exist.
+            key: The record key, or None for all records. An erased key has no records.
+            start: The position or offset to start at. None asks for the whole history. EARLIEST
+                accepts whatever retention, trims and compaction have kept.
+            on_lost: What to do at an offset with no intact copy: "raise" or "skip".
+
+        Raises:
+            TrimmedError: Records from `start` on may have been deleted.
+            LostError: An offset has no intact copy, and `on_lost` is "raise".
+            UsageError: `start` is above the tail, or the name is that of a table.
+        """
+        name = self._checked_stream(stream).name
+        check_on_lost(on_lost)
+        if (start := checked_place(0 if start is None else start)) is LATEST:
+            raise UsageError("a transaction cannot scan from LATEST: pass an offset or EARLIEST")
+        query = HistoryQuery(name, checked_bytes(key, "a key"), start, on_lost)
+        opened = await self._read(self._open_stream(name, is_read=True))
+        stored = await self._read(self._reads.read_history(opened, query, self._deadline()))
+        if self._lock is not None and self._lock.is_held:
+            await self._keep_lock(self._lock)
+        return stored + [
+            _uncommitted_record(record, index, self._log.wall_us())
+            for index, record in enumerate(self._appends)
+            if record.stream == name and query.key in (None, record.key)
+        ]
+
     def put(self, table: Table, key: bytes | str, value: bytes | str) -> None:
         """Set a row."""
         self._write(table, checked_key(key), checked_value(value))
@@ -135,16 +182,32 @@ class Transaction:
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
         delay: Duration | None = None,
+        unchanged_since: int | None = None,
     ) -> None:
-        """Append a record to a plain or guarded stream. See `Stream.record` for the arguments."""
+        """Append a record to a stream. See `Stream.append` for the arguments.
+
+        If the condition `unchanged_since` does not hold, the effect is as if the function had ended
+        by raising ChangedError: nothing is written, and `Log.transact` raises that error.
+        """
+        own = self._checked_stream(stream)
+        record = own.record(data, key=key, headers=headers, time=time, delay=delay)
+        if unchanged_since is not None:
+            self._unchecked.append((record, checked_offset(unchanged_since)))
+        self._appends.append(record)
+
+    def _checked_stream(self, stream: Stream | str) -> Stream:
         self._check_running()
         if not isinstance(stream, Stream):
-            stream = self._stream_named(stream)
-        elif stream._log is not self._log:
+            return self._stream_named(stream)
+        if stream._log is not self._log:
             raise UsageError(f"the stream {stream.name!r} belongs to another log object")
-        elif isinstance(stream, GuardedStream):
-            self._guarded[stream.name] = stream
-        self._appends.append(stream.record(data, key=key, headers=headers, time=time, delay=delay))
+        if stream._is_guarded:
+            self._guarded.add(stream.name)
+        return stream
+
+    def _open_stream(self, name: str, *, is_read: bool = False) -> Awaitable[OpenedStream]:
+        backend, guarded = self._log.backend, name in self._guarded
+        return open_stream(backend, name, self._deadline(), guarded=guarded, is_read=is_read)
 
     def _stream_named(self, name: str) -> Stream:
         self._log.check()
@@ -204,6 +267,22 @@ class Transaction:
         """See `TransactionReads.confirm`."""
         await self._read(self._reads.confirm(self._deadline()))
 
+    async def _check_appends(self, savepoint: tuple[int, int] = (0, 0)) -> None:
+        """Raise ChangedError unless each `unchanged_since` holds in the snapshot.
+
+        The keys then count as read. The appends before `savepoint` are those of earlier calls of a
+        handler, and so they are changes too.
+        """
+        unchecked, self._unchecked = self._unchecked, []
+        for name, key, since in dict.fromkeys([(r.stream, r.key, at) for r, at in unchecked]):
+            earlier = self._appends[: savepoint[1]]
+            if any(each.stream == name and key in (None, each.key) for each in earlier):
+                raise ChangedError(f"the handler of an earlier record has changed stream {name}")
+            stream = await self._read(self._open_stream(name, is_read=True))
+            search = self._reads.find_change(stream, key, since, self._deadline())
+            if (change := await self._read(search)) is not None:
+                raise change
+
     def _savepoint(self) -> tuple[int, int]:
         return len(self._undo), len(self._appends)
 
@@ -216,6 +295,7 @@ class Transaction:
             else:
                 del self._writes[row]
         del self._appends[savepoint[1] :]
+        self._unchecked.clear()
 
     def _raise_failure(self) -> None:
         """Raise the error of a failed read, which voids what the function did after it."""
@@ -270,7 +350,7 @@ class Transaction:
         if any(name not in backend.guarded for name in tables):
             raise TableDroppedError("a table was dropped")
         streams = [backend.guarded[name] for name in tables]
-        condition = self._condition(snapshot, written_keys(records, backend.guarded))
+        condition = self._condition(snapshot)
         if self._lock is not None and log.locks.queue.locks:
             if not await self._lock.before_commit(condition, deadline):
                 raise ChangedError(CHANGED)
@@ -279,6 +359,7 @@ class Transaction:
         def append() -> Awaitable[tuple[Position, ...]]:
             if any(backend.guarded.get(each.name) != each for each in streams):
                 raise TableDroppedError("a table was dropped")
+            check_ids(backend, [*self._reads.streams, *self._written_streams])
             return self._append_if(records, condition, deadline, slots)
 
         try:
@@ -294,18 +375,19 @@ class Transaction:
         if self._lock is not None:
             self._lock.on_committed(condition)
 
-    def _condition(
-        self, snapshot: Offset, keys_written: Mapping[str, Collection[bytes]]
-    ) -> Condition:
-        guarded = self._log.backend.guarded
-        read = self._reads.by_stream()
-        written = {guarded[name].id: keys for name, keys in keys_written.items()}
-        if len(read) + len(written) > CONDITION_HASHES_MAX // 2:
-            most = CONDITION_HASHES_MAX // 4
-            raise TooLargeError(
-                f"a transaction may use at most {most:,} tables and guarded streams"
-            )
-        return Condition(snapshot, read, written, self._reads.check_log)
+    def _condition(self, snapshot: Offset) -> Condition:
+        """Return the condition. A plain stream that it omits counts as written in every key."""
+        guarded, streams = self._log.backend.guarded, {e.name: e for e in self._reads.streams}
+        if len(self._appends) <= _KEYED_APPENDS_MAX:
+            streams = {each.name: each for each in self._written_streams} | streams
+        names = {each.stream for each in self._appends}
+        keys = written_keys(self._appends, {n for n in names if n in streams or n in guarded})
+        for name, key in self._writes:
+            if name in guarded:
+                keys.setdefault(name, {})[key] = None
+        written = {(streams.get(name) or guarded[name]).id: own for name, own in keys.items()}
+        read, check_log = self._reads.by_stream(), self._reads.check_log
+        return checked_condition(snapshot, read, written, check_log, streams.values())
 
     async def _next_attempt(self, pause_s: float) -> Transaction:
         """After a conflict, wait for the lock on this attempt's rows, and return a new attempt.
@@ -316,11 +398,7 @@ class Transaction:
         self._end()
         tx = Transaction(log, self._fixed_deadline, lock, self._reads.scans)
         if lock is not None:
-            written: dict[str, list[bytes]] = {}
-            for name, key in self._writes:
-                if name in log.backend.guarded:
-                    written.setdefault(name, []).append(key)
-            await lock.before_retry(self._condition(Offset(0), written), deadline)
+            await lock.before_retry(self._condition(Offset(0)), deadline)
         if lock is None or lock.tail is None:
             await asyncio.sleep(min(pause_s, deadline - log.now()))
         else:
@@ -357,21 +435,22 @@ class Transaction:
 
     async def _open_streams(self, deadline: float) -> None:
         """Learn the ids of all streams that are written, and create those that do not exist."""
-        backend = self._log.backend
         for table in self._written_tables.values():
             await table._open(deadline)
-        for stream in self._guarded.values():
-            await stream._open(deadline)
-        names = [] if self._slots else list(dict.fromkeys(each.stream for each in self._appends))
-        for name in [name for name in names if not backend.is_appendable(name)]:
-            try:
-                await backend.stream_ids((name,), deadline, create=False)
-            except UnknownStreamError:
-                await backend.stream_ids((name,), deadline, create=True)
-            if name in backend.guarded:
-                await open_guarded(backend, name, GuardedKind.STREAM, deadline)
-            else:
-                await backend.stream_ids((name,), deadline, create=True)
+        names = () if self._slots else dict.fromkeys([each.stream for each in self._appends])
+        self._written_streams = [await self._open_stream(name) for name in names]
+
+
+def _uncommitted_record(record: NewRecord, index: int, now_us: int) -> StreamRecord:
+    return StreamRecord(
+        record.stream,
+        Position(OFFSET_MAX, index),
+        record.data,
+        record.key,
+        record.headers,
+        (now_us if record.time_us is None else record.time_us) / 1e6,
+        0 if record.key is None else slot_of(record.key),
+    )
 
 
 class Caller:
@@ -411,6 +490,8 @@ async def run_transaction(
             try:
                 with tx._running():
                     result = await caller.call(function, tx, *args)
+                    if tx._unchecked:
+                        await caller.in_loop(tx._check_appends())
             except Exception:
                 if tx._failure is None and tx._reads.is_unconfirmed:
                     with suppress(ChangedError):

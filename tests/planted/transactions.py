@@ -13,7 +13,7 @@ from corfu.sequencer.handlers.conditions import WriteMarks
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.transactional import guarded
+from corfu.transactional import stream_conditions
 from corfu.transactional.processing import Processor
 from corfu.transactional.table_follower import TableFollower
 from corfu.transactional.tables import Table
@@ -107,8 +107,8 @@ BUGS = (
     _bug(
         "only-writes-checked",
         "A transaction's condition covers only the tables that it writes.",
-        *(Transaction, "_condition", "Condition(snapshot, read,"),
-        "Condition(snapshot, {s: k for s, k in read.items() if planted(s in written)},",
+        *(Transaction, "_condition", "(snapshot, read,"),
+        "(snapshot, {s: k for s, k in read.items() if planted(s in written)},",
     ),
     _bug(
         "reads-without-catching-up",
@@ -143,8 +143,8 @@ BUGS = (
         broken="After a refusal, the client takes an offset that is still unwritten for junk.",
         edits=(
             edit(
-                guarded,
-                "_check_stream",
+                stream_conditions,
+                "check_stream",
                 ("timeout_s=max(deadline - log.now(), 0.001)", "timeout_s=0.005"),
                 (
                     "except (LogState",

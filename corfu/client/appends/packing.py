@@ -528,6 +528,12 @@ class Queue:
             self._last_calls[stream] = call
         self.packed += call.packed
 
+    def insert(self, index: int, call: Call) -> None:
+        """Add a call to an ordered queue, behind `index` others."""
+        assert self._ordered
+        self._calls.insert(index, call)
+        self.packed += call.packed
+
     def submit(self, record: AnyRecord, deadline: float, bytes_target: int) -> Submitted | None:
         """Add a record to a collecting call. Return None if no call can take it.
 

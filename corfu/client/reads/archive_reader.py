@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
 from typing import TypeVar
 
-from corfu.backend import ScanRules, TombstoneCheck
+from corfu.backend import ReplacedRecords, ScanRules, TombstoneCheck
 from corfu.client.archive import ArchiveClient
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
@@ -317,6 +317,8 @@ class _Scan:
             raise UnavailableError(f"an archiver sent an invalid page for offset {self._at}")
         # Callers compare their end with this offset, to learn whether compaction has passed it.
         self._reader.archive.prefer_archive_below(result.compacted_until)
+        if self._rules.on_replaced is not None:
+            self._rules.on_replaced(ReplacedRecords(result.compacted_until, result.revision))
         if self._rules.tombstones is not TombstoneCheck.NONE:
             if self._harmless_drop is None:
                 self._harmless_drop = result.dropped_in

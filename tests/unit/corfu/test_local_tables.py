@@ -27,8 +27,9 @@ async def test_conditions_and_tables_survive_reopening(tmp_path):
     async with corfu.local(tmp_path, **SMALL) as log:
         assert await log.streams() == ["orders", "plain", "t"]
         assert await log.table("t").items() == [(b"a", b"1")]
-        with pytest.raises(UsageError, match="is guarded"):
-            await log.stream("orders").append(b"x")
+        await log.stream("orders").append(b"x")
+        with pytest.raises(UsageError, match="log.table"):
+            await log.stream("t").append(b"x")
         with pytest.raises(UsageError, match="only a new stream"):
             await log.table("plain").put("a", "1")
         await log.trim(corfu.LATEST, force=True)
@@ -52,8 +53,7 @@ def test_blocking_transactions_of_several_threads_all_count(tmp_path):
         assert next(table.watch()) == (b"n", b"12")
         with pytest.raises(ChangedError):
             events.append(b"late", unchanged_since=0)
-        with pytest.raises(UsageError, match="use append"):
-            events.submit(b"queued")
+        assert events.submit(b"queued").result() == events.last().position
 
         async def not_blocking(tx):
             raise AssertionError

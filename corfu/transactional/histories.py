@@ -1,0 +1,149 @@
+"""`HistoryReader`: reads the records of a key or a stream for a transaction, and notices gaps.
+
+An ordinary scan skips what policies have removed. A transaction would then decide on an incomplete
+history, so it gets an error instead (rule `history-whole-or-error`).
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import NamedTuple
+
+from corfu.backend import KeyRemovals, ReplacedRecords, ScanRules
+from corfu.errors import TrimmedError, UnavailableError
+from corfu.messages import ErasedKey
+from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
+from corfu.scans.scanner import Scanner
+from corfu.stream_records import StreamRecord
+from corfu.types import Offset, StreamId
+
+
+class OpenedStream(NamedTuple):
+    """An existing stream that is not a table. It has never had a record below `start`."""
+
+    name: str
+    id: StreamId
+    start: Offset
+    is_plain: bool
+
+
+class HistoryQuery(NamedTuple):
+    """The validated arguments of `Transaction.scan`."""
+
+    stream: str
+    key: bytes | None
+    start: Place | Edge
+    on_lost: OnLost
+
+    @property
+    def first_offset(self) -> Offset:
+        """The lowest offset that is wanted."""
+        return Offset(0) if isinstance(self.start, Edge) else offset_of(self.start)
+
+
+class HistoryReader:
+    """Reads histories for all transactions of one log. It caches no records.
+
+    Attributes:
+        uncontended_commits: The number of consecutive attempts that have read only streams, and
+            committed writes.
+        attempted_at: When the last attempt that has read a stream ended.
+    """
+
+    def __init__(self, scanner: Scanner) -> None:
+        self._scanner = scanner
+        self._log = scanner.log
+        self._backend = scanner.log.backend
+        self._removals: dict[StreamId, KeyRemovals] = {}
+        self._harmless: dict[StreamId, ReplacedRecords] = {}
+        """A stream's last report, if only finished erasures have caused it."""
+        self.uncontended_commits = 0
+        self.attempted_at = 0.0
+        self._backend.on_removed.append(self._forget)
+
+    def _forget(self, stream: StreamId) -> None:
+        self._removals.pop(stream, None)
+        self._harmless.pop(stream, None)
+
+    def on_attempt(self, *, is_uncontended: bool) -> None:
+        """Record whether an attempt has committed writes after reading only streams."""
+        self.uncontended_commits = self.uncontended_commits + 1 if is_uncontended else 0
+        self.attempted_at = self._log.now()
+
+    async def read(
+        self, stream: OpenedStream, query: HistoryQuery, snapshot: Offset, deadline: float
+    ) -> list[StreamRecord] | None:
+        """Return the records below `snapshot`, or None if only a later snapshot can be read.
+
+        Raises:
+            TrimmedError: Retention, a trim or compaction may have removed a wanted record.
+            LostError: A lost offset may have had one.
+        """
+        backend, accepts_gaps = self._backend, query.start is EARLIEST
+        while self._log.now() < deadline:
+            before, harmless = self._removals.get(stream.id), self._harmless.get(stream.id)
+            try:
+                records, replaced = await self._scan(stream, query, snapshot, deadline)
+            except TrimmedError as error:
+                if accepts_gaps:
+                    return None
+                raise _incomplete(query, error.trim_mark, "retention or a trim") from None
+            # Rule `history-is-no-snapshot`.
+            if snapshot < (backend.archived_until if accepts_gaps else replaced.until):
+                return None
+            if replaced.until <= query.first_offset or replaced == harmless:
+                return records
+            after = self._removals[stream.id] = await backend.key_removals(stream.id, deadline)
+            if after.is_compacted and not accepts_gaps:
+                raise _incomplete(query, replaced.until, "compaction")
+            if not (after.is_compacted or after.pending) and replaced.until < after.next_erasure:
+                self._harmless[stream.id] = replaced
+            # Rule `erasure-is-atomic`: each erasure that overlapped the scan is still pending.
+            if before is not None and before.finished == after.finished:
+                return _without_erased(records, stream.id, after)
+        raise UnavailableError(f"stream {stream.name} was not read in time: try again")
+
+    async def _scan(
+        self, stream: OpenedStream, query: HistoryQuery, snapshot: Offset, deadline: float
+    ) -> tuple[list[StreamRecord], ReplacedRecords]:
+        """Return the records, and the latest report that `ScanRules.on_replaced` has got."""
+        replaced = {ReplacedRecords(Offset(0), 0)}
+        rules = ScanRules(accepts_starts=query.start is EARLIEST, on_replaced=replaced.add)
+        batches = self._scanner.select_streams(
+            {stream.id: stream.name},
+            max(stream.start, query.first_offset),
+            snapshot,
+            query.start,
+            keys=None if query.key is None else (query.key,),
+            on_lost=query.on_lost,
+            timeout_s=max(deadline - self._log.now(), 0.001),
+            rules=rules,
+        )
+        async with aclosing(batches):
+            records = [record async for batch in batches for record in batch.records]
+        return records, max(replaced)
+
+
+def _without_erased(
+    records: list[StreamRecord], stream: StreamId, removals: KeyRemovals
+) -> list[StreamRecord]:
+    """Omit the records that pending erasures have not reached yet."""
+    if not (pending := removals.pending):
+        return records
+    return [
+        each
+        for each in records
+        if each.key is None
+        or each.position.offset >= pending.get(ErasedKey.of(stream, each.key), 0)
+    ]
+
+
+def _incomplete(query: HistoryQuery, complete_from: Offset, cause: str) -> TrimmedError:
+    error = TrimmedError(query.first_offset, complete_from, query.stream)
+    text = (
+        f"the history in stream {query.stream} may be incomplete, because {cause} has passed the "
+        f"offsets below {complete_from}: call tx.scan with start={complete_from} if no earlier "
+        "record matters, or with start=corfu.EARLIEST to accept whatever is kept"
+    )
+    error.args = (text,)
+    return error

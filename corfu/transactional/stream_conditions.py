@@ -1,0 +1,199 @@
+"""Conditions on streams: appends with `unchanged_since`, and the check of the log for changes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Collection, Mapping
+from contextlib import aclosing, suppress
+from functools import partial
+
+from corfu.backend import KEPT, STRICT, Backend, ScanRules, TombstoneCheck
+from corfu.errors import (
+    ChangedError,
+    LogStateError,
+    MissedTombstoneError,
+    NotAppendedError,
+    TooLargeError,
+    UnavailableError,
+    UnknownStreamError,
+    UsageError,
+)
+from corfu.formats.conditions import CheckLog, Condition, ReadKeys, written_keys
+from corfu.formats.labels import NewRecord
+from corfu.log_internals import LogInternals
+from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
+from corfu.places import EARLIEST, checked_offset
+from corfu.stream_records import StreamBatch
+from corfu.transactional.contention import append_with_locks
+from corfu.transactional.guarded import check_one_append, open_guarded
+from corfu.transactional.histories import OpenedStream
+from corfu.types import Offset, Position, StreamId
+
+_Batches = AsyncGenerator[StreamBatch, None]
+
+_ALL_TOMBSTONES = ScanRules(tombstones=TombstoneCheck.ALL)
+
+
+async def open_stream(
+    backend: Backend, name: str, deadline: float, *, guarded: bool = False, is_read: bool = False
+) -> OpenedStream:
+    """Return a stream of either stored kind. A known one needs no request.
+
+    Args:
+        backend: The log's backend.
+        name: The stream's name. UsageError is raised for that of a table.
+        deadline: The time at which to give up.
+        guarded: Whether a missing stream is created as a guarded one, and not as a plain one.
+        is_read: Whether a condition will read the stream.
+    """
+    known = backend.guarded.get(name)
+    if not (known.kind is GuardedKind.STREAM if known else backend.is_appendable(name)):
+        with suppress(*() if backend.is_read_only else (UnknownStreamError,)):
+            await backend.stream_ids((name,), deadline, create=False)
+    if name in backend.guarded or (guarded and name not in backend.known_ids):
+        found = await open_guarded(backend, name, GuardedKind.STREAM, deadline)
+        stream = OpenedStream(name, found.id, found.start, is_plain=False)
+    else:
+        if not (backend.is_appendable(name) or backend.is_read_only):
+            await backend.stream_ids((name,), deadline, create=True)
+        # Another client may just have created it as a guarded stream.
+        is_plain = name not in backend.guarded
+        stream = OpenedStream(name, backend.known_ids[name], Offset(0), is_plain)
+    if is_read:
+        backend.expect_conditions(name, stream.id)
+        if stream.is_plain and not backend.is_read_only:
+            await backend.require_plain_conditions(deadline)
+    return stream
+
+
+def check_ids(backend: Backend, streams: Collection[OpenedStream]) -> None:
+    """Raise ChangedError if an entry would now use other ids than its condition has."""
+    for each in streams:
+        if backend.known_ids.get(each.name) != each.id:
+            raise ChangedError(f"stream {each.name} was deleted")
+
+
+def checked_condition(
+    snapshot: Offset,
+    read: Mapping[StreamId, ReadKeys],
+    written: Mapping[StreamId, Collection[bytes]],
+    check_log: CheckLog,
+    streams: Collection[OpenedStream],
+) -> Condition:
+    """Return a condition, whose plain streams are among `streams`. Raises TooLargeError."""
+    plain = [each.id for each in streams if each.is_plain]
+    if len(read) + len(written) + len(plain) > CONDITION_HASHES_MAX // 2:
+        raise TooLargeError(
+            f"one commit uses {len({*read, *written}):,} tables and streams, and may be limited to "
+            f"{CONDITION_HASHES_MAX // 6:,}: use fewer at a time"
+        )
+    return Condition(snapshot, read, written, check_log, plain=plain)
+
+
+async def append_if_unchanged(
+    log: LogInternals,
+    records: tuple[NewRecord, ...],
+    since: int | None,
+    deadline: float,
+    *,
+    guarded: bool = False,
+) -> list[Position]:
+    """Append records atomically. See `Stream.append` for `since`, and `open_stream`."""
+    backend, snapshot = log.backend, Offset(0) if since is None else checked_offset(since)
+    if not records:
+        return []
+    check_one_append(records, large=backend.allows_large)
+    keys = written_keys(records, {each.stream for each in records})
+    try:
+        streams = [
+            await open_stream(backend, name, deadline, guarded=guarded, is_read=since is not None)
+            for name in keys
+        ]
+        if snapshot > backend.known.tail and snapshot > (await backend.edges(deadline)).tail:
+            raise UsageError(f"unchanged_since={snapshot} is above the tail of this log")
+    except UnavailableError as error:
+        raise NotAppendedError(str(error)) from error
+    keyless = {each.stream for each in records if each.key is None}
+    read = {each: None if each.name in keyless else keys[each.name] for each in streams}
+    condition = checked_condition(
+        snapshot,
+        {} if since is None else {each.id: own for each, own in read.items()},
+        {each.id: keys[each.name] for each in streams},
+        partial(check_streams, log, read),
+        streams,
+    )
+
+    async def append() -> tuple[Position, ...]:
+        check_ids(backend, streams)
+        return await backend.append_if(records, condition, deadline)
+
+    return list(await append_with_locks(log.locks, append, condition, deadline))
+
+
+async def check_streams(
+    log: LogInternals,
+    read: Mapping[OpenedStream, ReadKeys],
+    start: Offset,
+    until: Offset,
+    deadline: float,
+) -> Offset:
+    """Like `check_stream`, for the keys of several streams."""
+    for stream, keys in read.items():
+        await check_stream(log, stream, keys, start, until, deadline)
+    return until
+
+
+async def check_stream(
+    log: LogInternals,
+    stream: OpenedStream,
+    keys: ReadKeys,
+    start: Offset,
+    until: Offset,
+    deadline: float,
+) -> Offset:
+    """See `CheckLog`, and rule `deleted-change-conflicts`.
+
+    Compaction may have removed a record of the range for a later one of its key, beyond `until`.
+    The leader then refuses the new snapshot too, so a later check covers that record.
+    """
+    first = max(start, stream.start)
+
+    def scan(begin: Offset, end: Offset, rules: ScanRules) -> _Batches:
+        return log.scanner.select_streams(
+            {stream.id: stream.name}, begin, end, EARLIEST if rules.accepts_starts else begin,
+            keys=keys, rules=rules, on_lost="skip" if rules.accepts_starts else "raise",
+            timeout_s=max(deadline - log.now(), 0.001),
+        )  # fmt: skip
+
+    try:
+        try:
+            await _require_no_record(scan(first, until, _ALL_TOMBSTONES), keys)
+        except MissedTombstoneError:
+            if keys is None:
+                raise
+            await _require_no_record(scan(first, until, STRICT), keys)
+            # A tombstone outlives all earlier records of its key (rule `tombstone-goes-last`). If
+            # one of those still exists after the scan, the scan has missed no tombstone of the key.
+            if not await _has_all_keys(scan(stream.start, first, KEPT), keys):
+                raise
+    except (LogStateError, MissedTombstoneError) as error:
+        raise ChangedError(
+            f"stream {stream.name} may have changed: {error}. Read it again, and pass the tail up "
+            "to which you have read as unchanged_since"
+        ) from error
+    return until
+
+
+async def _require_no_record(batches: _Batches, keys: ReadKeys) -> None:
+    async with aclosing(batches):
+        async for batch in batches:
+            for record in batch.records:
+                what = "" if keys is None else f"the key {record.key!r:.60} of "
+                raise ChangedError(f"{what}stream {record.stream} has changed at {record.position}")
+
+
+async def _has_all_keys(batches: _Batches, keys: Collection[bytes]) -> bool:
+    missing = set(keys)
+    async with aclosing(batches):
+        while missing and (batch := await anext(batches, None)):
+            missing.difference_update(record.key for record in batch.records)
+    return not missing

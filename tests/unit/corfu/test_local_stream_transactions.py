@@ -1,0 +1,55 @@
+"""Conditions and transactions on the streams of an embedded log."""
+
+import asyncio
+
+import pytest
+
+import corfu
+from corfu.errors import ChangedError
+from tests.stream_transactions import CHECKS, DELETION_CHECKS, count_conflicts, history
+
+SMALL = {"file_bytes": 4 << 20}
+
+
+@pytest.mark.parametrize("check", CHECKS + DELETION_CHECKS)
+async def test_embedded_log(tmp_path, check):
+    async with corfu.local(tmp_path, **SMALL) as log:
+        await check(log, log)
+
+
+async def test_commands_on_one_key_take_turns(tmp_path):
+    async with corfu.local(tmp_path, **SMALL) as log:
+        assert await count_conflicts([log], tasks=16, commands=32) < 100
+
+
+async def test_queued_plain_append_never_comes_between_a_check_and_its_entry(tmp_path):
+    async with corfu.local(tmp_path, **SMALL) as log:
+        orders = log.stream("orders")
+        await orders.create()
+        for key in "abcd":
+            results = await asyncio.gather(
+                orders.append(b"plain", key=key),
+                orders.append(b"first", key=key, unchanged_since=0),
+                return_exceptions=True,
+            )
+            first = [] if isinstance(results[1], ChangedError) else [b"first"]
+            assert await history(log, key=key) == [*first, b"plain"]
+
+
+def test_blocking_calls_take_conditions(tmp_path):
+    with corfu.sync.local(tmp_path, **SMALL) as log:
+        orders = log.stream("orders")
+
+        def pay(tx):
+            tx.append(orders, b"paid", key="a", unchanged_since=0)
+            return [each.data for each in tx.scan(orders, key="a")]
+
+        assert log.transact(pay) == [b"paid"]
+        for call in (
+            lambda: log.transact(pay),
+            lambda: orders.append(b"x", unchanged_since=0),
+            lambda: orders.append_many([b"x"], unchanged_since=0),
+            lambda: log.append_many([orders.record(b"x")], unchanged_since=0),
+        ):
+            with pytest.raises(ChangedError):
+                call()
