@@ -23,7 +23,9 @@ class GuardedStream(Stream):
 
     async def create(self, *, timeout: float | None = None) -> None:
         """See `Stream.create`."""
-        await open_stream(self._log.backend, self._name, self._log.deadline(timeout), guarded=True)
+        backend, deadline = self._log.backend, self._log.deadline(timeout)
+        if (await open_stream(backend, self._name, deadline, guarded=True)).is_plain:
+            await backend.stream_ids((self._name,), deadline, create=True)
 
 
 __all__ = ["GuardedStream"]

@@ -80,12 +80,10 @@ def checked_condition(
     streams: Collection[OpenedStream],
 ) -> Condition:
     """Return a condition, whose plain streams are among `streams`. Raises TooLargeError."""
-    plain = [each.id for each in streams if each.is_plain]
-    if len(read) + len(written) + len(plain) > CONDITION_HASHES_MAX // 2:
-        raise TooLargeError(
-            f"one commit uses {len({*read, *written}):,} tables and streams, and may be limited to "
-            f"{CONDITION_HASHES_MAX // 6:,}: use fewer at a time"
-        )
+    if len(read) + len(written) > CONDITION_HASHES_MAX // 2:
+        most = CONDITION_HASHES_MAX // 4
+        raise TooLargeError(f"a condition may use at most {most:,} tables and streams: use fewer")
+    plain = {each.id for each in streams if each.is_plain}
     return Condition(snapshot, read, written, check_log, plain=plain)
 
 

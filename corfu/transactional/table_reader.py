@@ -132,7 +132,7 @@ def checked_kind(stream: GuardedInfo, kind: GuardedKind) -> GuardedInfo:
         return stream
     if stream.kind is GuardedKind.TABLE:
         raise UsageError(f"{stream.name!r} is a table: write to it with log.table(name)")
-    raise UsageError(f"{stream.name!r} is a guarded stream, and not a table")
+    raise UsageError(f"{stream.name!r} is a stream, and not a table: use log.stream(name)")
 
 
 async def snapshot_end(log: LogContext) -> Offset:

@@ -28,7 +28,7 @@ async def test_conditions_and_tables_survive_reopening(tmp_path):
         assert await log.streams() == ["orders", "plain", "t"]
         assert await log.table("t").items() == [(b"a", b"1")]
         await log.stream("orders").append(b"x")
-        with pytest.raises(UsageError, match="log.table"):
+        with pytest.raises(UsageError, match=r"log\.table"):
             await log.stream("t").append(b"x")
         with pytest.raises(UsageError, match="only a new stream"):
             await log.table("plain").put("a", "1")

@@ -62,11 +62,9 @@ stream.add_command(rm)
 stream.add_command(erase)
 
 
-@stream.command(
-    epilog="\b\nExamples:\n  corfu stream create clicks orders\n  corfu stream create --guarded pay"
-)
+@stream.command(epilog="\b\nExamples:\n  corfu stream create clicks orders")
 @click.argument("names", nargs=-1, required=True)
-@click.option("--guarded", is_flag=True, help="Allow conditional appends. This is permanent.")
+@click.option("--guarded", is_flag=True, help="Let earlier versions use conditions on it too.")
 @common_options
 def create(names: tuple[str, ...], guarded: bool, opts: CommonOptions) -> None:
     """Create streams, so that they can be read before their first append.
