@@ -106,8 +106,8 @@ def guarded_refusal(name: str) -> str:
 
 
 def not_guarded_refusal(name: str) -> str:
-    """Return the reason for refusing to guard an existing stream."""
-    return f"{name!r} is a plain stream, and only a new stream can be guarded: choose another name"
+    """Return the reason for refusing a table or a guarded stream the name of a plain stream."""
+    return f"{name!r} is a plain stream, and not a table: use log.stream(name), or another name"
 
 
 @numbered(171, Role.WRITER)

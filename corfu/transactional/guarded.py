@@ -5,10 +5,7 @@ from __future__ import annotations
 from corfu.backend import Backend
 from corfu.client.appends.large_limits import check_large
 from corfu.client.appends.packing import EntrySize
-from corfu.errors import (
-    TooLargeError,
-    UsageError,
-)
+from corfu.errors import TooLargeError, UsageError
 from corfu.formats.labels import NewRecord
 from corfu.messages import GuardedInfo, GuardedKind
 from corfu.transactional.table_reader import checked_kind

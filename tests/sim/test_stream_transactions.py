@@ -5,10 +5,12 @@ import asyncio
 import pytest
 
 from corfu.archiver.publisher import Publisher
-from corfu.errors import TrimmedError
+from corfu.errors import LostError, TrimmedError
+from corfu.formats.batches import Codec
 from corfu.tools.lab.sim.kafka_transactions import TOPIC
 from corfu.transactional.transaction_reads import UNCONTENDED_COMMITS_MIN
-from tests.sim.archive import archive_test
+from tests.sim.archive import archive_test, lose_the_chain
+from tests.sim.archived_topics import produce
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_transactions import native, started
 from tests.stream_transactions import (
@@ -119,3 +121,32 @@ async def test_kafka_transaction_is_a_change_only_after_its_commit(scenario):
 
     await log.transact(command)
     assert seen == [[], [b"open"]]
+
+
+@pytest.mark.more
+@scenario_test()
+async def test_key_inside_a_kafka_batch_is_read_and_conflicts(scenario):
+    log, seen = await scenario.log(), []
+    await log.stream(TOPIC).create()
+    await started(scenario)
+
+    async def command(tx):
+        seen.append([each.data for each in await tx.scan(TOPIC, key="a")])
+        rows = [(b"b", b"other", 0), (b"c" if seen[-1] else b"a", b"own", 0)]
+        await produce(scenario, *rows, topic=TOPIC, codec=Codec.GZIP)
+        tx.append(TOPIC, b"decided", key="a")
+
+    await log.transact(command)
+    assert seen == [[], [b"own"]]
+
+
+@pytest.mark.more
+@archive_test(archivers=0)
+async def test_history_with_a_lost_offset_is_read_only_on_request(scenario):
+    log = await scenario.log()
+    await log.transact(append_count)
+    await lose_the_chain(scenario, log)
+    await log.stream("orders").append(b"later", key="a", timeout=120)
+    with pytest.raises(LostError):
+        await history(log)
+    assert await history(log, on_lost="skip") == [b"later"]

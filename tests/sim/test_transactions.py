@@ -89,9 +89,7 @@ async def test_plain_writers_cannot_append_to_a_table(scenario):
         assert await client.streams() == ["orders", "plain", "stock"]
         with pytest.raises(UsageError, match="'stock' is guarded"):
             await client.stream("stock").submit(b"2")
-    with pytest.raises(UsageError, match="only a new stream can be guarded"):
-        await other.stream("plain", guarded=True).append(b"2")
-    with pytest.raises(UsageError, match="only a new stream can be guarded"):
+    with pytest.raises(UsageError, match="not a table"):
         await other.table("plain").get("key")
     with pytest.raises(UsageError, match="is a table"):
         await other.stream("stock", guarded=True).append(b"2")

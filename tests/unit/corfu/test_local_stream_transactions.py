@@ -6,7 +6,13 @@ import pytest
 
 import corfu
 from corfu.errors import ChangedError
-from tests.stream_transactions import CHECKS, DELETION_CHECKS, count_conflicts, history
+from tests.stream_transactions import (
+    CHECKS,
+    DELETION_CHECKS,
+    append_count,
+    count_conflicts,
+    history,
+)
 
 SMALL = {"file_bytes": 4 << 20}
 
@@ -53,3 +59,18 @@ def test_blocking_calls_take_conditions(tmp_path):
         ):
             with pytest.raises(ChangedError):
                 call()
+
+
+@pytest.mark.more
+async def test_commands_count_the_large_appends_that_precede_them(tmp_path):
+    async with corfu.local(tmp_path, **SMALL) as log:
+
+        async def write():
+            for name in ("orders", "other") * 2:
+                await log.stream(name).append(bytes(5 << 20), key="a")
+
+        writing = asyncio.ensure_future(write())
+        while not writing.done():
+            await log.transact(append_count)
+        await writing
+        assert {int(data) - n for n, data in enumerate(await history(log)) if len(data) < 9} == {0}

@@ -30,7 +30,7 @@ async def test_conditions_and_tables_survive_reopening(tmp_path):
         await log.stream("orders").append(b"x")
         with pytest.raises(UsageError, match=r"log\.table"):
             await log.stream("t").append(b"x")
-        with pytest.raises(UsageError, match="only a new stream"):
+        with pytest.raises(UsageError, match="not a table"):
             await log.table("plain").put("a", "1")
         await log.trim(corfu.LATEST, force=True)
     async with corfu.local(tmp_path, **SMALL) as log:
@@ -86,7 +86,7 @@ def test_blocking_member_skips_what_it_has_committed_before_a_failure(tmp_path):
 async def test_recipes_of_the_guide_run_as_written(tmp_path):
     guide = (Path(__file__).parents[3] / "docs" / "transactions.md").read_text()
     recipes = re.findall(r"^```python\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
-    assert len(recipes) == 4
+    assert len(recipes) == 5
     async with corfu.local(tmp_path, **SMALL) as log:
         for recipe in recipes:
             code = compile(recipe, "transactions.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
