@@ -20,6 +20,7 @@ from corfu.errors import (
 )
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord, slot_of
+from corfu.guarded import GuardedStream
 from corfu.log_internals import LogInternals
 from corfu.places import LATEST, Edge, OnLost, Place, check_on_lost, checked_offset, checked_place
 from corfu.policy_arguments import Duration
@@ -201,7 +202,7 @@ class Transaction:
             return self._stream_named(stream)
         if stream._log is not self._log:
             raise UsageError(f"the stream {stream.name!r} belongs to another log object")
-        if stream._is_guarded:
+        if isinstance(stream, GuardedStream):
             self._guarded.add(stream.name)
         return stream
 
