@@ -57,14 +57,14 @@ LIMITS: dict[str, tuple[int, ...]] = {
     # Clients: tables, groups and queues.
     "messages.transactions.CONDITION_HASHES_MAX": (16, 32),
     "messages.transactions.MARK_KEYS_MAX": (2, 16),
-    "transactions.READS_PER_PAUSE": (1, 4),
-    "contention.LEASES_MAX": (1, 2),
-    "contention.TURN_COMMITS": (1, 2),
-    "table_cache.OWN_WRITES_MAX": (1, 4),
-    "row_cache.RECENT_RECORDS": (1, 8),
-    "table_loader.CHECKPOINT_BYTES": (1000, 4000),
+    "transactional.transactions.READS_PER_PAUSE": (1, 4),
+    "transactional.contention.LEASES_MAX": (1, 2),
+    "transactional.contention.TURN_COMMITS": (1, 2),
+    "transactional.table_cache.OWN_WRITES_MAX": (1, 4),
+    "transactional.row_cache.RECENT_RECORDS": (1, 8),
+    "transactional.table_loader.CHECKPOINT_BYTES": (1000, 4000),
     "formats.table_checkpoint.PART_BYTES": (200, 1000),
-    "processing.PROCESS_BATCH_SIZE": (2, 8),
+    "transactional.processing.PROCESS_BATCH_SIZE": (2, 8),
     "groups.assignment.KEPT_BYTES": (0, 1000),
     "groups.reader_state.QUEUED_BYTES_MAX": (2000, 10_000),
     "queues.prefetch.SHORT_JOBS_MIN": (1, 4),
@@ -226,7 +226,8 @@ def draw_limits(options: Options, seed: int) -> tuple[str, ...]:
     absent = tuple(prefix for prefix, count in servers.items() if not count)
     drawn = []
     for name, values in LIMITS.items():
-        rng = generator(name, seed)
+        # Pinned seeds have drawn the limits of this package by their short names.
+        rng = generator(name.removeprefix("transactional."), seed)
         if rng.random() < share and not name.startswith(absent):
             drawn.append(f"{name}={rng.choice(values)}")
     return tuple(drawn)
