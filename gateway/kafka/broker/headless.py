@@ -72,7 +72,7 @@ class HeadlessBroker(Broker):
                 await self._trim_limit.refresh()
                 await self._trim_limit.advance()
 
-        await run_until_first(self._replayer.run(), self._write_commands(), work())
+        await run_until_first(self._replayer.run(), self.writer.run(), work())
 
     async def _checkpoint(self, wanted: Offset, *, aborts_all: bool) -> None:
         replayer = self._replayer
