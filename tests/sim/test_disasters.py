@@ -116,6 +116,22 @@ async def test_survivor_that_missed_a_trim_and_a_replacement_keeps_every_entry(w
     assert await contents(world) == {}
 
 
+@pytest.mark.rule("plain-writers-recorded")
+@archive_test(**SHAPE)
+async def test_survivor_that_missed_a_plain_writer_checks_conditions_against_it(world):
+    log = await world.log()
+    stream = log.stream("s", guarded=True)
+    await stream.create()
+    await asyncio.sleep(5)
+    world.replicas[0].kill()
+    await log.stream("s").submit(b"before")
+    kill(*world.replicas)
+    await recover(world, RecoveryOperator(world))
+    at = await log.stream("s").submit(b"after")
+    with pytest.raises(corfu.ChangedError):
+        await stream.append(b"late", unchanged_since=at.offset)
+
+
 @pytest.mark.rule("outdated-deletes-nothing")
 @archive_test(**WITH_ARCHIVE)
 async def test_survivor_that_missed_streams_and_manifests_keeps_the_archive(world):

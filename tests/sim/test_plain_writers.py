@@ -75,7 +75,7 @@ async def test_plain_writer_restores_a_deleted_guarded_stream(scenario):
 
 
 @pytest.mark.rule("lock-pauses-stream")
-@pytest.mark.parametrize("writer", ["named", "unnamed", "same client"])
+@pytest.mark.parametrize("writer", ["named", "unnamed", "same client", "guarded"])
 @cluster_test(latency=DiskLatency(stall_probability=0))
 async def test_conditional_writer_commits_beside_busy_plain_writers(world, writer, monkeypatch):
     advance, waits = Condition.advance, []
@@ -94,14 +94,23 @@ async def test_conditional_writer_commits_beside_busy_plain_writers(world, write
         for key in "abc":
             await asyncio.sleep(0.01)
             await stream.append(b"first", key=key, unchanged_since=0, timeout=1)
+        await log.transact(count, timeout=1)
+
+    async def count(tx):
+        records = await tx.scan(stream, key="busy")
+        await asyncio.sleep(0.01)
+        tx.append(stream, b"%d" % len(records), key="busy")
 
     monkeypatch.setattr(Condition, "advance", advance_slowly)
     if writer == "unnamed":
         monkeypatch.setattr(replica, "FEATURE_TOKEN_STREAMS", 0)
     log = await world.log()
     other = log if writer == "same client" else await world.log()
-    stream = await create_guarded(log)
+    stream = await create_guarded(log) if writer == "guarded" else log.stream("s")
     await other.stream("s").submit(b"plain", key="busy")
     committing = asyncio.ensure_future(commit())
     await asyncio.gather(committing, write())
     assert 0.01 < max(waits) < 0.08
+    values = [each.data async for each in stream.scan(key="busy")]
+    (counted,) = set(values) - {b"plain"}
+    assert values.index(counted) == int(counted)
