@@ -382,6 +382,10 @@ class Backend(abc.ABC):
         """Return the trim mark and tail. Unless `linearizable`, the tail may be stale."""
         return Edges(self.known.trim_mark, self.known.tail)
 
+    async def look_up(self, name: str, deadline: float) -> None:
+        """Update `known_ids` and `guarded` for a name, which need not exist."""
+        return
+
     async def find_guarded(self, name: str, deadline: float) -> GuardedInfo | None:
         """Return a guarded stream, or None if there is none. Raise UsageError for a plain one."""
         if name not in self.guarded and self.is_appendable(name):

@@ -80,10 +80,7 @@ class UnknownStreamError(UsageError):
     """The stream `name` does not exist. `nearest` is the most similar name, or None."""
 
     def __init__(self, name: str, nearest: str | None) -> None:
-        hint = (
-            f"append to it first, or run: corfu stream create {name} (add --guarded for "
-            "conditional appends)"
-        )
+        hint = f"append to it first, or run: corfu stream create {name}"
         if nearest is not None:
             hint = f"did you mean {nearest!r}?"
         super().__init__(f"there is no stream {name!r}: {hint}")

@@ -253,6 +253,12 @@ class ClusterBackend(Backend):
         create = partial(self.guarded_directory.create, name, kind)
         return await self._run(self._creations.call(name, create, deadline))
 
+    async def look_up(self, name: str, deadline: float) -> None:
+        """See `Backend`."""
+        if name in self.guarded:
+            await self.refresh_guarded((name,), deadline)
+        await self._run(self.directory.find_stream(name, deadline))
+
     async def find_guarded(self, name: str, deadline: float) -> GuardedInfo | None:
         """See `Backend`."""
         is_internal = ":" in name

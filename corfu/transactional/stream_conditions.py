@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 
 from corfu.backend import KEPT, STRICT, Backend, ScanRules, TombstoneCheck
@@ -14,7 +14,6 @@ from corfu.errors import (
     NotAppendedError,
     TooLargeError,
     UnavailableError,
-    UnknownStreamError,
     UsageError,
 )
 from corfu.formats.conditions import CheckLog, Condition, ReadKeys, written_keys
@@ -47,21 +46,20 @@ async def open_stream(
     """
     known = backend.guarded.get(name)
     if not (known.kind is GuardedKind.STREAM if known else backend.is_appendable(name)):
-        with suppress(*() if backend.is_read_only else (UnknownStreamError,)):
-            await backend.stream_ids((name,), deadline, create=False)
+        await backend.look_up(name, deadline)
     if name in backend.guarded or (guarded and name not in backend.known_ids):
         found = await open_guarded(backend, name, GuardedKind.STREAM, deadline)
         stream = OpenedStream(name, found.id, found.start, is_plain=False)
     else:
-        if not (backend.is_appendable(name) or backend.is_read_only):
-            await backend.stream_ids((name,), deadline, create=True)
+        if is_read and not backend.is_read_only:
+            await backend.require_plain_conditions(deadline)
+        if not backend.is_appendable(name):
+            await backend.stream_ids((name,), deadline, create=not backend.is_read_only)
         # Another client may just have created it as a guarded stream.
         is_plain = name not in backend.guarded
         stream = OpenedStream(name, backend.known_ids[name], Offset(0), is_plain)
     if is_read:
         backend.expect_conditions(name, stream.id)
-        if stream.is_plain and not backend.is_read_only:
-            await backend.require_plain_conditions(deadline)
     return stream
 
 
