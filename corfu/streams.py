@@ -152,7 +152,12 @@ class Stream:
         await self._log.backend.delete_below(self._name, start, deadline, hides=True)
 
     async def erase_key(
-        self, key: bytes | str, *, purge: bool = False, timeout: float | None = None
+        self,
+        key: bytes | str,
+        *,
+        before: int | Edge = LATEST,
+        purge: bool = False,
+        timeout: float | None = None,
     ) -> Offset:
         """Remove all present records of one key, and return the offset below which it has none.
 
@@ -162,11 +167,12 @@ class Stream:
 
         Args:
             key: The record key. A str is encoded as UTF-8.
+            before: Keep the key's records from this offset on, such as one that marks it as erased.
             purge: Also wait until no file of a storage unit or an archiver holds the values.
             timeout: The timeout in seconds. The erasure reads the whole stream.
 
         Raises:
-            UsageError: The stream does not exist or is a table, or as for `retain`.
+            UsageError: The stream does not exist or is a table, or as for `trim`.
             ConflictError: An entry that may have the key cannot be decoded. All others are erased.
             UnavailableError: The erasure or the purge is unfinished, for example because a server
                 is down. A stored erasure continues, but a purge must be repeated.
@@ -174,7 +180,7 @@ class Stream:
         backend, deadline = self._log.backend, self._log.deadline(timeout)
         if (checked := checked_bytes(key, "a key")) is None:
             raise UsageError("the key to erase is None: pass bytes or a str")
-        until = await self._log.trim_end(LATEST, deadline)
+        until = await self._log.trim_end(before, deadline)
         await backend.stream_ids((self._name,), deadline, create=False)
         if (guarded := backend.guarded.get(self._name)) and guarded.kind is GuardedKind.TABLE:
             raise UsageError(f"{self._name!r} is a table: use log.table(name).erase_key")

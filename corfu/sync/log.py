@@ -614,10 +614,17 @@ class SyncStream:
         self._log._thread.call(self._stream.delete(timeout=timeout))
 
     def erase_key(
-        self, key: bytes | str, *, purge: bool = False, timeout: float | None = None
+        self,
+        key: bytes | str,
+        *,
+        before: int | Edge = LATEST,
+        purge: bool = False,
+        timeout: float | None = None,
     ) -> Offset:
         """See `Stream.erase_key`."""
-        return self._log._thread.call(self._stream.erase_key(key, purge=purge, timeout=timeout))
+        return self._log._thread.call(
+            self._stream.erase_key(key, before=before, purge=purge, timeout=timeout)
+        )
 
     def record(
         self,

@@ -118,6 +118,20 @@ async def test_erasure_removes_one_key_from_readers_and_files(place, log):
 
 
 @on_both
+async def test_erasure_before_an_offset_keeps_the_later_records(place, log):
+    stream = log.stream("a")
+    await stream.append("secret", key="ada")
+    last = await stream.append("erased", key="ada")
+    with pytest.raises(corfu.UsageError, match="tail"):
+        await stream.erase_key("ada", before=last.offset + 1000)
+    assert await stream.erase_key("ada", before=0) == 0
+    assert len(await read(log, "a")) == 2
+    assert await stream.erase_key("ada", before=last.offset, purge=True) == last.offset
+    assert [each.position for each in await read(await place.log(), "a")] == [last]
+    assert b"secret" not in stored(place)
+
+
+@on_both
 async def test_erasure_of_a_row_deletes_it(place, log):
     table = log.table("t")
     for key, value in (("ada", "secret 1"), ("bob", "kept"), ("ada", "secret 2")):
