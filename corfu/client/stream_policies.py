@@ -5,6 +5,7 @@ from __future__ import annotations
 from corfu.client.archive import NO_ARCHIVER, ArchiveClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import PolicyOwner, StreamChange, StreamPolicy, StreamState, TopicPolicy
+from corfu.refusals import PolicyChangedError
 from corfu.types import Offset, StreamId
 
 
@@ -79,7 +80,16 @@ async def delete_below(
 
     Units cannot delete by stream, so this returns once they have evicted those offsets.
     """
-    new = await store_deletion(archive, stream, start, deadline, hides=hides)
+    while True:
+        try:
+            new = await store_deletion(archive, stream, start, deadline, hides=hides)
+            break
+        except PolicyChangedError as error:
+            # A trim keeps the policy, so its order among concurrent changes does not matter.
+            if hides:
+                raise
+            if archive.cluster.endpoint.now() >= deadline:
+                raise UnavailableError(f"the stream was not trimmed in time: {error}") from error
     try:
         if await archive.wait_for(lambda status: status.trim_mark >= start, deadline):
             return new.start

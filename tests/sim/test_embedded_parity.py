@@ -132,6 +132,14 @@ async def test_erasure_before_an_offset_keeps_the_later_records(place, log):
 
 
 @on_both
+async def test_concurrent_trims_of_a_stream_all_succeed(place, log):
+    stream = log.stream("a")
+    positions = [await stream.append("record") for _ in range(4)]
+    await asyncio.gather(*[stream.trim(each.offset) for each in positions])
+    assert [each.position for each in await read(log, "a")] == positions[-1:]
+
+
+@on_both
 async def test_erasure_of_a_row_deletes_it(place, log):
     table = log.table("t")
     for key, value in (("ada", "secret 1"), ("bob", "kept"), ("ada", "secret 2")):
