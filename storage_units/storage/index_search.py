@@ -116,7 +116,7 @@ class IndexSearch:
         if at == len(files) or offsets.start not in (file := files[at]).offsets:
             return False
         table = self._index.cache.get((file, PAGE_TABLE)) or ()
-        for term in self._terms:
+        for term in self._terms_in(table):
             first = (term << OFFSET_BITS) + offsets.start - file.offsets.start
             # The page that has this posting, and the next one.
             for page in pages_between(table, first, first):
@@ -171,7 +171,7 @@ class IndexSearch:
         table, end = self._table(file), offsets.stop
         pages_max = 2 + most // PAGE_POSTINGS
         matches: list[list[Offset]] = []
-        for term in self._terms:
+        for term in self._terms_in(table):
             shift = (term << OFFSET_BITS) - file.offsets.start
             low, high = offsets.start + shift, end - 1 + shift
             pages = pages_between(table, low, high)
@@ -202,6 +202,10 @@ class IndexSearch:
                 if page and (last := page[bisect_right(page, high) - 1] - shift) >= offsets.start:
                     found.append(Offset(last))
         return max(found, default=None)
+
+    def _terms_in(self, table: Sequence[int]) -> list[int]:
+        """Return the terms that a file may have. Few files have those of undecodable entries."""
+        return self._terms[bisect_left(self._terms, table[0] >> OFFSET_BITS) :] if table else []
 
     def _table(self, file: PostingFile) -> Sequence[int]:
         self.cost_us += _LOOKUP_US * len(self._terms)

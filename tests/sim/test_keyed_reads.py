@@ -280,3 +280,26 @@ def test_first_read_takes_two_round_trips_with_many_segments_and_chains():
         assert (table.name, round_trips) == ("t", 1)
 
     run(steps, chains=1, units_per_chain=1, spares=3)
+
+
+@archive_test()
+async def test_scan_by_key_reads_the_units_while_it_reads_the_archive(scenario):
+    log = await scenario.archive_on(hot_s=3600)
+    stream = log.stream("s")
+    await stream.append(b"archived", key="k")
+    await scenario.run_archive(log)
+    await stream.append(b"hot", key="k")
+    records = await listed(stream.scan(key="k"))
+    assert [each.data for each in records] == [b"archived", b"hot"]
+
+    requests = record_requests(log, 0.2)
+    began = scenario.loop.now
+    assert await listed(stream.scan(key="k")) == records
+    assert requests.count("ReadKeyed") == 1
+    assert scenario.loop.now - began < 3 * 0.2
+
+    # The prefetched record is evicted before the scan reaches it.
+    scan = stream.scan(key="k")
+    first = await anext(scan)
+    await scenario.run_archive(log)
+    assert [first, *await listed(scan)] == records

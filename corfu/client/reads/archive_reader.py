@@ -33,7 +33,7 @@ from corfu.formats.value import Decode, Value, data_value
 from corfu.messages import EVERY_START, ReadArchive, SeekArchive
 from corfu.runtime.event_loop import retrieve_error
 from corfu.runtime.loggers import LOG
-from corfu.types import Offset, State
+from corfu.types import Offset, Range, State
 
 T = TypeVar("T")
 
@@ -159,7 +159,13 @@ class ArchiveReader:
         rules: ScanRules,
     ) -> Values:
         """Scan the archive and the units. See `Backend.scan`."""
-        return _Scan(self, start, end, timeout_s, only, rules).run(units)
+        scan, hot_start = (
+            _Scan(self, start, end, timeout_s, only, rules),
+            self.cluster.archived_until,
+        )
+        if only is not None and only.keys and end is not None and start < hot_start < end:
+            return _with_prefetch(scan, units, Range(hot_start, end))
+        return scan.run(units)
 
     def decode(self, page: EntryPage, decode: Decode = data_value) -> Iterator[list[Value]]:
         """Yield a page's values, in lists of a bounded size."""
@@ -272,8 +278,9 @@ class _Scan:
                 last = -1
                 for values in self._reader.decode(page, self._decode):
                     last = values[-1].offset
-                    # Let the next page be requested and received while this one is processed.
-                    await asyncio.sleep(0)
+                    if ahead is not None:
+                        # Let the next page be requested and received while this one is processed.
+                        await asyncio.sleep(0)
                     yield values
                 self._at = page.reached
                 if last < page.reached - 1:
@@ -333,6 +340,35 @@ class _Scan:
             # Otherwise a key could be missed whose only record is beyond the original end.
             self._end = max(self._end, result.compacted_until)
         return result
+
+
+async def _with_prefetch(scan: _Scan, units: ScanUnits, hot: Range) -> Values:
+    """Run a scan by key, and read the units' first values while it reads the archive.
+
+    Those values are dropped if an eviction or a compaction changes the units' range meanwhile.
+    """
+    early = units(*hot)
+    first = asyncio.ensure_future(anext(early, None))
+    unused = {hot}
+
+    async def prefetched(start: Offset, end: Offset | None) -> Values:
+        is_usable = (start, end) in unused and not (first.done() and first.exception())
+        unused.clear()
+        if is_usable and (values := await first) is not None:
+            yield values
+        async with aclosing(early if is_usable else units(start, end)) as lists:
+            async for values in lists:
+                yield values
+
+    try:
+        async with aclosing(scan.run(prefetched)) as lists:
+            async for values in lists:
+                yield values
+    finally:
+        first.add_done_callback(retrieve_error)
+        if first.cancel():
+            await asyncio.wait((first,))
+        await early.aclose()
 
 
 def _discard(task: asyncio.Future[ArchiveResult]) -> None:

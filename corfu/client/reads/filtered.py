@@ -252,6 +252,7 @@ class _SegmentScan:
             _ChainScan(span, span.first_from(start), cluster.backoff())
             for span in spans_of(self._layout, segment)
         ]
+        self._first_stripe_end = start if end is None else min(self.end, start + len(self._chains))
         chain_bytes = min(settings.window_bytes, settings.ahead_bytes) // max(1, len(self._chains))
         self._chain_bytes_max = max(1, min(settings.read_bytes, chain_bytes))
         self._hole_timeout, self._hole_timeout_end = HoleTimeout(), start
@@ -395,6 +396,9 @@ class _SegmentScan:
             while chain.values and chain.values[0].offset < reached:
                 taken.append(chain.values.popleft())
                 chain.size -= memory_cost(taken[-1])
+        if not taken and self._only.keys and reached < self._first_stripe_end:
+            # A chain has not replied yet. Reporting so little progress would slow a short read.
+            return []
         if len(taken) > 1:
             taken.sort(key=lambda value: value.offset)
         if not taken or taken[-1].offset < reached - 1:

@@ -67,10 +67,14 @@ class ReadPipeline:
         step = wanted.end - wanted.start if step is None else step
         # Every range must start at an offset of the chain.
         step = max(self._stride, step + -step % self._stride)
-        if wanted.start not in self._ahead:
-            self._request(wanted.start, step, wanted.end, bytes_max, wait_s)
-        self._fill(wanted, step, bytes_max)
-        found, reached = await self._ahead.pop(wanted.start)[1]
+        if not self._ahead and wanted.start + step >= wanted.end:
+            # A single Read needs no task.
+            found, reached = await self._read(wanted, bytes_max, wait_s)
+        else:
+            if wanted.start not in self._ahead:
+                self._request(wanted.start, step, wanted.end, bytes_max, wait_s)
+            self._fill(wanted, step, bytes_max)
+            found, reached = await self._ahead.pop(wanted.start)[1]
         if reached > wanted.start:
             self._density.record(found.size, reached - wanted.start)
         return found, reached
