@@ -296,6 +296,8 @@ class UnitProcess:
         core.free_bytes = self._disk.free_bytes()
         core.stream_index.open(self._disk, identity.earlier)
         core.wait_for_rules(waits=not self.key_manager.is_current)
+        if isinstance(self._disk, DirectDisk):
+            core.read_directly(self._disk.read_cached)
         if self._native is not None:
             self._enable_fast_commits(core, self._native, synced=synced)
         self._start_driver(core, self._worker if synced else UnsyncedWorker(self._worker))

@@ -95,7 +95,7 @@ from .handlers.fills import FillHandler
 from .handlers.full_chain import FullChainReporter
 from .handlers.last_match import read_last
 from .handlers.layouts import send_layout
-from .handlers.loads import RecordLoader
+from .handlers.loads import ReadCached, RecordLoader
 from .handlers.notices import NoticeHandler
 from .handlers.reads import FilteredReadHandler, ReadHandler
 from .handlers.retained import report_retained
@@ -306,6 +306,10 @@ class StorageUnit:
         """
         if self._fast_path is not None:
             self._fast_path.commit_directly(descriptor, thread)
+
+    def read_directly(self, read_cached: ReadCached) -> None:
+        """Allow the fast path to serve Reads from the page cache, without a `Fetch` effect."""
+        self._loads.read_cached = read_cached
 
     def wait_for_rules(self, *, waits: bool) -> None:
         """Restrict the unit to probes, seals, pings and key messages, or lift the restriction.

@@ -48,11 +48,14 @@ OnBytes = Callable[[Sequence[bytes | None], float], list[Effect]]
 FileRange = tuple[str, int, int, bool]
 """File name, position, length, and whether to bypass the page cache."""
 
+ReadCached = Callable[[str, int, int], bytes | None]
+"""`DirectDisk.read_cached`."""
+
 _STEP_RECORDS = 128
 """Most records verified in one step."""
 
 _LOAD_BYTES_MAX = 2 << 20
-"""Most bytes that `start_names` reads, unless a single record is larger."""
+"""Most bytes that `read_at_once` reads, and `start_names` unless a single record is larger."""
 
 _HEADER_COST_BYTES = 16 << 10
 """What the header of a large record counts towards that limit. It needs a disk read of its own."""
@@ -100,6 +103,8 @@ class RecordLoader:
         self._scheduler = scheduler
         self._tickets: dict[int, tuple[_Load, int]] = {}
         self._next_ticket = 1
+        self.read_cached: ReadCached | None = None
+        """Set if the disk has a page cache."""
         self.waiting_for_index = 0
         """Number of jobs that wait for pages of the offset index."""
 
@@ -204,6 +209,21 @@ class RecordLoader:
             if count and size > _LOAD_BYTES_MAX:
                 return count
         return len(offsets)
+
+    def read_at_once(self, ranges: Sequence[FileRange]) -> list[bytes] | None:
+        """Return ranges of files, unverified, if they are short and all in the page cache.
+
+        Unlike after `read_ranges`, the bytes are then used while they are in the CPU's cache.
+        """
+        if self.read_cached is None or sum([each[2] for each in ranges]) > _LOAD_BYTES_MAX:
+            return None
+        found = []
+        for name, position, length, fresh in ranges:
+            self._scheduler.charge(_FETCH_US)
+            if fresh or (data := self.read_cached(name, position, length)) is None:
+                return None
+            found.append(data)
+        return found
 
     def read_ranges(self, ranges: Sequence[FileRange], then: OnBytes) -> list[Effect]:
         """Read ranges of files, and pass their bytes to `then` unverified."""

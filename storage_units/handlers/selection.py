@@ -174,6 +174,8 @@ class FastSelector:
         if not extents:
             return reply((), now)
         ranges = [(journal_name(serial), at, length, False) for serial, at, length in extents]
+        if (cached := context.loads.read_at_once(ranges)) is not None:
+            return reply(cached, now)
         return context.loads.read_ranges(ranges, reply)
 
 

@@ -170,6 +170,22 @@ def test_uncached_value_that_fails_its_digest_is_damaged_never_empty() -> None:
     assert getattr(probed, "doubt", None) is True
 
 
+@pytest.mark.parametrize("page_cache", ["intact", "absent", "damaged"])
+def test_only_an_intact_value_in_the_page_cache_is_sent_without_a_fetch(page_cache):
+    bench = Bench.serving(1, ONE, UNCACHED)
+    bench.give(message := write(3, 1, entry=b"a long entry"))
+
+    def read_cached(*extent):
+        data = bench.disk.read(*extent)
+        return {"intact": data, "damaged": data.replace(b"long", b"lung")}.get(page_cache)
+
+    bench.unit.read_directly(read_cached)
+    (effect,) = bench.effects(read(3))
+    assert isinstance(effect, Fetch) == (bench.native is None or page_cache != "intact")
+    (send,) = bench.run([effect])
+    assert send.message.entries == (value(message),)
+
+
 def test_unreadable_uncached_value_is_damaged() -> None:
     bench = Bench.serving(1, ONE, UNCACHED)
     bench.give(write(3, 1))
