@@ -94,6 +94,8 @@ pub struct Endpoint {
     pub reassembler: Reassembler,
     /// Decrypts all received datagrams; None if this process has no key.
     pub cipher: Option<Shared<DatagramCipher>>,
+    /// Set by a large buffer whose last fragment leaves its burst incomplete. The caller clears it.
+    pub expects_fragments: bool,
     inbox: VecDeque<(BytesMut, SocketAddr)>,
     current: Option<Received>,
     /// The ranges of decrypted frames that remain in the `current` buffer.
@@ -114,6 +116,7 @@ impl Endpoint {
             counters: Counters::default(),
             reassembler,
             cipher: None,
+            expects_fragments: false,
             inbox: VecDeque::new(),
             current: None,
             decrypted: VecDeque::new(),
@@ -205,7 +208,9 @@ impl Endpoint {
             }
             if frame.head.fragments > 1 {
                 self.counters.frames += 1;
-                if let Some(body) = self.reassembler.add(&frame, sender, now).map(Bytes::from) {
+                let body = self.reassembler.add(&frame, sender, now);
+                self.expects_fragments = body.is_none() && data.len() >= BUFFER_BYTES / 2;
+                if let Some(body) = body.map(Bytes::from) {
                     let (head, owner) = (&frame.head, Some(&body));
                     let message = Message { head, body: &body, sender, owner };
                     if !dispatch(
@@ -404,6 +409,18 @@ mod tests {
                 rest.map(|rest| take(&rest.frames()).unwrap().0.payload.to_vec()),
                 remaining
             );
+        }
+    }
+
+    #[test]
+    fn more_fragments_are_expected_only_within_a_burst_of_large_datagrams() {
+        for (size, expected) in [(60_000, [true, true, false]), (1200, [false; 3])] {
+            let mut endpoint = Endpoint::new(Some(CLUSTER), size, Reassembler::new(1 << 20, 1.0));
+            for (datagram, expected) in sent(&[1], size, &vec![9; 2 * size]).iter().zip(expected) {
+                endpoint.receive(datagram, peer());
+                assert_eq!(endpoint.next(Some(&mut Echo), 0.0), None);
+                assert_eq!(endpoint.expects_fragments, expected);
+            }
         }
     }
 

@@ -94,7 +94,7 @@ impl Socket {
         }
     }
 
-    /// Receives one more buffer of a large reply. Returns false if none is pending.
+    /// Receives one more buffer of a large reply or burst. Returns false if none is pending.
     ///
     /// Each is processed before the next is received into the same memory, which therefore stays in
     /// the CPU cache. That saves more than a batched receive does.

@@ -32,8 +32,8 @@ fn split_wire((kind, request, epoch, offset, parts, _): Wire) -> (Head, Vec<Byte
 /// After a part of a reply of at least this size, the socket is checked for the next part.
 const LARGE_PART_BYTES: usize = BURST_BYTES_MAX / 2;
 
-/// The socket is no longer checked after this many messages, so that timers are not starved. A
-/// reply of 1 MiB has about 18 parts.
+/// The socket is no longer checked after this many messages or buffers of fragments, so that timers
+/// are not starved. A reply of 1 MiB has about 18.
 const PARTS_MAX: usize = 20;
 
 /// An opaque fast-path handler, which Python passes to an `Endpoint`.
@@ -194,6 +194,10 @@ impl Endpoint {
         loop {
             let handler = Self::handler(slf)?;
             let Some(unhandled) = Self::next_unhandled(slf, handler.as_ref(), now)? else {
+                if std::mem::take(&mut slf.borrow_mut().endpoint.expects_fragments) {
+                    parts += 1;
+                    expects_more = parts < PARTS_MAX;
+                }
                 if let Some(socket) = socket.filter(|_| std::mem::take(&mut expects_more)) {
                     let (mut socket, mut own) = (socket.borrow_mut(), slf.borrow_mut());
                     if !socket.closed && socket.socket.receive_next(&mut own.endpoint) {
