@@ -94,7 +94,7 @@ LAYERS = {
         "messages wire connection",
         "rebalance",
         "handlers authorization",
-        "required_rights router",
+        "preload required_rights router",
         "server",
     ),
     "corfu.gateway.pulsar": ("protocol", "topics", "delivery", "handlers", "admin"),

@@ -26,6 +26,7 @@ from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.version_report import report_version
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
+from corfu.gateway.kafka.preload import preload_codecs
 from corfu.gateway.kafka.router import RequestRouter
 from corfu.gateway.kafka.state.listeners import Listener
 from corfu.gateway.tls import TlsContext, certified_address
@@ -103,6 +104,7 @@ def serve(options: GatewayOptions) -> None:
             for each in options.listeners
         ]
         _check_distinct(bound)
+        preload_codecs()
         process = GatewayProcess([each.tls for each in options.listeners if each.tls])
         process.run(lambda: _run(process, options, bound))
 

@@ -154,6 +154,12 @@ def write_response(
     return buffers
 
 
+def compile_codec(kind: type[Request], response: type[Struct], version: int) -> None:
+    """Compile a version's functions now, instead of at their first use."""
+    _reader(kind, version, kind)
+    _writer(kind, version, response)
+
+
 def write_item(kind: type[Request], item: Struct, version: int) -> bytes:
     """Encode a small part of a response, for use in a `PartlyEncoded` list."""
     return b"".join(finish(_item_writer(kind, version, type(item))(item, bytearray())))
