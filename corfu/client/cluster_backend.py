@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from copy import copy
 from functools import partial
 from typing import TypeVar
@@ -41,8 +41,8 @@ from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.id_expiry import expire_deleted_ids
 from corfu.client.mixed_writers import MixedWriterClient
 from corfu.client.reads.archive_reader import ArchiveReader
+from corfu.client.reads.bursts import BurstReader, OnValue
 from corfu.client.reads.cache import ValueCache
-from corfu.client.reads.chain_reader import EvictedError
 from corfu.client.reads.filtered import FilteredReader
 from corfu.client.reads.follow import follow
 from corfu.client.reads.internal_streams import InternalEntryFilter
@@ -156,6 +156,7 @@ class ClusterBackend(Backend):
         self.queue_rules = QueueRules(cluster.settings.queue_bytes_max, ordered, not ordered)
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
+        self._bursts = BurstReader(cluster, self.reader)
         self._filtered = FilteredReader(cluster, self.reader, wall_us)
         heads = Reader(cluster, self._spawn, ValueCache(0), decode=head_value)
         self._heads = FilteredReader(cluster, heads, wall_us)
@@ -570,13 +571,16 @@ class ClusterBackend(Backend):
         await self._run(client.purge_deleted(id_))
 
     async def read_in_burst(self, offset: Offset) -> Value | None:
-        """See `FilteredReader`. Returns None without the fast path or far from the cluster."""
+        """See `BurstReader.read`. Returns None without the fast path or far from the cluster."""
+        return await self._run(self._bursts.read(offset)) if self._may_use_bursts() else None
+
+    def begin_burst_read(self, offset: Offset, on_value: OnValue) -> bool:
+        """See `BurstReader.begin`, and `read_in_burst` for the conditions."""
+        return self._may_use_bursts() and self._bursts.begin(offset, on_value)
+
+    def _may_use_bursts(self) -> bool:
         fast_path = self.appender.fast_path
-        if fast_path is None or not fast_path.client.is_near():
-            return None
-        with suppress(EvictedError):
-            return await self._run(self._filtered.read_in_burst(offset))
-        return None
+        return self._end_error is None and fast_path is not None and fast_path.client.is_near()
 
     def scan(
         self,

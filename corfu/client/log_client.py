@@ -20,6 +20,7 @@ from corfu.client.cluster_backend import TRIM_BUDGET_S, ClusterBackend
 from corfu.client.directory import DirectoryClient
 from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.process_info import ProcessInfo
+from corfu.client.reads.bursts import OnValue
 from corfu.client.settings import ClientSettings
 from corfu.client.tenants import TenantClient
 from corfu.errors import UnavailableError, UsageError
@@ -296,6 +297,13 @@ class LogClient(Log):
             offset, deadline, backend.read_stored
         )
         return await self.internals.scanner.joined_stored(value, deadline)
+
+    def begin_entry_read(self, offset: Offset, on_value: OnValue) -> bool:
+        """Request an entry without a task, or return False if it needs `entry_at`. For gateways.
+
+        `on_value` is called in a later turn. A main entry is not `joined`.
+        """
+        return self._backend.begin_burst_read(offset, on_value)
 
     async def append_large(
         self,

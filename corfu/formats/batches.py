@@ -358,6 +358,12 @@ def _with_crc(offset: int, after_crc: bytes, data: bytes) -> bytes:
     return b"".join((through_crc, after_crc, data))
 
 
+def copy_at_offset(batch: bytes | memoryview, offset: int) -> bytes:
+    """Return the parts of `at_offset` as one copy."""
+    prefix = _OFFSET_FIELDS.pack(offset, len(batch) - _UNCOUNTED_BYTES, -1)
+    return prefix + batch[_OFFSET_FIELDS.size :]
+
+
 def at_offset(batch: bytes | memoryview, offset: int) -> tuple[bytes, memoryview]:
     """Return a valid batch in two parts for a consumer, without copying it.
 

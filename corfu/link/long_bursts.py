@@ -22,6 +22,11 @@ class LongBursts:
         self._transfers = 0
         """Number of upcoming long entries to send as transfers."""
 
+    @property
+    def uses_transfers(self) -> bool:
+        """Whether `take` would return False."""
+        return self._transfers > 0
+
     def take(self) -> bool:
         """Return True if the next long entry should be sent as a burst."""
         if self._transfers:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable
 
 from corfu.backend import Backend
@@ -28,7 +29,7 @@ async def read_stored_records(
         if (value := values.get(offset)) is None:
             continue
         if (indexes := value.indexes) is not None:
-            if (at := value.own_index(index)) < len(indexes) and indexes[at] == index:
+            if (at := bisect_left(indexes, index)) < len(indexes) and indexes[at] == index:
                 found[position] = value.records[at]
         elif index < len(value.records) and not is_main(value.headers):
             found[position] = value.records[index]

@@ -2,13 +2,16 @@
 
 import pytest
 
+from corfu.client.reads.bursts import BurstReader
 from corfu.client.reads.chain_reader import ChainReader
 from corfu.client.reads.filtered import FilteredReader
+from corfu.fastpath import native
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import read_cache
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.messages import FEATURE_PARTIAL
 from tests.sim.gateways import scenario_test
-from tests.sim.kafka_partitions import batch, consume, producing, restart
+from tests.sim.kafka_partitions import batch, broker_of, consume, produce, producing, restart
 
 COUNT = 40
 
@@ -66,3 +69,35 @@ async def test_scattered_native_entries_are_read_together(scenario, monkeypatch)
     expected = [(b"%d" % n, b"k", [("h", b"v")]) for n in range(COUNT)]
     assert [(each.value, each.key, each.headers) for each in records] == expected
     assert 0 < len(sizes) <= 5
+
+
+@scenario_test(chains=1, settings=BrokerSettings(page_extents=7))
+async def test_index_pages_are_read_together(scenario, monkeypatch):
+    await scenario.create("t")
+    await produce(scenario, *map(batch, range(COUNT)))
+    records, sizes = await consume_after_restart(scenario, monkeypatch)
+    assert [int(each.value) for each in records] == list(range(COUNT))
+    assert len(broker_of(scenario).state.topic("t").partitions[0].levels[1]) >= 5
+    assert len(sizes) <= 4
+
+
+@pytest.mark.skipif(native() is None, reason="needs the compiled path")
+@pytest.mark.parametrize("bursts_fail", [False, True])
+@scenario_test(chains=1, native_share=1.0)
+async def test_large_batches_are_queued_only_if_their_bursts_fail(
+    scenario, monkeypatch, bursts_fail
+):
+    await scenario.create("t")
+    await produce(scenario, batch(0), batch(1))
+    await restart(scenario)
+    await produce(scenario, batch(2), batch(3))
+    queued, read = [], read_cache.ReadCache._read_whole
+    monkeypatch.setattr(read_cache, "_LISTED_BATCH_BYTES_MAX", 0)
+    monkeypatch.setattr(read_cache, "_SMALL_BYTES", 0)
+    monkeypatch.setattr(
+        read_cache.ReadCache, "_read_whole", lambda *a: queued.append(a) or read(*a)
+    )
+    if bursts_fail:
+        monkeypatch.setattr(BurstReader, "_decode", lambda *_: None)
+    assert [int(each.value) for each in await consume(scenario)] == [0, 1, 2, 3]
+    assert len(queued) == 2 * bursts_fail

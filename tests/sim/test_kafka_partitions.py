@@ -87,6 +87,10 @@ def lose(scenario, *offsets):
     async def listed(ranges, *rest, read=log.internals.backend.read_ranges):
         return await read([each for each in ranges if each[0] not in offsets], *rest)
 
+    def begin(offset, on_value, begin=log.begin_entry_read):
+        return offset not in offsets and begin(offset, on_value)
+
+    log.begin_entry_read = begin
     log.entry_at, log.heads, log.internals.backend.read_ranges = one, many, listed
 
 
@@ -289,10 +293,10 @@ async def test_backlog_longer_than_the_cache_leaves_its_newest_entries(
     monkeypatch.setattr(cache, "CACHE_BYTES", 500_000)
     await scenario.create("t")
     await produce(scenario, *[batch("x" * 20_000)] * 36)
-    reads, put = [], cache.ReadCache._put
-    monkeypatch.setattr(cache.ReadCache, "_put", lambda *args: reads.append(args) or put(*args))
+    costs, charge = [], cache.ReadCache._charge
+    monkeypatch.setattr(cache.ReadCache, "_charge", lambda *a: costs.append(a[1]) or charge(*a))
     assert len(await consume(scenario, room=1)) == 36
-    assert 12 <= len(reads) <= 20
+    assert 12 <= sum(costs) // 20_000 <= 20
 
 
 @scenario_test()

@@ -10,6 +10,7 @@ import pytest
 from corfu.errors import AppendError
 from corfu.fastpath import native
 from corfu.formats.entry import encode_entry, headers_of
+from corfu.link.long_bursts import LongBursts
 from corfu.link.sender import Sender
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.sim.disk_worker import DiskLatency
@@ -84,18 +85,42 @@ def test_new_journal_files_and_refusals_do_not_turn_long_bursts_into_transfers(m
 @pytest.mark.rule("long-burst-first")
 @pytest.mark.skipif(native() is None, reason="needs the compiled path")
 @pytest.mark.parametrize("buffer", [4096, 20])
-def test_long_entries_are_read_in_bursts_only_while_those_get_through(buffer):
+def test_long_entries_are_read_in_bursts_only_while_those_get_through(buffer, monkeypatch):
+    failures, failed = [], LongBursts.failed
+
     async def steps(world, log, _reader):
         await asyncio.sleep(1)
         offsets = [await log.append_entry(entry) for entry in (entry_of(), entry_of(), LONG, LONG)]
         assert list((await log.entry_at(offsets[0])).records) == [bytes(1)]
         world.network.settings = NetworkSettings(delay_s_max=50e-6, buffer_datagrams_max=buffer)
+        monkeypatch.setattr(LongBursts, "failed", lambda own: failures.append(failed(own)))
         before = log.endpoint.counters().frames_out
         for offset in offsets[2:]:
             assert list((await log.entry_at(offset)).records) == [bytes(100_000)]
         counted = log.endpoint.counters()
         is_transferred = counted.frames_out - before > 10
-        assert (is_transferred, counted.expired) == ((True, 1) if buffer == 20 else (False, 0))
+        assert (is_transferred, len(failures)) == ((True, 1) if buffer == 20 else (False, 0))
+
+    run(steps, native_share=1.0, chains=1)
+
+
+@pytest.mark.skipif(native() is None, reason="needs the compiled path")
+def test_burst_reads_are_bounded_and_recover_from_loss_and_cancellation():
+    async def steps(world, log, _reader):
+        await asyncio.sleep(1)
+        *_, offset = [await log.append_entry(entry_of(1)) for _ in range(3)]
+        expected, values = await log.entry_at(offset), []
+        usual, world.network.settings = world.network.settings, NetworkSettings(loss=1.0)
+        count = sum(log.begin_entry_read(offset, values.append) for _ in range(100))
+        assert count == 2 * log.settings.ahead_bytes >> 20
+        cancelled, *waiting = [asyncio.create_task(log.entry_at(offset)) for _ in range(20)]
+        await asyncio.sleep(0.01)
+        world.network.settings = usual
+        cancelled.cancel()
+        assert await asyncio.gather(*waiting) == [expected] * 19
+        assert sum(log.begin_entry_read(offset, values.append) for _ in range(100)) == count
+        await asyncio.sleep(0.1)
+        assert values == [None] * count + [expected] * count
 
     run(steps, native_share=1.0, chains=1)
 

@@ -24,7 +24,7 @@ from corfu.client.reads.read_ahead import ReplyLimit
 from corfu.client.reads.routing import FOLLOWER_CHECK_S, ReadRouter
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError, WireError
-from corfu.formats.filters import ALL_SLOTS, Filter, OpenOffset
+from corfu.formats.filters import Filter, OpenOffset
 from corfu.formats.partial import BLOCK_MARKER, block_values, partial_value
 from corfu.formats.stop_entry import stop_mark
 from corfu.formats.token_streams import (
@@ -36,7 +36,6 @@ from corfu.messages import (
     FEATURE_PARTIAL,
     FILTER_KEYS_MAX,
     FILTER_STREAMS_MAX,
-    READ_BURST,
     READ_HEADS,
     READ_OPEN,
     READ_SLOTS,
@@ -71,9 +70,6 @@ _UNCOMPRESSED_BYTES_MAX = 8 << 20
 Thousands of maximum-size entries fit in one reply when compressed, and decompressing them all at
 once would exhaust memory.
 """
-
-_BURST_TIMEOUT_S = 0.2
-"""Time after which an entry that was requested as one burst is considered lost."""
 
 _NEXT_PART_TIMEOUT_S = 0.03
 """Idle time after a value before a follower renews its Read, in case a later part was lost."""
@@ -297,21 +293,6 @@ class ChainReader:
         ):
             return result
         return await self._read_parts(span, span.tail_unit, message)
-
-    async def read_in_burst(self, span: ChainSpan, offset: Offset) -> Value | None:
-        """Request a stream's entry once, as one burst; return None if the unit returns no value."""
-        request, epoch = self._endpoint.new_request(), span.layout.epoch
-        # The link does not retransmit a Read during its wait time.
-        limits = offset, Offset(offset + 1), 1, int(_BURST_TIMEOUT_S * 1000)
-        message = ReadFiltered(request, epoch, *limits, READ_BURST, ALL_SLOTS, ())
-        try:
-            reply = await self._endpoint.ask(span.tail_unit.address, message, _BURST_TIMEOUT_S)
-        except UnansweredError:
-            raise Retry(f"the unit at {span.tail_unit.address} did not answer") from None
-        found = ReadResult()
-        if isinstance(reply, Entries) and reply.epoch == epoch:
-            self._add_entries(reply, found)
-        return found.values.get(offset)
 
     async def _read_parts(
         self, span: ChainSpan, unit: Unit, message: Read

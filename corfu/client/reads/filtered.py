@@ -26,11 +26,10 @@ from corfu.client.reads.filtered_pipeline import Density, ReadPipeline, Reply
 from corfu.client.reads.poll_pacing import PollPacer
 from corfu.client.reads.read import Reader, until_requests_sent
 from corfu.client.reads.subscription import ChainSubscription
-from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
+from corfu.config import PART_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.formats.filters import Filter, open_streams
 from corfu.formats.value import Value
-from corfu.link.long_bursts import LongBursts
 from corfu.messages import (
     FEATURE_FILTERS,
     FEATURE_HEADS,
@@ -70,32 +69,7 @@ class FilteredReader:
         self.reader = reader
         self.wall_us = wall_us
         self._prefetched_in = Epoch(0)
-        self._bursts = LongBursts()
         self._last_density: tuple[Filter, Density] | None = None
-        # `ahead_bytes` is at most half of the socket's receive buffer.
-        bursts_max = 2 * cluster.settings.ahead_bytes // ENTRY_BYTES_MAX
-        self._burst_semaphore = asyncio.Semaphore(bursts_max) if bursts_max else None
-
-    async def read_in_burst(self, offset: Offset) -> Value | None:
-        """Read a stream's entry as one burst (rule `long-burst-first`).
-
-        Returns None if the caller must fall back to an ordinary read.
-        """
-        layout = self.cluster.layout
-        spans = spans_of(layout, layout.segment_of(offset))
-        if self._burst_semaphore is None or not spans:
-            return None
-        span = spans[offset % len(spans)]
-        if self.reader.chains.router.is_unreachable(span):
-            return None
-        if await self.features(span) & FEATURE_HEADS:
-            async with self._burst_semaphore:
-                try:
-                    if self._bursts.take():
-                        return await self.reader.chains.read_in_burst(span, offset)
-                except Retry:
-                    self._bursts.failed()
-        return None
 
     async def scan(
         self,

@@ -309,13 +309,18 @@ class Reader:
             self._spans = (layout, segment, spans_of(layout, segment))
         return self._spans[2]
 
-    async def _read_one(self, offset: Offset) -> tuple[ChainSpan | None, ReadResult]:
+    def span_of(self, offset: Offset) -> ChainSpan | None:
+        """Return the chain of an offset, or None if the layout has none yet."""
         layout = self._cluster.layout
         segment = layout.segment_of(offset)
         if not segment.chains:
             # Only an open segment can have no chains, and then none of its offsets is granted.
+            return None
+        return self._spans_of(layout, segment)[offset % len(segment.chains)]
+
+    async def _read_one(self, offset: Offset) -> tuple[ChainSpan | None, ReadResult]:
+        if (span := self.span_of(offset)) is None:
             return None, ReadResult()
-        span = self._spans_of(layout, segment)[offset % len(segment.chains)]
         end = Offset(offset + 1)
         found, _ = await self.chains.read(span, offset, end, bytes_max=1)
         return span, found

@@ -44,10 +44,8 @@ async def read_index_page(
     """Return the extents of a page of one partition, with gaps for those that are lost."""
     if page.note is not None:
         value = await log.entry_at(page.note.offset, timeout=READ_TIMEOUT_S)
-        if value.state is State.DATA:
-            command = decode_command(value.records[page.note.index]).command
-            if isinstance(command, CreateIndexPage):
-                return command.pieces
+        if value.state is State.DATA and (listed := listed_extents(value.records[page.note.index])):
+            return listed
     found: list[LeafExtent] = []
     # A filtered read returns whole entries, so it is cheaper only if the stream is a small part.
     is_sparse = page.size * len(topic.partitions) < _HEAD_COST_BYTES * (page.at - page.first_at)
@@ -60,6 +58,12 @@ async def read_index_page(
             if len(found) > _RECONSTRUCTED_MAX:
                 return reconstruct_page(page, [])
     return reconstruct_page(page, found)
+
+
+def listed_extents(record: bytes) -> Sequence[Extent]:
+    """Return the extents in the record at a page's `note`; none if it is another command."""
+    command = decode_command(record).command
+    return command.pieces if isinstance(command, CreateIndexPage) else ()
 
 
 def _leaves_in(

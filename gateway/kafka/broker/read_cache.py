@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice
@@ -20,6 +20,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from corfu.client.reads.cache import memory_cost
+from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
 from corfu.formats.batches import BATCH_HEAD_BYTES, make_batch, make_marker
 from corfu.formats.compression import EntryCodec, MissingCodec
@@ -52,7 +53,7 @@ from corfu.types import Offset, State
 
 from .archived_partitions import ArchivedPartitions, PageRequest
 from .broker import Broker
-from .index_pages import READ_TIMEOUT_S, read_index_page
+from .index_pages import READ_TIMEOUT_S, listed_extents, read_index_page
 
 CACHE_BYTES = 128 << 20
 """Cache size. It far exceeds a request's read-ahead, which would otherwise evict its own data."""
@@ -64,10 +65,10 @@ A consumer with a long backlog would otherwise evict the newest entries before i
 """
 
 _LOAD_BYTES_MAX = 8 << 20
-"""One call of `load` starts no further read once it has fetched this many bytes."""
+"""One call of `load` starts no further read once it has this many bytes of entries, or of pages."""
 
 _READS_IN_FLIGHT_MAX = 8
-"""Limit on concurrent reads from the log."""
+"""Limit on concurrent reads from the queue. The log client limits the bursts that bypass it."""
 
 _LISTED_BATCH_BYTES_MAX = 128 << 10
 """Batches up to this size are read by position, many in one request, and without their entries."""
@@ -76,7 +77,7 @@ _LIST_BYTES_MAX = 1 << 20
 """Limit on the memory of the batches in one read by position."""
 
 _LISTED_ENTRIES_MAX = 16
-"""Limit on the native entries in one read by position. Their sizes are not known in advance."""
+"""Limit on the native entries or pages in one read by position. Their sizes are not known."""
 
 _SMALL_BYTES, _NEAR_OFFSETS = 16 << 10, 16
 """Entries with extents smaller than this, and this close together, are read in a single scan."""
@@ -110,7 +111,9 @@ def find_led_partition(broker: Broker, name: str, number: int) -> LedPartition |
 CacheMiss = tuple[LedPartition, Extent]
 """An extent whose batch is not cached, or an index page whose extents are not cached."""
 
-_CacheKey = Offset | tuple[Offset, int] | tuple[PartitionKey, int, int, Offset]
+_Position = tuple[Offset, int]
+
+_CacheKey = Offset | _Position | tuple[PartitionKey, int, int, Offset]
 """Identifies an entry, a batch or an index page."""
 
 _Misses = dict[_CacheKey, CacheMiss]
@@ -306,25 +309,34 @@ class ReadCache:
     def load(self, misses: Sequence[CacheMiss]) -> None:
         """Start loading extents: always at least one, and the others within a byte budget."""
         batches: _Misses = {}
+        pages: _Misses = {}
         others: _Misses = {}
+        name: _CacheKey
         for miss in misses:
             led, extent = miss
-            if (name := _cache_key(led.key, extent)) not in self._pending_reads:
-                is_listed = isinstance(extent, BatchExtent) and isinstance(name, tuple)
-                (batches if is_listed else others).setdefault(name, miss)
+            if type(extent) is BatchExtent and extent.size <= _LISTED_BATCH_BYTES_MAX:
+                name, group = (extent.at, extent.index), batches
+            else:
+                is_listed = isinstance(extent, IndexPage) and extent.note is not None
+                name, group = _cache_key(led.key, extent), pages if is_listed else others
+            if name not in self._pending_reads:
+                group.setdefault(name, miss)
         job = _LoadJob(_LOAD_BYTES_MAX)
-        scattered: list[tuple[_CacheKey, CacheMiss]] = []
+        scattered: _Misses = {}
         for group in _group_by_size(batches):
             self._queue_read(self._read_batches, group, job)
         for group in _group_by_distance(others):
             (_, extent), *near = group.values()
             if not near and isinstance(extent, NativeExtent) and extent.size < _SMALL_BYTES:
-                scattered += group.items()
-            else:
+                scattered |= group
+            elif near or isinstance(extent, IndexPage) or not self._begin_burst(extent, group, job):
                 self._queue_read(self._read_whole, group, job)
-        for start in range(0, len(scattered), _LISTED_ENTRIES_MAX):
-            group = dict(scattered[start : start + _LISTED_ENTRIES_MAX])
+        for group in _group_by_count(scattered):
             self._queue_read(self._read_native_entries, group, job)
+        # Pages have their own budget, so that the extents after them cannot use it up.
+        job = _LoadJob(_LOAD_BYTES_MAX)
+        for group in _group_by_count(pages):
+            self._queue_read(self._read_pages, group, job)
 
     def put_page(self, key: PartitionKey, page: IndexPage, extents: Sequence[Extent]) -> None:
         """Add a page's extents to the cache."""
@@ -446,6 +458,25 @@ class ReadCache:
         self._pending_reads |= dict.fromkeys(misses, asyncio.get_running_loop().create_future())
         self._jobs.put_nowait((read, misses, job))
 
+    def _begin_burst(self, extent: Extent, misses: _Misses, job: _LoadJob) -> bool:
+        """Request an extent's entry at once, or return False if its read must be queued."""
+
+        def on_value(value: Value | None) -> None:
+            job.bytes_left += ENTRY_BYTES_MAX
+            if value is None or is_main(value.headers):
+                self._jobs.put_nowait((self._read_whole, misses, job))
+            else:
+                self._put_read(value, job)
+                self._pending_reads.pop(extent.at).set_result(True)
+
+        # The entry's size is known only when it arrives.
+        may_begin = job.bytes_left > ENTRY_BYTES_MAX and self._jobs.empty()
+        if not (may_begin and self._broker.log.begin_entry_read(extent.at, on_value)):
+            return False
+        job.bytes_left -= ENTRY_BYTES_MAX
+        self._pending_reads[extent.at] = asyncio.get_running_loop().create_future()
+        return True
+
     async def _read_loop(self) -> None:
         while True:
             read, misses, job = await self._jobs.get()
@@ -465,16 +496,31 @@ class ReadCache:
                     self._queue_read(self._read_whole, group, job)
             pending_read.set_result(is_valid)
 
-    async def _read_batches(self, misses: _Misses, job: _LoadJob) -> _Misses:
-        internals, omitted = self._broker.log.internals, misses.copy()
-        positions = [(e.at, e.index) for _, e in misses.values() if isinstance(e, BatchExtent)]
+    async def _read_records(self, positions: Iterable[_Position]) -> dict[_Position, bytes]:
+        internals = self._broker.log.internals
         deadline = internals.deadline(READ_TIMEOUT_S)
-        found = await read_stored_records(internals.backend, positions, deadline)
+        return await read_stored_records(internals.backend, positions, deadline)
+
+    async def _read_batches(self, misses: _Misses, job: _LoadJob) -> _Misses:
+        found = await self._read_records(cast("Iterable[_Position]", misses))
+        omitted, items, total = misses.copy(), self._items, 0
         for position, batch in found.items():
-            if len(batch) >= BATCH_HEAD_BYTES:
-                job.bytes_left -= (cost := len(batch) + _BATCH_BYTES)
-                self._put(position, _CachedBatch(cost, batch))
+            if (size := len(batch)) >= BATCH_HEAD_BYTES:
                 del omitted[position]
+                if position not in items:
+                    items[position] = _CachedBatch(size + _BATCH_BYTES, batch)
+                    total += size + _BATCH_BYTES
+        job.bytes_left -= total
+        self._charge(total)
+        return omitted
+
+    async def _read_pages(self, misses: _Misses, job: _LoadJob) -> _Misses:
+        notes = {n: e.note for n, (_, e) in misses.items() if isinstance(e, IndexPage) and e.note}
+        found, omitted = await self._read_records(notes.values()), misses.copy()
+        # The first page is needed first, so the others must not evict it.
+        for name, note in reversed(notes.items()):
+            if note in found and (extents := listed_extents(found[note])):
+                self._put_read_page(name, omitted.pop(name)[0], extents, job)
         return omitted
 
     async def _read_native_entries(self, misses: _Misses, job: _LoadJob) -> _Misses:
@@ -496,9 +542,9 @@ class ReadCache:
         """Read an index page, an entry, or entries that are close together."""
         (led, extent), log = next(iter(misses.values())), self._broker.log
         if isinstance(extent, IndexPage):
-            extents = await self._extents_of(led, extent)
-            job.bytes_left -= _EXTENT_BYTES * len(extents)
-            self.put_page(led.key, extent, extents)
+            state, number = self._broker.state, led.key[1]
+            extents = await read_index_page(log, state, self._codec, led.topic, number, extent)
+            self._put_read_page(_cache_key(led.key, extent), led, extents, job)
             return {}
         left = {each.at for _, each in misses.values()}
         if len(left) > 1:
@@ -531,13 +577,14 @@ class ReadCache:
         job.bytes_left -= (cost := memory_cost(value))
         self._put(value.offset, _CachedEntry(cost, value, was_read=True))
 
-    async def _extents_of(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
-        log, state = self._broker.log, self._broker.state
-        extents = await read_index_page(log, state, self._codec, led.topic, led.key[1], page)
+    def _put_read_page(
+        self, name: _CacheKey, led: LedPartition, extents: Sequence[Extent], job: _LoadJob
+    ) -> None:
         for extent in extents:
-            if isinstance(extent, GapExtent):
+            if type(extent) is GapExtent:
                 self._report_loss(led, extent)
-        return extents
+        job.bytes_left -= (cost := _EXTENT_BYTES * len(extents))
+        self._put(name, _CachedPage(cost, extents))
 
 
 def _slices(led: LedPartition, value: Value, columns: Columns) -> dict[int, NativeSlice]:
@@ -556,6 +603,12 @@ def _group_by_size(batches: _Misses) -> list[_Misses]:
         groups[-1][name] = miss
         bytes_left -= cost
     return groups
+
+
+def _group_by_count(misses: _Misses) -> list[_Misses]:
+    """Divide native entries or pages into reads by position, keeping their order."""
+    items, starts = list(misses.items()), range(0, len(misses), _LISTED_ENTRIES_MAX)
+    return [dict(items[start : start + _LISTED_ENTRIES_MAX]) for start in starts]
 
 
 def _group_by_distance(misses: _Misses) -> list[_Misses]:

@@ -14,7 +14,7 @@ from itertools import chain, islice, zip_longest
 from msgspec import Struct, field
 
 from corfu.errors import UnavailableError
-from corfu.formats.batches import at_offset, is_transactional, make_empty
+from corfu.formats.batches import at_offset, copy_at_offset, is_transactional, make_empty
 from corfu.gateway.core.access import Principal
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import (
@@ -63,6 +63,9 @@ _AHEAD_REQUESTS = 6
 
 _ARCHIVE_BYTES_MIN = 64 << 10
 """A partition's share of the read-ahead from the archive, however many partitions are fetched."""
+
+_COPIED_BYTES_MAX = 4096
+"""A batch up to this size is cheaper to copy than to refer to."""
 
 _LINGER_S = 0.01
 """A response that has enough data waits this long for partitions whose first read is pending."""
@@ -450,7 +453,10 @@ class FetchHandler:
                 break
             cost_us += _EXTENT_US
             bytes_left -= size
-            part.records += at_offset(batch, offset)
+            if size <= _COPIED_BYTES_MAX:
+                part.records.append(copy_at_offset(batch, offset))
+            else:
+                part.records += at_offset(batch, offset)
             if fetch.read_committed and is_transactional(batch):
                 part.has_transactions = fetch.has_transactions = True
             part.offset = extent.end

@@ -1,0 +1,118 @@
+"""Reads of single entries, each of which the unit sends as one burst: rule `long-burst-first`.
+
+They use callbacks. Each task would delay a read by turns of the event loop, and a gateway serves
+an entry of its read-ahead in every turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+
+from corfu.chain_span import ChainSpan
+from corfu.client.cluster import Cluster
+from corfu.client.reads.chain_reader import EvictedError, ReadResult, Retry
+from corfu.client.reads.read import Reader
+from corfu.codec import encode
+from corfu.config import ENTRY_BYTES_MAX
+from corfu.errors import ConflictError
+from corfu.formats.filters import ALL_SLOTS
+from corfu.formats.value import Value
+from corfu.link.long_bursts import LongBursts
+from corfu.messages import FEATURE_HEADS, READ_BURST, Entries, ReadFiltered
+from corfu.types import Offset, State
+
+_BURST_TIMEOUT_S = 0.2
+"""Time after which an entry that was requested as one burst is considered lost."""
+
+OnValue = Callable[[Value | None], None]
+"""Receives an entry of a stream, or None if it needs an ordinary read, which reports errors."""
+
+
+class BurstReader:
+    """Requests each entry once, and only as many at a time as the socket's buffer can hold."""
+
+    def __init__(self, cluster: Cluster, reader: Reader) -> None:
+        self._cluster = cluster
+        self._reader = reader
+        self._bursts = LongBursts()
+        # `ahead_bytes` is at most half of the socket's receive buffer.
+        self._in_flight_max = 2 * cluster.settings.ahead_bytes // ENTRY_BYTES_MAX
+        self._in_flight = 0
+        self._waiting: deque[tuple[Offset, OnValue]] = deque()
+
+    async def read(self, offset: Offset) -> Value | None:
+        """Like `begin`, but wait until the request can be sent, and return the result."""
+        if not self._in_flight_max or (span := self._reachable_span(offset)) is None:
+            return None
+        budget_s = self._cluster.settings.unit_budget_s
+        await self._cluster.features.wait_for_flags(span.tail_unit.address, budget_s)
+        result: asyncio.Future[Value | None] = asyncio.get_running_loop().create_future()
+
+        def on_value(value: Value | None) -> None:
+            if not result.cancelled():
+                result.set_result(value)
+
+        self._waiting.append((offset, on_value))
+        self._begin_waiting()
+        return await result
+
+    def begin(self, offset: Offset, on_value: OnValue) -> bool:
+        """Request an entry now and call `on_value` in a later turn, or return False."""
+        has_room = self._in_flight < self._in_flight_max and not self._waiting
+        return has_room and self._send(offset, on_value)
+
+    def _send(self, offset: Offset, on_value: OnValue) -> bool:
+        if (
+            (span := self._reachable_span(offset)) is None
+            or not self._cluster.features.supports(span.tail_unit.address, FEATURE_HEADS)
+            or self._bursts.uses_transfers
+        ):
+            return False
+        self._bursts.take()
+        endpoint = self._cluster.endpoint
+        request = endpoint.new_request()
+        limits = offset, Offset(offset + 1), 1, int(_BURST_TIMEOUT_S * 1000)
+        message = ReadFiltered(request, span.layout.epoch, *limits, READ_BURST, ALL_SLOTS, ())
+        reply = endpoint.ask_once(span.tail_unit.address, encode(message))
+        timer = reply.get_loop().call_later(_BURST_TIMEOUT_S, reply.cancel)
+        self._in_flight += 1
+
+        def on_reply(_: object) -> None:
+            timer.cancel()
+            endpoint.abandon(request)
+            self._in_flight -= 1
+            if reply.cancelled():
+                self._bursts.failed()
+            if self._waiting:
+                # Bursts that time out together must all be counted first, so that they count once.
+                reply.get_loop().call_soon(self._begin_waiting)
+            on_value(None if reply.cancelled() else self._decode(span, offset, reply.result()))
+
+        reply.add_done_callback(on_reply)
+        return True
+
+    def _begin_waiting(self) -> None:
+        while self._waiting and self._in_flight < self._in_flight_max:
+            offset, on_value = self._waiting.popleft()
+            if not self._send(offset, on_value):
+                # The caller uses a transfer, which counts towards the next attempt of a burst.
+                self._bursts.take()
+                on_value(None)
+
+    def _reachable_span(self, offset: Offset) -> ChainSpan | None:
+        span = self._reader.span_of(offset)
+        if span is None or not span.units or self._reader.chains.router.is_unreachable(span):
+            return None
+        return span
+
+    def _decode(self, span: ChainSpan, offset: Offset, reply: object) -> Value | None:
+        found = ReadResult()
+        if isinstance(reply, Entries) and reply.epoch == span.layout.epoch:
+            # The ordinary read repeats the request, and then handles or raises these errors.
+            with suppress(Retry, EvictedError, ConflictError):
+                self._reader.chains.add_filtered_reply(span, reply, found)
+        value = found.values.get(offset)
+        return value if value is not None and value.state is State.DATA else None
