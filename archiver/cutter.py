@@ -197,8 +197,8 @@ class Cutter:
         block_bytes = self._settings.block_bytes
         measure = measure_for(view.status, self._codec)
         general, compacted = (
-            FileWriter(block_bytes, measure),
-            FileWriter(block_bytes, measure, is_for_compaction=True),
+            FileWriter(block_bytes, measure, codec=self._codec),
+            FileWriter(block_bytes, measure, is_for_compaction=True, codec=self._codec),
         )
         compacts = {stream for stream, each in view.states.items() if each.policy.compacts}
         internal = () if state is None else (state.streams.notes, state.streams.checkpoints)

@@ -20,9 +20,18 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from msgspec import DecodeError, Struct, field, msgpack
+from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from corfu.formats.archived_entry import ROW_HEAD, Row, decode_rows
+from corfu.formats.archived_entry import (
+    ROW_HEAD,
+    Row,
+    decode_rows,
+    joined_head,
+    joined_packed_bytes,
+)
+from corfu.formats.compression import EntryCodec
+from corfu.formats.stream_totals import NO_DICTIONARIES, EntryCount, count_entry, count_records
 from corfu.messages import UNKNOWN_STREAM
 from corfu.types import OFFSET_MAX, ClusterId, Offset, StreamId
 
@@ -61,6 +70,18 @@ class StreamRange(Struct, array_like=True, gc=False):
         return max(0, -(-self.size * overlap // (self.last + 1 - self.first)))
 
 
+class CountedRange(StreamRange, array_like=True, gc=False):
+    """A stream's range with its totals, as in `corfu.formats.stream_totals`.
+
+    `counted_size` is the part of `size` that they cover. Earlier versions have counted nothing.
+    """
+
+    counted_size: int = 0
+    records: int = 0
+    value_bytes: int = 0
+    flags: int = 0
+
+
 class PartitionBytes(StreamRange, array_like=True, gc=False):
     """A Kafka partition's part of a `StreamRange`.
 
@@ -92,7 +113,7 @@ class Contents(Struct, array_like=True, gc=False):
     last: Offset = Offset(0)
     newest_us: int = 0
     has_tombstones: bool = False
-    streams: dict[StreamId, StreamRange] = field(default_factory=dict)
+    streams: dict[StreamId, CountedRange] = field(default_factory=dict)
     partitions: dict[PartitionKey, PartitionRange] = field(default_factory=dict)
     partition_bytes: dict[PartitionKey, PartitionBytes] | None = None
     """None if the file's writer has not measured them."""
@@ -105,7 +126,7 @@ class Contents(Struct, array_like=True, gc=False):
 
     def outline(self, summary_bytes_max: int) -> Outline:
         """Return the outline of a file with these contents."""
-        has_unknown, summary = UNKNOWN_STREAM in self.streams, msgpack.encode(self)
+        has_unknown, summary = UNKNOWN_STREAM in self.streams, self._encoded()
         return Outline(
             encode_streams([*self.streams, *self.lost_streams]),
             has_unknown,
@@ -114,6 +135,13 @@ class Contents(Struct, array_like=True, gc=False):
             max([each.newest_ms for each in self.partitions.values()], default=-1),
             summary if len(summary) <= summary_bytes_max else b"",
         )
+
+    def _encoded(self) -> bytes:
+        """Encode a summary. That of a file without totals stays as earlier versions wrote it."""
+        if any(each.counted_size for each in self.streams.values()):
+            return msgpack.encode(self)
+        ranges = {id_: StreamRange(e.first, e.last, e.size) for id_, e in self.streams.items()}
+        return msgpack.encode(replace(self, streams=ranges))
 
     def add_lost(self, streams: Sequence[StreamId]) -> None:
         """Account for a row of `UNKNOWN_STREAM` that may belong to these streams, or to any."""
@@ -127,7 +155,11 @@ class Contents(Struct, array_like=True, gc=False):
         if UNKNOWN_STREAM in other.streams:
             self.add_lost(other.lost_streams)
         for stream, found in other.streams.items():
-            self.add_stream(stream, found.first, found.last, found.size)
+            known = self.add_stream(stream, found.first, found.last, found.size)
+            known.counted_size += found.counted_size
+            known.records += found.records
+            known.value_bytes += found.value_bytes
+            known.flags |= found.flags
         for key, offsets in other.partitions.items():
             self.add_partition(key, offsets.offset, offsets.end, offsets.newest_ms)
         if other.partition_bytes is not None:
@@ -146,13 +178,26 @@ class Contents(Struct, array_like=True, gc=False):
                 known.counted += new.counted
                 known.copied += new.copied
 
-    def add_stream(self, stream: StreamId, first: Offset, last: Offset, size: int) -> None:
-        """Account for records of a stream."""
+    def add_stream(self, stream: StreamId, first: Offset, last: Offset, size: int) -> CountedRange:
+        """Account for the rows of a stream, and return its range."""
         if (known := self.streams.get(stream)) is None:
-            self.streams[stream] = StreamRange(first, last, size)
+            known = self.streams[stream] = CountedRange(first, last, size)
         else:
             known.first, known.last = min(known.first, first), max(known.last, last)
             known.size += size
+        return known
+
+    def add_row(self, offset: Offset, sizes: StreamSizes, counts: Sequence[EntryCount]) -> None:
+        """Account for the streams of one row."""
+        is_counted = not counts or counts[0][0] != UNKNOWN_STREAM
+        for stream, size in sizes:
+            self.add_stream(stream, offset, offset, size).counted_size += size * is_counted
+        for stream, flags, records, size in counts:
+            # The batches of transactions are missing here, and count as their committed copies.
+            if (known := self.streams.get(stream)) is not None:
+                known.records += records
+                known.value_bytes += size
+                known.flags |= flags
 
     def add_partition(self, key: PartitionKey, offset: int, end: int, newest_ms: int) -> None:
         """Account for Kafka offsets of a partition."""
@@ -311,6 +356,13 @@ class NewFile(NamedTuple):
             raise BadFileError(file.name, f"was written with {rows} of {self.tally.rows} entries")
 
 
+def _count_row(row: Row, codec: EntryCodec) -> Sequence[EntryCount]:
+    if not row.details.is_joined:
+        return count_entry(row.entry, codec)
+    _, count, headers = joined_head(row.entry)
+    return count_records(headers, count, joined_packed_bytes(row.entry), row.entry, codec)
+
+
 class _OpenBlock:
     __slots__ = ("contents", "parts", "size")
 
@@ -332,7 +384,9 @@ class FileWriter:
         measure: MeasurePartitions | None = None,
         *,
         is_for_compaction: bool = False,
+        codec: EntryCodec = NO_DICTIONARIES,
     ) -> None:
+        self._codec = codec
         self._measure = measure
         self._block_bytes = block_bytes
         self._is_for_compaction = is_for_compaction
@@ -359,8 +413,7 @@ class FileWriter:
         contents.last = offset
         contents.newest_us = max(contents.newest_us, timestamp_us)
         contents.has_tombstones |= bool(details.tombstones)
-        for stream, size in sizes:
-            contents.add_stream(stream, offset, offset, size)
+        contents.add_row(offset, sizes, _count_row(row, self._codec))
         if sizes[-1][0] == UNKNOWN_STREAM:
             contents.add_lost(details.lost_streams or ())
         if details.lost_from is not None:

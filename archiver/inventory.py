@@ -6,6 +6,7 @@ Sizes are exact to one block. A size limit therefore keeps slightly more than it
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing
@@ -15,6 +16,7 @@ from corfu.formats.archive_results import ArchiveUsage, StreamUsage
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import NO_STREAM
+from corfu.formats.stream_totals import ESTIMATED
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
@@ -257,6 +259,16 @@ class Inventory:
                     sizes[stream] += file.footer_at // len(streams)
         return sizes
 
+    def _total_of(self, stream: StreamId, kept_bytes: int) -> tuple[int, int, int] | None:
+        """Return `StreamUsage.total`. Deleted and uncounted rows are assumed to be average."""
+        if (found := self.ranges.get(stream)) is None or not found.counted_size:
+            return None
+        is_whole = found.first >= self.view.start_of(stream)
+        if is_whole and kept_bytes == found.size == found.counted_size:
+            return found.flags, found.records, found.value_bytes
+        share = kept_bytes / found.counted_size
+        return ESTIMATED, math.ceil(found.records * share), round(found.value_bytes * share)
+
     async def usage(self, cutoffs: Cutoffs) -> ArchiveUsage:
         """Return the size of each stream, and what these cutoffs would delete."""
         files, streams, estimates = self.view.manifest.files, [], self._estimates()
@@ -270,7 +282,8 @@ class Inventory:
                 due += await self._bytes_below(stream, new, start)
                 due -= await self._bytes_below(stream, old, start)
             kept += estimates.get(stream, 0)
-            streams.append(StreamUsage(stream, kept, due, start, generations.get(stream, 0)))
+            total = self._total_of(stream, kept)
+            streams.append(StreamUsage(stream, kept, due, start, generations.get(stream, 0), total))
         dead = (await self._dead_summary(self._root)).dead
         sizes = await self._partitions.kept_sizes(self._root)
         partitions = tuple((*key, size) for key, size in sizes.items() if size)

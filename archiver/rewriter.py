@@ -70,7 +70,10 @@ class Rewriter:
         is_for_compaction = files[0].is_for_compaction
         measure = measure_for(view.status, self._codec)
         writer = FileWriter(
-            self._settings.block_bytes, measure, is_for_compaction=is_for_compaction
+            self._settings.block_bytes,
+            measure,
+            is_for_compaction=is_for_compaction,
+            codec=self._codec,
         )
         starts: dict[PartitionKey, int] = {}
         has_changed = len(files) > 1

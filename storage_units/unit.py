@@ -30,6 +30,7 @@ from corfu.messages import (
     FEATURE_PUSH,
     FEATURE_SLOTS,
     FEATURE_SPARSE,
+    FEATURE_TOTALS,
     ArchiveUsed,
     Copy,
     Deliver,
@@ -48,6 +49,7 @@ from corfu.messages import (
     GetKeyUses,
     GetLayout,
     GetRetained,
+    GetTotals,
     Inspect,
     InspectHeaders,
     Install,
@@ -100,6 +102,7 @@ from .handlers.notices import NoticeHandler
 from .handlers.reads import FilteredReadHandler, ReadHandler
 from .handlers.retained import report_retained
 from .handlers.token_queries import TokenQuerier
+from .handlers.totals import report_totals
 from .handlers.writes import WriteHandler
 from .pings import SuccessorMonitor
 from .repair.damage_repair import DamageRepairer
@@ -510,6 +513,7 @@ class StorageUnit:
             ReadPartial: self._filtered.read,
             LoadDictionary: self._filtered.load_dictionary,
             ReadLast: partial(read_last, self._context),
+            GetTotals: partial(report_totals, self._context),
             Fill: self._fills.fill,
             Measure: self._measure,
             GetLayout: partial(send_layout, self._context),
@@ -583,6 +587,7 @@ class StorageUnit:
             | FEATURE_OPEN
             | FEATURE_PUSH
             | FEATURE_KEYS
+            | FEATURE_TOTALS
             | FEATURE_SLOTS
             | FEATURE_CLOSED_READS
             | FEATURE_SPARSE

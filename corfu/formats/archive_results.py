@@ -82,7 +82,8 @@ class StreamUsage(Struct, frozen=True, array_like=True):
     """A stream's kept bytes in the archive, and those that its policy would delete now.
 
     `start` is the start that the stream would then have. `generation` is that of the newest Kafka
-    topic with records in the stream, or 0.
+    topic with records in the stream, or 0. `total` has the flags, the number and the size of its
+    kept records, as in `corfu.formats.stream_totals`, unless an earlier version wrote all of them.
     """
 
     stream: StreamId
@@ -90,6 +91,7 @@ class StreamUsage(Struct, frozen=True, array_like=True):
     due_bytes: int
     start: Offset
     generation: int = 0
+    total: tuple[int, int, int] | None = None
 
 
 class ArchiveUsage(_Result, frozen=True, tag=6):

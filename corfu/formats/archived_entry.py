@@ -163,6 +163,11 @@ def encode_with_parts(main: Value, parts: Sequence[bytes]) -> bytes:
     return b"".join((head, struct.pack(f">{len(parts)}I", *map(len, parts)), *parts))
 
 
+def joined_packed_bytes(entry: bytes) -> int:
+    """Return the size of the lengths and records at the end of a result of `encode_joined`."""
+    return len(entry) - _JOINED_HEAD.size - int(_JOINED_HEAD.unpack_from(entry)[2])
+
+
 def joined_head(entry: bytes) -> tuple[int, int, bytes]:
     """Return the timestamp, record count and labels of a result of `encode_joined`."""
     timestamp_us, count, length = _JOINED_HEAD.unpack_from(entry)

@@ -615,6 +615,15 @@ def decode_slots_and_times(
     return runs, slots, times
 
 
+def unlisted_streams(columns: bytes) -> set[StreamId]:
+    """Return the streams of `unlisted_runs`, without an object for each run."""
+    data = _by_number(columns).get(_Column.RUNS, b"")
+    if len(data) % _RUN.size:
+        raise WireError("runs of an entry that are cut short")
+    distinct = set(memoryview(data).cast("Q"))
+    return {stream for stream, _ in _runs(struct.pack(f"{len(distinct)}Q", *distinct))}
+
+
 def decode_runs_and_keys(
     summary: Summary, columns: bytes
 ) -> tuple[tuple[tuple[StreamId, int], ...], Sequence[bytes | None] | None]:

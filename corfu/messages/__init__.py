@@ -10,6 +10,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `network`: measurement of the links between servers.
 - `maintenance`: maintenance and clean stops of storage units.
 - `retained`: the entries that a returning unit still has.
+- `totals`: the number and size of each stream's records on a unit.
 - `paxos`: messages between sequencer replicas.
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
   metadata and access keys.
@@ -50,6 +51,7 @@ from corfu.messages.retained import *
 from corfu.messages.sequencer import *
 from corfu.messages.slow_clients import *
 from corfu.messages.tenants import *
+from corfu.messages.totals import *
 from corfu.messages.transactions import *
 from corfu.messages.units import *
 

@@ -168,7 +168,8 @@ class IndexWriter:
             while self._clock.now() >= self._retry_at:
                 await self._flush()
                 with suppress(_DamagedFileError):
-                    if not (await self._merge() or await self._rebuild() or await self._verify()):
+                    has_worked = await self._merge() or await self._rebuild()
+                    if not (has_worked or await self._verify() or self._discard_outdated()):
                         return
                 await self._remove_obsolete()
         except OSError as error:
@@ -254,6 +255,14 @@ class IndexWriter:
         await self._pause(cost_bytes)
         return True
 
+    def _discard_outdated(self) -> bool:
+        """Have one file without totals rebuilt. The others serve lookups until their turn."""
+        for file in reversed(self._index.files):
+            if file.totals is None and self._has_room(2 * file.size):
+                self._index.remove(file)
+                return True
+        return False
+
     async def _index_entries(self, offsets: range, buffer: PostingBuffer) -> tuple[int, int]:
         """Add the first of these offsets to a buffer. Return their number and cost in bytes."""
         plan = partial(self._plan_step, offsets)
@@ -299,7 +308,10 @@ class IndexWriter:
         for chain in self._index.chains.values():
             # A partly trimmed file is left alone, so that the next trim can delete it.
             whole = [
-                file for file in chain if file.offsets.start >= self._store.unit_state.trim_mark
+                file
+                for file in chain
+                if file.totals is not None
+                and file.offsets.start >= self._store.unit_state.trim_mark
             ]
             files = choose_merge(whole, idle=self._owner.idle)
             if files and self._has_room(sum(file.size for file in files)):
@@ -325,16 +337,20 @@ class IndexWriter:
             postings = self._index.implementation.merge_postings(parts, low, end - 1)
             await self._execute(WriteAt(_MERGED_NAME, encoder.position, encoder.add(postings)))
             await self._pause(2 * len(postings))
-        await self._publish(_MERGED_NAME, encoder, b"")
+        totals = b""
+        for file in files:
+            totals = self._index.implementation.merge_totals(totals + await self._read_totals(file))
+        await self._publish(_MERGED_NAME, encoder, b"", totals)
 
     async def _verify(self) -> bool:
         """Reread one file for a scrub. Return False if none is left."""
         if not self._index.unverified:
             return False
         if self._index.has(file := self._index.unverified.pop()):
-            position, footer = sum(file.table_extent), file.footer()
+            position, footer = sum(file.totals_extent), file.footer()
             found = await self._fetch(file.name, position, len(footer), fresh=True)
             self._check_intact(file, is_intact=found == footer)
+            await self._read_totals(file)
             table, step_pages = await self._read_table(file), _STEP_BYTES // PAGE_BYTES
             for first in range(0, file.pages, step_pages):
                 pages = range(first, min(file.pages, first + step_pages))
@@ -345,6 +361,13 @@ class IndexWriter:
         data = await self._fetch(file.name, *file.table_extent) if file.count else b""
         self._check_intact(file, is_intact=xxh3_64_intdigest(data) == file.table_digest)
         return array("Q", data)
+
+    async def _read_totals(self, file: PostingFile) -> bytes:
+        if file.totals is None or not file.totals[0]:
+            return b""
+        data = await self._fetch(file.name, *file.totals_extent)
+        self._check_intact(file, is_intact=xxh3_64_intdigest(data) == file.totals[1])
+        return data
 
     async def _read_pages(self, file: PostingFile, table: array[int], pages: range) -> bytes:
         data = await self._fetch(file.name, *file.pages_extent(pages))
@@ -379,15 +402,18 @@ class IndexWriter:
 
     async def _write(self, offsets: range, buffer: PostingBuffer) -> None:
         postings = buffer.encode(offsets.start, offsets[-1] + 1)
-        self._check_room(len(postings))
+        totals = buffer.totals(self._store.index, offsets.start, offsets.stop, offsets.step)
+        self._check_room(len(postings) + len(totals))
         await self._execute(Allocate(_NEW_NAME, 0))
-        await self._publish(_NEW_NAME, self._encoder(offsets), postings)
+        await self._publish(_NEW_NAME, self._encoder(offsets), postings, totals)
 
-    async def _publish(self, temporary: str, encoder: PostingFileEncoder, postings: bytes) -> None:
+    async def _publish(
+        self, temporary: str, encoder: PostingFileEncoder, postings: bytes, totals: bytes
+    ) -> None:
         """Complete a file with its last postings, and start using it."""
         # A damaged file of the same name may still wait for its removal.
         await self._remove_obsolete()
-        position, (file, data) = encoder.position, encoder.finish(postings)
+        position, (file, data) = encoder.position, encoder.finish(postings, totals)
         file = self._index.with_unique_name(file)
         write, rename = WriteAt(temporary, position, data), Rename(temporary, file.name)
         if self._store.unit_state.sync is SyncMode.ALWAYS:

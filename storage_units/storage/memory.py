@@ -7,6 +7,7 @@ implementation. The Rust code also imports the tables' element types from this m
 from __future__ import annotations
 
 from corfu.formats.reducer import EntryReducer
+from corfu.formats.stream_totals import merge_totals
 
 from .confirmations import Confirmation, Confirmations, EarlyNotices
 from .entry_cache import EntryCache
@@ -33,4 +34,5 @@ __all__ = [
     "TentativeEntry",
     "has_term",
     "merge_postings",
+    "merge_totals",
 ]

@@ -1,7 +1,8 @@
 """Posting files, which hold the stream index of one chain's closed offsets in a range.
 
 A file is immutable. It has pages of sorted postings, a page table with the first posting of each
-page and then the digest of each, and a footer with the table's digest. All are little-endian.
+page and then the digest of each, the totals of its streams, and a footer with the digests of the
+table and the totals. All are little-endian. A file of version 1 has no totals.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ PAGE_POSTINGS = 512
 PAGE_BYTES = PAGE_POSTINGS * POSTING_BYTES
 
 _MAGIC = b"CORFUPST"
-_VERSION = 1
 _FOOTER = struct.Struct("<8sHxxI16sQQQQ")
+_TOTALS = struct.Struct("<QQ")
+"""The start of a footer of version 2: the length and the digest of the totals."""
 _DIGEST_BYTES = 8
 _TABLE_ROW_BYTES = 16
 
@@ -42,6 +44,8 @@ class PostingFile(Struct, frozen=True, eq=False):
     count: int
     table_digest: int
     has_step_in_name: bool = False
+    totals: tuple[int, int] | None = None
+    """The length and the digest of the totals; None in version 1."""
 
     @property
     def name(self) -> str:
@@ -57,7 +61,12 @@ class PostingFile(Struct, frozen=True, eq=False):
     @property
     def size(self) -> int:
         """The size in bytes."""
-        return sum(self.table_extent) + _FOOTER.size + _DIGEST_BYTES
+        return sum(self.totals_extent) + len(self.footer())
+
+    @property
+    def totals_extent(self) -> tuple[int, int]:
+        """The position and length of the totals."""
+        return sum(self.table_extent), 0 if self.totals is None else self.totals[0]
 
     @property
     def table_extent(self) -> tuple[int, int]:
@@ -72,8 +81,9 @@ class PostingFile(Struct, frozen=True, eq=False):
     def footer(self) -> bytes:
         """Return the encoded footer."""
         start, stop, step = self.offsets.start, self.offsets.stop, self.offsets.step
-        fields = _FOOTER.pack(
-            _MAGIC, _VERSION, step, self.incarnation, start, stop, self.count, self.table_digest
+        version, fields = (1, b"") if self.totals is None else (2, _TOTALS.pack(*self.totals))
+        fields += _FOOTER.pack(
+            _MAGIC, version, step, self.incarnation, start, stop, self.count, self.table_digest
         )
         return fields + xxh3_64_intdigest(fields).to_bytes(_DIGEST_BYTES, "little")
 
@@ -83,18 +93,19 @@ def read_footer(disk: Disk, name: str) -> PostingFile | None:
     length = _FOOTER.size + _DIGEST_BYTES
     try:
         size = disk.size(name)
-        data = disk.read(name, max(0, size - length), length)
+        data = disk.read(name, (at := max(0, size - length - _TOTALS.size)), size - at)
     except OSError:
         return None
-    if len(data) != length:
+    if len(data) < length:
         return None
-    _, _, step, incarnation, start, stop, count, digest = _FOOTER.unpack_from(data)
+    _, version, step, incarnation, start, stop, count, digest = _FOOTER.unpack_from(data, -length)
     if not step or not 0 < stop - start <= SPAN_MAX or (stop - start) % step:
         return None
+    totals = None if version == 1 else _TOTALS.unpack_from(data)
     file = PostingFile(
-        range(start, stop, step), incarnation, count, digest, name.endswith(f"-{step}")
+        range(start, stop, step), incarnation, count, digest, name.endswith(f"-{step}"), totals
     )
-    return file if (file.footer(), file.name, file.size) == (data, name, size) else None
+    return file if data.endswith(file.footer()) and (file.name, file.size) == (name, size) else None
 
 
 def pages_between(table: Sequence[int], low: int, high: int) -> range:
@@ -134,12 +145,18 @@ class PostingFileEncoder:
         self._rest = data[end:]
         return self._add_pages(data[:end])
 
-    def finish(self, postings: bytes) -> tuple[PostingFile, bytes]:
-        """Take the last postings, and return the file and its last piece."""
+    def finish(self, postings: bytes, totals: bytes) -> tuple[PostingFile, bytes]:
+        """Take the last postings and the encoded totals, and return the file and its last piece."""
         pages = self._add_pages(self._rest + postings)
         table, count = self.table.tobytes(), self.position // POSTING_BYTES
-        file = PostingFile(self._offsets, self._incarnation, count, xxh3_64_intdigest(table))
-        return file, b"".join((pages, table, file.footer()))
+        file = PostingFile(
+            self._offsets,
+            self._incarnation,
+            count,
+            xxh3_64_intdigest(table),
+            totals=(len(totals), xxh3_64_intdigest(totals)),
+        )
+        return file, b"".join((pages, table, totals, file.footer()))
 
     def _add_pages(self, data: bytes) -> bytes:
         self._firsts.extend(memoryview(data).cast("Q")[::PAGE_POSTINGS])

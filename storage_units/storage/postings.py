@@ -11,8 +11,10 @@ from bisect import bisect_left, insort
 from collections.abc import Sequence
 from functools import partial
 
-from corfu.types import Offset
+from corfu.formats.stream_totals import EntryCount, count_entry, encode_totals
+from corfu.types import Offset, State
 
+from .index import STATE_MASK, OffsetIndex
 from .terms import entry_terms
 
 POSTING_BYTES = 8
@@ -23,6 +25,9 @@ SPAN_MAX = 1 << OFFSET_BITS
 """The offsets of one buffer or file are less than this far apart."""
 
 _OFFSET_MASK = SPAN_MAX - 1
+
+_COUNTS_MAX = 1 << 20
+"""The most pairs of entry and stream that a buffer counts."""
 
 _EVICT_DIVISOR = 8
 """A full buffer drops one in this many of its offsets."""
@@ -51,6 +56,8 @@ class PostingBuffer:
         self._partitions: dict[int, array[int]] = {}
         """The postings by their first byte, so that a lookup scans few of them. Each array is in
         offset order, and has only the low bits of the offsets."""
+        self._counts: dict[int, Sequence[EntryCount]] = {}
+        self._counts_free = _COUNTS_MAX
 
     def put(self, offset: int, entry: bytes) -> None:
         """Add the postings of an entry, and drop the lowest offsets if necessary."""
@@ -58,6 +65,9 @@ class PostingBuffer:
             return
         if offset - self.start >= SPAN_MAX:
             self.drop_below(offset - SPAN_MAX // 2)
+        counts = count_entry(entry)
+        self._counts_free += len(self._counts.get(offset, ())) - len(counts)
+        self._counts[offset] = counts
         for term in entry_terms(entry):
             posting = term << OFFSET_BITS | offset & _OFFSET_MASK
             partition = self._partitions.get(_partition_of(term))
@@ -69,7 +79,7 @@ class PostingBuffer:
                 insort(partition, posting, key=partial(_distance, self.start))
             self._free -= 1
         self._end = max(self._end, offset + 1)
-        while self._free < 0:
+        while self._free < 0 or self._counts_free < 0:
             self.drop_below(self.start + 1 + (self._end - 1 - self.start) // _EVICT_DIVISOR)
 
     def drop_below(self, offset: int) -> None:
@@ -79,6 +89,8 @@ class PostingBuffer:
                 count = self._place(partition, offset)
                 del partition[:count]
                 self._free += count
+            for at in [at for at in self._counts if at < offset]:
+                self._counts_free += len(self._counts.pop(at))
             self.start = offset
 
     def matching(self, terms: Sequence[int], start: int, end: int, most: int) -> list[Offset]:
@@ -101,6 +113,15 @@ class PostingBuffer:
             for posting in self._within(partition, start, end)
         }
         return array("Q", sorted(postings)).tobytes()
+
+    def totals(self, index: OffsetIndex, start: int, end: int, step: int) -> bytes:
+        """Return the encoded totals of every `step`-th offset in a range that holds an entry."""
+        return encode_totals(
+            (*count, at, at)
+            for at in filter(range(start, end, step).__contains__, self._counts)
+            if index.is_paged_out(at) or index.get(at) & STATE_MASK in (State.DATA, State.DAMAGED)
+            for count in self._counts[at]
+        )
 
     def _offsets(self, terms: Sequence[int], start: int, end: int) -> set[Offset]:
         wanted = set(terms)

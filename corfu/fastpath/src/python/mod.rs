@@ -131,6 +131,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<recent::RecentStreams>()?;
     module.add_class::<postings::PostingBuffer>()?;
     module.add_function(wrap_pyfunction!(postings::merge_postings, module)?)?;
+    module.add_function(wrap_pyfunction!(postings::merge_totals, module)?)?;
     module.add_function(wrap_pyfunction!(postings::has_term, module)?)?;
     module.add_function(wrap_pyfunction!(labels::key_indexes, module)?)?;
     module.add_class::<tail::JournalTail>()?;

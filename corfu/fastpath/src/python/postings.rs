@@ -3,8 +3,9 @@
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
+use super::index::OffsetIndex;
 use crate::shared::Shared;
-use crate::unit::{postings, terms};
+use crate::unit::{postings, terms, totals};
 
 /// Native version of `PostingBuffer` in `storage_units/storage/postings.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
@@ -42,6 +43,10 @@ impl PostingBuffer {
         self.0.with(|buffer| buffer.count(start, end))
     }
 
+    fn totals(&self, index: &OffsetIndex, start: u64, end: u64, step: u64) -> Vec<u8> {
+        index.0.with(|index| self.0.with(|buffer| buffer.totals(index, start, end, step)))
+    }
+
     fn encode(&self, start: u64, end: u64) -> Vec<u8> {
         self.0.with(|buffer| buffer.encode(start, end))
     }
@@ -51,6 +56,12 @@ impl PostingBuffer {
 #[pyfunction]
 pub fn merge_postings(parts: Vec<(PyBackedBytes, u64)>, low: u64, high: u64) -> Vec<u8> {
     postings::merge_postings(&parts, low, high)
+}
+
+/// Native version of `merge_totals` in `corfu/formats/stream_totals.py`.
+#[pyfunction]
+pub fn merge_totals(data: &[u8]) -> Vec<u8> {
+    totals::merge_totals(data)
 }
 
 /// Native version of `has_term` in `storage_units/storage/terms.py`.

@@ -21,3 +21,4 @@ pub mod store;
 pub mod tail;
 pub mod tentative;
 pub mod terms;
+pub mod totals;

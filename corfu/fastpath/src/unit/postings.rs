@@ -4,7 +4,9 @@
 use std::collections::VecDeque;
 use std::collections::vec_deque::Iter;
 
+use super::index::{DAMAGED, DATA, OffsetIndex, STATE_MASK};
 use super::terms::entry_terms;
+use super::totals::{Count, count_entry, encode_totals};
 
 const OFFSET_BITS: u32 = 24;
 const SPAN_MAX: u64 = 1 << OFFSET_BITS;
@@ -12,6 +14,9 @@ const OFFSET_MASK: u64 = SPAN_MAX - 1;
 
 /// A full buffer drops one in this many of its offsets.
 const EVICT_DIVISOR: u64 = 8;
+
+/// The most pairs of entry and stream that a buffer counts.
+const COUNTS_MAX: usize = 1 << 20;
 
 /// Three for the terms of streams, and 32 for those of keys. More would cause more cache misses.
 const PARTITIONS: usize = 35;
@@ -29,6 +34,10 @@ pub struct PostingBuffer {
     partitions: Box<[VecDeque<u64>; PARTITIONS]>,
     /// Reused memory for the terms of one entry.
     terms: Vec<u64>,
+    /// The counts of each entry, in offset order.
+    counts: VecDeque<(u64, Count)>,
+    /// Reused memory for the counts of one entry.
+    entry_counts: Vec<Count>,
 }
 
 /// Returns the distance from `base` to the offset of a buffered posting.
@@ -49,7 +58,16 @@ impl PostingBuffer {
     /// Creates a buffer for up to `count_max` postings.
     pub fn new(start: u64, count_max: usize) -> Self {
         let partitions = Box::new([const { VecDeque::new() }; PARTITIONS]);
-        Self { start, end: start, count: 0, count_max, partitions, terms: Vec::new() }
+        Self {
+            start,
+            end: start,
+            count: 0,
+            count_max,
+            partitions,
+            terms: Vec::new(),
+            counts: VecDeque::new(),
+            entry_counts: Vec::new(),
+        }
     }
 
     /// Adds the postings of an entry, and drops the lowest offsets if necessary.
@@ -60,6 +78,7 @@ impl PostingBuffer {
         if offset - self.start >= SPAN_MAX {
             self.drop_below(offset - SPAN_MAX / 2);
         }
+        self.put_counts(offset, entry);
         let mut terms = std::mem::take(&mut self.terms);
         entry_terms(entry, |term| terms.push(term));
         terms.dedup();
@@ -74,9 +93,34 @@ impl PostingBuffer {
         }
         terms.clear();
         self.terms = terms;
-        while self.count > self.count_max {
+        while self.count > self.count_max || self.counts.len() > COUNTS_MAX {
             self.drop_below(self.start + 1 + (self.end - 1 - self.start) / EVICT_DIVISOR);
         }
+    }
+
+    /// Stores the counts of an entry, instead of those of an earlier entry at its offset.
+    fn put_counts(&mut self, offset: u64, entry: &[u8]) {
+        count_entry(entry, &mut self.entry_counts);
+        let mut later = VecDeque::new();
+        if offset < self.end {
+            later = self.counts.split_off(self.counts_below(offset + 1));
+            self.counts.truncate(self.counts_below(offset));
+        }
+        self.counts.extend(self.entry_counts.iter().map(|count| (offset, *count)));
+        self.counts.append(&mut later);
+    }
+
+    fn counts_below(&self, offset: u64) -> usize {
+        self.counts.partition_point(|each| each.0 < offset)
+    }
+
+    /// Returns the encoded totals of every `step`-th offset in `[start, end)` that holds an entry.
+    pub fn totals(&self, index: &OffsetIndex, start: u64, end: u64, step: u64) -> Vec<u8> {
+        let has_entry =
+            |at| index.is_paged_out(at) || matches!(index.get(at) & STATE_MASK, DATA | DAMAGED);
+        let within = self.counts.range(self.counts_below(start)..self.counts_below(end.max(start)));
+        let own = within.filter(|(at, _)| (at - start).is_multiple_of(step) && has_entry(*at));
+        encode_totals(own.map(|&(at, count)| (count, at, at)).collect())
     }
 
     /// Adds the postings of an entry that arrived after a later one.
@@ -109,6 +153,10 @@ impl PostingBuffer {
             if queue.len() < queue.capacity() / 8 {
                 queue.shrink_to(2 * queue.len());
             }
+        }
+        self.counts.drain(..self.counts_below(offset));
+        if self.counts.len() < self.counts.capacity() / 8 {
+            self.counts.shrink_to(2 * self.counts.len());
         }
         self.start = offset;
     }

@@ -25,7 +25,7 @@ const TOKENS_MAX: usize = 4096;
 pub(super) const ENTRY_HEAD_BYTES: usize = 20;
 pub(super) const SUMMARY_BYTES: usize = 12;
 pub(super) const RUN_BYTES: usize = 8;
-const RUNS_MAX: usize = 64;
+pub(super) const RUNS_MAX: usize = 64;
 
 /// Records up to this total size are never omitted from an entry.
 const KEPT_BYTES_MAX: usize = 1024;

@@ -17,6 +17,7 @@ const KEY_TERMS_MAX: usize = 256;
 const COLUMN_RUNS: u8 = 1;
 const COLUMN_KEYS: u8 = 3;
 const COLUMN_BATCHES: u8 = 7;
+const COLUMN_PARTS: u8 = 8;
 const NULL: u32 = u32::MAX;
 
 fn key_term(stream: u32, hash: u64) -> u64 {
@@ -76,7 +77,7 @@ fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
     }
     let count: usize = runs.clone().map(|(_, records)| records).sum();
     let (lengths, mut keys) = match columns.keys {
-        Some(column) if !columns.has_batches => column.split_at_checked(4 * count)?,
+        Some(column) if columns.batches.is_none() => column.split_at_checked(4 * count)?,
         _ => Default::default(),
     };
     let mut lengths = lengths.as_chunks().0.iter().map(|length| u32::from_be_bytes(*length));
@@ -86,7 +87,7 @@ fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
     }
     for (stream, records) in runs {
         add(STREAM | u64::from(stream));
-        if columns.has_batches {
+        if columns.batches.is_some() {
             add(UNKNOWN_KEYS | u64::from(stream));
         }
         for length in lengths.by_ref().take(records).filter(|length| *length != NULL) {
@@ -98,16 +99,17 @@ fn add_decoded(entry: &[u8], add: &mut impl FnMut(u64)) -> Option<()> {
     Some(())
 }
 
-/// The label columns that determine an entry's terms.
+/// The label columns that determine an entry's terms and counts.
 #[derive(Default)]
-struct Columns<'a> {
-    runs: &'a [u8],
+pub(super) struct Columns<'a> {
+    pub runs: &'a [u8],
     keys: Option<&'a [u8]>,
-    has_batches: bool,
+    pub batches: Option<&'a [u8]>,
+    pub parts: &'a [u8],
 }
 
 impl<'a> Columns<'a> {
-    fn decode(mut data: &'a [u8]) -> Option<Self> {
+    pub fn decode(mut data: &'a [u8]) -> Option<Self> {
         let (mut columns, mut seen) = (Self::default(), [false; 256]);
         while let Some((&number, rest)) = data.split_first() {
             let (length, rest) = rest.split_first_chunk()?;
@@ -118,7 +120,8 @@ impl<'a> Columns<'a> {
             match number {
                 COLUMN_RUNS => columns.runs = column,
                 COLUMN_KEYS => columns.keys = Some(column),
-                COLUMN_BATCHES => columns.has_batches = true,
+                COLUMN_BATCHES => columns.batches = Some(column),
+                COLUMN_PARTS => columns.parts = column,
                 _ => {}
             }
             data = rest;

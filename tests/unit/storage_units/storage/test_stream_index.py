@@ -8,8 +8,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from corfu.formats.stream_totals import decode_totals
 from corfu.journal.format import journal_name
-from corfu.messages import READ_PUSH, UNSETTLED_MAX, Entries, ReadLast, Reason, Scrub
+from corfu.messages import READ_PUSH, UNSETTLED_MAX, Entries, GetTotals, ReadLast, Reason, Scrub
 from corfu.storage_units.storage import index_writer
 from corfu.storage_units.storage.identity import EarlierIncarnation
 from corfu.storage_units.storage.index import cell_location
@@ -286,3 +287,28 @@ def test_reads_agree_with_a_model_across_faults(seed):
     unit.write_index()
     assert backlog(unit) == 0
     assert unit.names == [file.name for file in unit.index.files] != []
+
+
+def records_in_first_file(unit):
+    reply = unit.bench.give(GetTotals(request(), 0, 20, 0))[-1].message
+    return reply.totals and {each[0]: each[2] for each in decode_totals(reply.totals)}
+
+
+@pytest.mark.parametrize("problem", ["version 1", "damaged"])
+def test_file_without_valid_totals_serves_lookups_and_is_rebuilt(problem):
+    unit = unit_with_files()
+    disk, file = unit.bench.disk, unit.index.files[0]
+    position, length = file.totals_extent
+    old_footer = replace(file, totals=None).footer()
+    end = old_footer if problem == "version 1" else bytes(length) + file.footer()
+    data = disk.read(file.name, 0, position) + end
+    disk.remove(file.name)
+    disk.allocate(file.name, 0)
+    disk.write(file.name, 0, data)
+    disk.sync(file.name)
+    disk.sync_folder()
+    unit.restart()
+    assert (unit.scan(2), backlog(unit)) == ({5: DATA, 25: DATA}, 0)
+    assert records_in_first_file(unit) is None
+    unit.write_index()
+    assert records_in_first_file(unit) == {1: 19, 2: 1}
