@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.client.reads.cache import ValueCache
-from corfu.errors import UnwrittenError, UsageError
+from corfu.errors import UnwrittenError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition
 from corfu.formats.filters import Filter
@@ -27,6 +27,7 @@ from corfu.messages import (
     StreamPolicy,
     not_guarded_refusal,
 )
+from corfu.refusals import NameTakenError
 from corfu.stats import AppendStats
 from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Offset, Position, State, StreamId
@@ -144,6 +145,8 @@ class ScanRules(NamedTuple):
     """Whether a read by key may omit the parts of a large append that have only other keys."""
     omits_other_streams: bool = False
     """Whether units should remove the records of other streams, even if all slots are wanted."""
+    hides_internal: bool = True
+    """Whether a joined scan of the whole log omits internal records, and large appends' parts."""
     on_replaced: Callable[[ReplacedRecords], None] | None = None
     """Called for each page of archived records."""
 
@@ -388,9 +391,17 @@ class Backend(abc.ABC):
 
     async def find_guarded(self, name: str, deadline: float) -> GuardedInfo | None:
         """Return a guarded stream, or None if there is none. Raise UsageError for a plain one."""
-        if name not in self.guarded and self.is_appendable(name):
-            raise UsageError(not_guarded_refusal(name))
+        if name not in self.guarded and name in self.known_ids:
+            raise NameTakenError(not_guarded_refusal(name))
         return self.guarded.get(name)
+
+    @abc.abstractmethod
+    async def is_name_free(self, name: str, deadline: float) -> bool:
+        """Return True if a name has no stream, or a deleted one. Update `guarded` if it has one."""
+
+    @abc.abstractmethod
+    async def release_name(self, name: str, deadline: float) -> None:
+        """Take the name from a stream that is deleted and unused, so that a table can have it."""
 
     async def refresh_guarded(self, names: Sequence[str], deadline: float) -> None:
         """Update `guarded` for these names, whose tables other clients may have dropped."""
@@ -430,11 +441,11 @@ class Backend(abc.ABC):
         """Return a function that gives the pause before each retry after a conflict."""
         return lambda: 0.0
 
+    @abc.abstractmethod
     def without_internal(
         self, lists: AsyncGenerator[list[Value], None]
     ) -> AsyncGenerator[list[Value], None]:
-        """Remove the gateways' own entries and the parts of large appends from a scan."""
-        return lists
+        """Hide internal records and the parts of large appends. See `PartlyInternalValue`."""
 
     async def read(self, offset: Offset, deadline: float) -> Value:
         """Return the value at an offset. Raises UnwrittenError at or above the tail."""

@@ -363,7 +363,8 @@ class Log(abc.ABC):
                 None, every record that a native client or a Kafka producer has appended, and
                 committed if it is in a transaction, is yielded once as `Record`.
             on_lost: What to do at an offset with no intact copy: "raise" or "skip".
-            raw: Yield the whole log as it is stored: with the gateways' internal records, Kafka
+            raw: Yield the whole log as it is stored: with the internal records of queues, groups,
+                mirrors and gateways, the remaining rows of dropped tables, Kafka
                 batches undecoded, also those of open and aborted transactions, and each large
                 append as empty records followed by its parts.
             timeout: The maximum time to wait for the next records, in seconds.

@@ -31,6 +31,10 @@ class GuardedStreamError(UsageError):
     """A request for plain streams named a guarded stream or a table."""
 
 
+class NameTakenError(UsageError):
+    """A request for a table named a stream."""
+
+
 class PolicyChangedError(UsageError):
     """A change of a stream's policy was based on an outdated version."""
 
@@ -52,6 +56,7 @@ _UNCODED: dict[str, type[CorfuError]] = {
     re.escape(RIGHTS_CHANGED): RightsChangedError,
     re.escape(TABLE_WAS_DROPPED): TableDroppedError,
     rf"the stream \S+ {IS_GUARDED}: .*": GuardedStreamError,
+    r"\S+ is a plain stream\b.*": NameTakenError,
     rf".* {NOT_MARKED}: .*": NotMarkedError,
     rf"{HELD_BACK} .*": TrimLimitError,
 }

@@ -104,7 +104,7 @@ START = StateKind(
     "start",
     """StreamState.start StreamState.start_revision StreamState.is_hidden Partition.start
     GatewayState.deleted TopicRow.start TopicRow.is_deleted StreamRow.start StreamRow.is_deleted
-    directory.HIDDEN_GUARDED""",
+    directory.HIDDEN_GUARDED directory.DELETED_TOPIC""",
     backup=_COPIED,
     restore=_AS_OF_POINT,
     mirror=Treatment(StateAction.TRANSLATED, "with `--deletions`"),
@@ -152,7 +152,8 @@ PROTOCOL_SETTINGS = StateKind(
 )
 TABLES = StateKind(
     "tables",
-    "directory.GUARDED directory.PLAIN_WRITERS directory.DROPPED Topic.is_read_only",
+    """directory.GUARDED directory.PLAIN_WRITERS directory.DROPPED Topic.is_read_only
+    directory.REMOVED_INTERNAL""",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=_COPIED,

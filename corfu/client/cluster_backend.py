@@ -40,6 +40,7 @@ from corfu.client.erasures import ErasureClient, Waiter
 from corfu.client.guarded_directory import GuardedDirectory
 from corfu.client.id_expiry import expire_deleted_ids
 from corfu.client.mixed_writers import MixedWriterClient
+from corfu.client.name_release import DeletedNames
 from corfu.client.reads.archive_reader import ArchiveReader
 from corfu.client.reads.bursts import BurstReader, OnValue
 from corfu.client.reads.cache import ValueCache
@@ -100,7 +101,7 @@ from corfu.messages import (
     is_droppable,
     not_guarded_refusal,
 )
-from corfu.refusals import TrimLimitError, error_of
+from corfu.refusals import NameTakenError, TrimLimitError, error_of
 from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.loggers import warn_always
 from corfu.shared_calls import SharedCalls
@@ -171,7 +172,8 @@ class ClusterBackend(Backend):
         )
         directory.on_first_stream.append(lambda: cluster.run_until_closed(expire_ids()))
         self._tiers = ArchiveReader(cluster, directory, self.archive)
-        self._internal = InternalEntryFilter(cluster, directory)
+        self._internal = InternalEntryFilter(cluster, directory, self.guarded_directory)
+        self._deleted_names = DeletedNames(self, directory, cluster.endpoint)
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
         self._on_close = on_close
@@ -262,14 +264,26 @@ class ClusterBackend(Backend):
 
     async def find_guarded(self, name: str, deadline: float) -> GuardedInfo | None:
         """See `Backend`."""
-        is_internal = ":" in name
-        if name not in (self.guarded if is_internal else self.directory.known):
+        if name not in self.guarded:
             await self._run(self.guarded_directory.find((name,), deadline))
-        if name not in self.guarded and not is_internal:
+        if name not in self.guarded and ":" not in name:
             stream = await self._run(self.directory.find_stream(name, deadline))
             if stream is not None and name not in self.guarded:
-                raise UsageError(not_guarded_refusal(name))
+                raise NameTakenError(not_guarded_refusal(name))
         return self.guarded.get(name)
+
+    async def is_name_free(self, name: str, deadline: float) -> bool:
+        """See `Backend`."""
+        if await self._run(self._deleted_names.find(name, deadline)) is not None:
+            return True
+        await self._run(self.directory.forget_released(deadline))
+        await self.refresh_guarded((name,), deadline)
+        return await self._run(self.directory.find_stream(name, deadline)) is None
+
+    async def release_name(self, name: str, deadline: float) -> None:
+        """See `Backend`."""
+        await self._run(self._deleted_names.release(name, deadline))
+        await self.refresh_guarded((name,), deadline)
 
     async def refresh_guarded(self, names: Sequence[str], deadline: float) -> None:
         """See `Backend`."""

@@ -550,8 +550,26 @@ class DirectoryClient:
 
     def forget_replaced(self, name: str, id_: StreamId) -> None:
         """Forget the removed plain stream whose name a guarded stream with this id now has."""
-        if self.expects_removals and (old := self.known.get(name, id_)) < id_:
-            self._forget([NamedStream(name, old)])
+        if (old := self.known.get(name, id_)) < id_:
+            self._forget_renamed([NamedStream(name, old)])
+
+    async def forget_released(self, deadline: float) -> None:
+        """Forget the plain streams that have lost their names. Raises the errors of `ask`."""
+        doing = "check the ids of streams"
+        if await self.leader_supports(ClusterFeature.CHAINS.version, deadline, doing):
+            message = GetShapes(self._cluster.endpoint.new_request(), (HANDLES_REMOVAL,))
+            if (await self.expect(ShapesAre, message, deadline, doing)).reshaped != self._reshaped:
+                await self.refresh_shapes(deadline)
+
+    def _forget_renamed(self, streams: Sequence[NamedStream]) -> None:
+        """Like `_forget`, but also for ids that appends use (rule `table-gets-new-id`)."""
+        if used := [each for each in streams if self.permanent.get(each.name) == each.id]:
+            self.expire_ids([each.name for each in used])
+            # A renamed stream keeps its place, which an incremental listing has passed.
+            self._listing = StreamListing()
+        self._forget(streams)
+        for each in () if self.expects_removals else used:
+            self._report_removal(each.id)
 
     def _report_removal(self, stream: StreamId) -> None:
         for callback in tuple(self.on_removed):
@@ -607,6 +625,9 @@ class DirectoryClient:
                 continue
             if stream.name in self.guarded:
                 self.forget_table(self.guarded[stream.name])
+            elif old < stream.id and stream.name in self.permanent:
+                self.expire_ids((stream.name,))
+                self._report_removal(old)
             elif self.expects_removals and old < stream.id:
                 self._report_removal(old)
             may_be_removed = self.expects_removals or stream.name in self.shapes
@@ -634,10 +655,12 @@ class DirectoryClient:
         revisions, step = [], NAMES_PER_MESSAGE_MAX - 1
         for at in range(0, max(1, len(names)), step):
             part = names[at : at + step]
-            cached = {NamedStream(name, self.known[name]) for name in part if name in self.known}
+            plain = (name for name in part if name in self.known and name not in self.guarded)
+            cached = [NamedStream(name, self.known[name]) for name in plain]
             message = GetShapes(self._cluster.endpoint.new_request(), (*part, HANDLES_REMOVAL))
             reply = await self.expect(ShapesAre, message, deadline, "get the shapes of streams")
-            self._forget(cached.difference(reply.streams))
+            found = set(reply.streams)
+            self._forget_renamed([each for each in cached if each not in found])
             self._apply_shapes(reply)
             revisions.append(reply.reshaped)
         return min(revisions)

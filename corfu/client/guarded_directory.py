@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from corfu.cluster_features import ClusterFeature
-from corfu.errors import UsageError
 from corfu.messages import (
     GUARDED_VERSION,
     NAMES_PER_MESSAGE_MAX,
@@ -22,6 +21,7 @@ from corfu.messages import (
     is_removable,
     not_guarded_refusal,
 )
+from corfu.refusals import NameTakenError
 from corfu.runtime.event_loop import retrieve_error, wait_until_done
 from corfu.types import Offset, StreamId
 
@@ -76,7 +76,7 @@ class GuardedDirectory:
             message = CreateGuarded(self._cluster.endpoint.new_request(), name, kind)
             await self._look_up(message, (name,), deadline, f"create {name!r}")
             if name in self._directory.permanent and name not in self._directory.guarded:
-                raise UsageError(not_guarded_refusal(name))
+                raise NameTakenError(not_guarded_refusal(name))
         return found
 
     async def find(self, names: Sequence[str], deadline: float) -> None:

@@ -44,6 +44,7 @@ async def expire_deleted_ids(
 
 async def _check_ids(directory: DirectoryClient, archive: ArchiveClient, deadline: float) -> None:
     await directory.count_streams(deadline)
+    await directory.forget_released(deadline)
     if directory.expects_removals and await directory.leader_supports(
         ClusterFeature.CHAINS.version, deadline, "find deleted streams"
     ):

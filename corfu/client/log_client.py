@@ -172,6 +172,11 @@ class LogClient(Log):
         return {name: id_ for id_, name in (await self._backend.list_streams(deadline)).items()}
 
     @property
+    def connection(self) -> Cluster:
+        """The layout and the servers' features, exposed for commands."""
+        return self._backend.cluster
+
+    @property
     def guarded(self) -> GuardedDirectory:
         """The client of the guarded streams and tables, exposed for commands and gateways."""
         return self._backend.guarded_directory

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, aclosing
 from functools import partial
 
 from corfu.backend import (
@@ -56,6 +56,7 @@ from corfu.messages import GuardedInfo, GuardedKind, LetterHold, StreamPolicy
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import SPARE_RETRY_S, Committer
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded, wait_until_done
+from corfu.scans.internal_rows import streams_of, without_streams
 from corfu.stats import AppendStats, ThroughputCounter
 from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Offset, Position, State, StreamId
@@ -244,6 +245,37 @@ class LocalBackend(Backend):
         stream = await self._names.create_guarded(name, kind, self.known.tail, deadline)
         await self._reveal((stream.id,), deadline)
         return stream
+
+    async def is_name_free(self, name: str, deadline: float) -> bool:
+        """See `Backend`."""
+        if (stream := self._names.known.get(name)) is None:
+            return True
+        is_used = await self._changes.written([stream], self.known.tail)
+        return not is_used and self._is_idle_and_deleted(name, stream)
+
+    def _is_idle_and_deleted(self, name: str, stream: StreamId) -> bool:
+        """Return True if a stream is deleted, and has no group and no unfinished append."""
+        calls = [*self._queue, *(call for *_, calls in self._batch for call in calls)]
+        return (
+            self._catalog.manifest.state_of(stream).is_hidden
+            and self.coordinator.reader_of(name) is None
+            and all(getattr(each, "stream", "") != name for call in calls for each in call.records)
+        )
+
+    async def release_name(self, name: str, deadline: float) -> None:
+        """See `Backend`. The stream's id is then treated like that of a dropped table."""
+        names = self._names
+        async with self._condition_lock:
+            stream = names.known.get(name)
+            if stream is None or not self._is_idle_and_deleted(name, stream):
+                return
+            # An append during the search looks the name up, which makes it appendable again.
+            names.permanent.pop(name, None)
+            is_used = await self._changes.written([stream], self.known.tail)
+            if not (is_used or name in names.permanent) and self._is_idle_and_deleted(name, stream):
+                for callback in tuple(self.on_removed):
+                    callback(stream)
+                await names.release(name, self.known.tail, deadline)
 
     async def drop_table(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
         """See `Backend`."""
@@ -490,6 +522,16 @@ class LocalBackend(Backend):
         """See `Backend`."""
         ids = await self.stream_ids(() if stream is None else (stream,), deadline, create=False)
         await self._change("purge", self._cleaner.purge(ids[0] if ids else None), deadline)
+
+    async def without_internal(
+        self, lists: AsyncGenerator[list[Value], None]
+    ) -> AsyncGenerator[list[Value], None]:
+        """See `Backend`."""
+        internal = self._names.internal
+        async with aclosing(lists):
+            async for values in lists:
+                kept = (without_streams(e, streams_of(e, self.codec), internal) for e in values)
+                yield list(filter(None, kept)) if internal else values
 
     async def hidden_streams(self, deadline: float) -> set[StreamId]:
         """See `Backend`."""

@@ -34,6 +34,7 @@ from corfu.messages import (
     not_guarded_refusal,
 )
 from corfu.ports import Disk, DiskWorker
+from corfu.refusals import NameTakenError
 from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, StreamId
 
@@ -124,6 +125,8 @@ class LocalNames:
         """All ids, including those that are not durable yet."""
         self._taken = set(known.values())
         self._dropped = {name for name in known if name.startswith(_DROPPED_PREFIX)}
+        self.internal = {id_ for name, id_ in known.items() if ":" in name}
+        """The ids of internal and dropped tables."""
         self._dropping: list[GuardedInfo] = []
         self._count_deleted = count_deleted
         self.on_dropped: list[Callable[[GuardedInfo], None]] = []
@@ -149,7 +152,8 @@ class LocalNames:
             self._forget(name)
 
     def _forget(self, name: str) -> None:
-        del self._ids[name], self._guarded[name]
+        del self._ids[name]
+        self._guarded.pop(name, None)
         self._dropped.discard(name)
         self.known.pop(name, None)
         self.guarded.pop(name, None)
@@ -166,6 +170,8 @@ class LocalNames:
             if name not in self._ids:
                 self._add(name)
         await self._wait_until_durable(names, deadline)
+        if create:
+            self.permanent.update((name, self.known[name]) for name in names)
         return tuple(self.known[name] for name in names)
 
     async def create_guarded(
@@ -176,24 +182,39 @@ class LocalNames:
             self._add(name)
             self._guarded[name] = GuardedInfo(name, self._ids[name], kind, start)
         elif name not in self._guarded:
-            raise UsageError(not_guarded_refusal(name))
+            raise NameTakenError(not_guarded_refusal(name))
         await self._wait_until_durable((name,), deadline)
         return self.guarded[name]
 
     async def drop(self, table: GuardedInfo, edges: KnownEdges, deadline: float) -> None:
         """Free a table's name. All its records must be below the tail."""
-        name = f"{_DROPPED_PREFIX}{table.id}"
         if self._guarded.get(table.name) == table:
             trimmed = [n for n in self._dropped if self._guarded[n].start <= edges.trim_mark]
             for old in (table.name, *trimmed):
                 self._forget(old)
-            self._dropped.add(name)
             self._dropping.append(table)
-            self._ids[name] = table.id
-            self._guarded[name] = GuardedInfo(name, table.id, table.kind, edges.tail)
+            self._reserve(table.id, edges.tail)
             for callback in self.on_dropped:
                 callback(table)
         await self._wait_until_durable(sorted(self._dropped), deadline)
+
+    async def release(self, name: str, tail: Offset, deadline: float) -> None:
+        """Free the name of a deleted stream. All its records must be below the tail."""
+        id_, guarded = self._ids[name], self.guarded.get(name)
+        self._forget(name)
+        self._reserve(id_, tail)
+        if guarded is not None:
+            for callback in self.on_dropped:
+                callback(guarded)
+        await self._wait_until_durable(sorted(self._dropped), deadline)
+
+    def _reserve(self, id_: StreamId, tail: Offset) -> None:
+        """Keep an id that has lost its name, until its records are gone."""
+        name = f"{_DROPPED_PREFIX}{id_}"
+        self._dropped.add(name)
+        self.internal.add(id_)
+        self._ids[name] = id_
+        self._guarded[name] = GuardedInfo(name, id_, GuardedKind.TABLE, tail)
 
     async def _wait_until_durable(self, names: Sequence[str], deadline: float) -> None:
         while new := [name for name in names if name in self._ids and name not in self.known]:
@@ -217,6 +238,8 @@ class LocalNames:
             id_ = id_ % _ID_MAX + 1
         self._ids[name] = StreamId(id_)
         self._taken.add(StreamId(id_))
+        if ":" in name:
+            self.internal.add(StreamId(id_))
 
     def _write(self) -> asyncio.Future[OSError | None]:
         """Start writing all names. Names added meanwhile go into the next write."""

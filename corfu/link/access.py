@@ -133,6 +133,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.SetTopicPolicies: "setting what a topic keeps",
     messages.CreateGatewayStream: "creating a stream for Kinesis or Pulsar",
     messages.RemoveDeletedStreams: "removing the names of deleted streams",
+    messages.ReleaseName: "creating a table",
     messages.SetGatewayPolicy: "changing what a Kinesis stream or Pulsar topic keeps",
     messages.RunArchive: "running the archive's policies",
     messages.AbandonArchiveFile: "abandoning an archive file",

@@ -426,6 +426,23 @@ class RemoveDeletedStreams(SequencerMessage, frozen=True):
     streams: tuple[DeletedStream, ...]
 
 
+@numbered(364, Role.READER)
+class FindDeletedStream(SequencerMessage, frozen=True):
+    """Client to leader: return `StreamStatesAre` with a stream if it or its topic is deleted."""
+
+    name: str
+
+
+@numbered(365, Role.WRITER)
+class ReleaseName(SequencerMessage, frozen=True):
+    """Client to leader: rename a deleted stream, so that a table can have its name.
+
+    Nothing happens if the stream has changed since. The reply is an empty `StreamStatesAre`.
+    """
+
+    stream: DeletedStream
+
+
 @numbered(217, Role.SERVER)
 class ArchiverHeartbeat(SequencerMessage, frozen=True):
     """Heartbeat of an archiver. The reply is an `ArchiveIs`, which may have to be `confirmed`.

@@ -173,6 +173,30 @@ class AllowMixedWriters(SequencerMessage, frozen=True):
     name: str
 
 
+INTERNAL_IDS_PER_MESSAGE = 8192
+
+
+@numbered(360, Role.READER)
+class ListInternalStreams(SequencerMessage, frozen=True):
+    """Client to replica: list the ids above `after` whose records scans of the whole log omit.
+
+    Those are internal streams and tables, and dropped tables. Any replica that has allocated the id
+    `needed` replies, and otherwise only the leader.
+    """
+
+    after: StreamId
+    needed: StreamId
+
+
+@numbered(361, reply=True)
+class InternalStreamsAre(SequencerMessage, frozen=True):
+    """Replica to client: all such ids up to `until`, and whether another page follows."""
+
+    streams: tuple[StreamId, ...]
+    until: StreamId
+    more: bool
+
+
 @numbered(123, Role.ADMIN)
 class DropTable(SequencerMessage, frozen=True):
     """Client to leader: drop a table, if its name still has this id. The reply is a `GuardedAre`.

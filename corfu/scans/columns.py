@@ -25,6 +25,7 @@ from corfu.formats.labels import (
 )
 from corfu.formats.value import Value
 from corfu.places import Edge, Place
+from corfu.scans.internal_rows import visible_streams
 from corfu.stream_records import TIME_RANGE_US, batches_in, expand_counted
 from corfu.types import OFFSET_MAX, Offset, Position, StreamId
 
@@ -246,7 +247,8 @@ class ColumnSelector:
 
     def _add_parts(self, value: Value) -> Iterator[None]:
         """Add the entry's native records, or each of its Kafka batches. Yield after each."""
-        summary, streams = summary_of(value.headers) if value.headers else None, self._streams
+        summary = summary_of(value.headers) if value.headers else None
+        streams = visible_streams(value) or self._streams
         if streams is not None and not _may_contain(summary, streams):
             return
         columns = value.missing or (b"" if summary is None else self._codec.columns(value.headers))

@@ -48,6 +48,7 @@ from corfu.runtime.event_loop import retrieve_error
 from corfu.scans import arrow
 from corfu.scans.columns import ColumnSelector
 from corfu.scans.direct import DirectDelivery
+from corfu.scans.internal_rows import marked_like
 from corfu.scans.iterators import ResumableIterator, resumable
 from corfu.scans.large_reader import join, join_keys, with_joined
 from corfu.scans.last_record import LastRecordQuery, LastRecordSearch
@@ -86,6 +87,8 @@ class ScanOptions(NamedTuple):
     """Whether the scan skips what its streams have deleted, as one from EARLIEST always does."""
     keys: Collection[bytes] | None = None
     """The wanted record keys of a scan of streams, or None for all records."""
+    hides_internal: bool = True
+    """See `ScanRules`."""
 
     @property
     def rules(self) -> ScanRules:
@@ -95,6 +98,7 @@ class ScanOptions(NamedTuple):
             accepts_starts=accepts_starts,
             extends_end=self.end in (None, LATEST),
             may_share=self.follow,
+            hides_internal=self.hides_internal,
         )
 
 
@@ -525,7 +529,8 @@ class Scanner:
             # page of the archive, which extends the end again.
             end = Offset(start + 1) if stop is not None and begin < stop <= start else stop
             values = backend.scan(start, end, timeout_s, only, own)
-            return backend.without_internal(values) if only is None else values
+            is_filtered = only is None and rules.hides_internal
+            return backend.without_internal(values) if is_filtered else values
 
         async def retried(read: Callable[[Offset, float], Awaitable[T]], offset: Offset) -> T:
             call = partial(read, offset)
@@ -540,7 +545,7 @@ class Scanner:
             value = await join(main, partial(retried, self._read_part))
             # The archive keeps a main entry as it is if nobody can join it.
             if value.state is State.DATA or main.offset < archived_until:
-                return value
+                return marked_like(main, value)
             return value if await retried(backend.read_archived, main.offset) is None else None
 
         return with_joined(scan, begin, joined)

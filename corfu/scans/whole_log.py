@@ -13,6 +13,7 @@ from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.formats.labels import BatchLabel, batch_labels, has_batch_column
 from corfu.formats.value import Value
 from corfu.read_batch import Batch, EntrySlice
+from corfu.scans.internal_rows import PartlyInternalValue
 from corfu.scans.record_labels import DecodedLabels, EntryLabels, ShiftedLabels
 from corfu.stream_records import batches_in, expand_fields
 from corfu.types import Position
@@ -49,7 +50,13 @@ class BatchBuilder:
         may_expand = not self._raw and value.headers and has_batch_column(value.headers)
         if may_expand and (labels := _readable_labels(value)):
             return self._add_batches(value, labels, first)
-        self._slices += renumbered(slice_from(first, value, self._codec))
+        part = slice_from(first, value, self._codec)
+        if type(value) is PartlyInternalValue:
+            for each in value.visible_ranges(self._codec):
+                low, high = max(0, each.start - first), min(len(part.data), each.stop - first)
+                self._slices += renumbered(part.only(low, high)) if low < high else ()
+        else:
+            self._slices += renumbered(part)
         self._bytes += value.size
         return _NO_BATCHES if self._bytes < _BATCH_BYTES else iter((self.take(),))
 

@@ -36,8 +36,8 @@ from corfu.transactional.table_reader import (
     SKIP_LOST_REMEDY,
     TableReader,
     TableSource,
-    checked_kind,
     explain_loss,
+    find_table,
     snapshot_end,
 )
 from corfu.types import Offset
@@ -159,13 +159,13 @@ class RowCache:
         """Return a row's present value, or None if the row or its table is missing."""
         while True:
             marks = await self._backend.write_marks(name, (key,), deadline)
-            if (stream := marks.table) is None:
-                # This raises the error for the name of a plain stream.
-                if await self._backend.find_guarded(name, deadline) is None:
+            if (stream := marks.table) is None or stream.kind is not GuardedKind.TABLE:
+                # This raises the error for the name of a stream.
+                if await find_table(self._backend, name, deadline) is None:
                     return None
                 continue
             with suppress(TableDroppedError):
-                source = TableSource(checked_kind(stream, GuardedKind.TABLE), on_lost)
+                source = TableSource(stream, on_lost)
                 table = self.apply_marks(source, (key,), marks)
                 snapshot = table.rows.newest_snapshot(key, marks.tail)
                 return (await self.read(table, key, snapshot, deadline, marks)).value

@@ -21,7 +21,7 @@ from corfu.errors import (
     TrimmedError,
     UnavailableError,
 )
-from corfu.messages import GuardedInfo, GuardedKind, is_droppable
+from corfu.messages import GuardedInfo, is_droppable
 from corfu.places import OnLost
 from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
 from corfu.scans.scanner import Scanner
@@ -35,8 +35,8 @@ from corfu.transactional.table_reader import (
     TableReader,
     TableSource,
     apply_record,
-    checked_kind,
     explain_loss,
+    find_table,
     snapshot_end,
 )
 from corfu.types import Offset
@@ -140,9 +140,9 @@ class TableFollower:
 
     async def read(self, name: str, on_lost: OnLost, deadline: float) -> Rows:
         """Return a table's present rows, which may change when the caller next waits."""
-        while (stream := await self._log.backend.find_guarded(name, deadline)) is not None:
+        while (stream := await find_table(self._log.backend, name, deadline)) is not None:
             with suppress(TableDroppedError):
-                table = TableSource(checked_kind(stream, GuardedKind.TABLE), on_lost)
+                table = TableSource(stream, on_lost)
                 await self.catch_up((table,), deadline)
                 return self.rows[name]
         return {}

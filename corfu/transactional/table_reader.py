@@ -9,11 +9,12 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import aclosing
 from typing import NamedTuple
 
-from corfu.backend import ScanRules, TombstoneCheck
+from corfu.backend import Backend, ScanRules, TombstoneCheck
 from corfu.errors import LostError, MissedTombstoneError, TrimmedError, UsageError
 from corfu.log_context import LogContext
-from corfu.messages import GuardedInfo, GuardedKind
+from corfu.messages import GuardedInfo, GuardedKind, is_droppable
 from corfu.places import EARLIEST, OnLost
+from corfu.refusals import NameTakenError
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset
@@ -132,7 +133,20 @@ def checked_kind(stream: GuardedInfo, kind: GuardedKind) -> GuardedInfo:
         return stream
     if stream.kind is GuardedKind.TABLE:
         raise UsageError(f"{stream.name!r} is a table: write to it with log.table(name)")
-    raise UsageError(f"{stream.name!r} is a stream, and not a table: use log.stream(name)")
+    raise NameTakenError(f"{stream.name!r} is a stream, and not a table: use log.stream(name)")
+
+
+async def find_table(backend: Backend, name: str, deadline: float) -> GuardedInfo | None:
+    """Return a table, or None if its name is free. Raises UsageError if a stream has the name."""
+    try:
+        found = await backend.find_guarded(name, deadline)
+        return found and checked_kind(found, GuardedKind.TABLE)
+    except NameTakenError:
+        if await backend.is_name_free(name, deadline):
+            return None
+        if not is_droppable(found := backend.guarded.get(name)):
+            raise
+        return found
 
 
 async def snapshot_end(log: LogContext) -> Offset:

@@ -24,6 +24,7 @@ from corfu.log_internals import LogInternals
 from corfu.messages import MIRROR_REGISTRY, GuardedInfo, GuardedKind, is_droppable
 from corfu.places import OnLost, checked_timeout
 from corfu.policy_arguments import Duration, checked_policy
+from corfu.refusals import NameTakenError
 from corfu.runtime.event_loop import wait_until_done
 from corfu.scans.iterators import ResumableIterator
 from corfu.stream_records import StreamRecord
@@ -37,7 +38,7 @@ from corfu.transactional.table_reader import (
     TableReader,
     TableSource,
     apply_records,
-    checked_kind,
+    find_table,
 )
 from corfu.types import Offset, Position
 
@@ -97,13 +98,9 @@ class Table:
         log, backend, name = self._log, self._log.backend, self._name
         deadline = log.deadline(timeout)
         await backend.refresh_guarded((name,), deadline)
-        if (stream := await backend.find_guarded(name, deadline)) is None:
+        if (stream := await find_table(backend, name, deadline)) is None:
             return
-        checked_kind(stream, GuardedKind.TABLE)
-        if mirror := (await read_rows(log, MIRROR_REGISTRY, "skip", deadline)).get(name.encode()):
-            raise UsageError(
-                f"the mirror {mirror.decode()} writes the table {name}: promote it first"
-            )
+        await self._check_not_mirrored("table", deadline)
         await backend.drop_table(stream, None, deadline)
         while backend.guarded.get(name) == stream:
             # Rule `marker-before-drop`.
@@ -235,8 +232,23 @@ class Table:
 
     async def _open(self, deadline: float) -> TableSource:
         await self._log.table_cache.check_id(self._name, deadline)
-        stream = await open_guarded(self._log.backend, self._name, GuardedKind.TABLE, deadline)
+        backend, name = self._log.backend, self._name
+        try:
+            stream = await open_guarded(backend, name, GuardedKind.TABLE, deadline)
+        except NameTakenError:
+            if await find_table(backend, name, deadline) is None:
+                # A mirror needs its target streams, even after it has copied their deletion.
+                await self._check_not_mirrored("stream", deadline)
+                await backend.release_name(name, deadline)
+            stream = await open_guarded(backend, name, GuardedKind.TABLE, deadline)
         return TableSource(stream, self._on_lost)
+
+    async def _check_not_mirrored(self, noun: str, deadline: float) -> None:
+        targets, name = await read_rows(self._log, MIRROR_REGISTRY, "skip", deadline), self._name
+        if mirror := targets.get(name.encode()):
+            raise UsageError(
+                f"the mirror {mirror.decode()} writes the {noun} {name}: promote it first"
+            )
 
     async def _open_current(self, deadline: float) -> TableSource:
         """Like `_open`, but do not trust a cached id."""

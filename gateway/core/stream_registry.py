@@ -12,7 +12,14 @@ from corfu.client.log_client import LogClient
 from corfu.client.stream_policies import discard_idle_policy, set_gateway_policy, store_deletion
 from corfu.cluster_features import ClusterFeature
 from corfu.errors import NotMarkedError, UnavailableError, UsageError
-from corfu.messages import ARCHIVE_IS_OFF, KEEP_FOREVER, PolicyOwner, StreamPolicy, StreamState
+from corfu.messages import (
+    ARCHIVE_IS_OFF,
+    KEEP_FOREVER,
+    PolicyOwner,
+    StreamPolicy,
+    StreamState,
+    is_droppable,
+)
 from corfu.refusals import PolicyChangedError
 from corfu.transactional.table_follower import TableFollower
 from corfu.transactional.table_reader import Rows
@@ -83,6 +90,8 @@ class StreamRegistry:
     async def ownership(self, name: str, deadline: float) -> StreamOwnership:
         """Return the ownership of a valid name, whose stream need not exist."""
         directory = self.log.directory
+        if is_droppable(directory.guarded.get(name)):
+            await self.log.guarded.refresh([name], deadline)
         if name in directory.known and await directory.has_gateways(deadline):
             await directory.refresh_shapes(deadline, [name])
         id_ = await directory.find_stream(name, deadline)
@@ -92,6 +101,15 @@ class StreamRegistry:
         catalogs = {} if is_topic else await self.catalogs(deadline)
         entries = {i: e for i, rows in catalogs.items() if (e := catalog_entry(i, rows, name))}
         return StreamOwnership(name, id_, state, directory.shapes.get(name), entries)
+
+    async def is_deleted_topic(self, stream: StreamOwnership, deadline: float) -> bool:
+        """Return True if a Kafka client has deleted the stream's topic, and it has no record."""
+        if stream.owner is not Interface.KAFKA:
+            return False
+        if stream.state is not None and stream.state.is_hidden:
+            # The topic outlasts an admin's deletion of its stream.
+            return False
+        return await self.log.internals.backend.is_name_free(stream.name, deadline)
 
     async def policy_state(self, stream: StreamId, deadline: float) -> StreamState | None:
         """Return a stream's policy and start; None if the archive is off."""

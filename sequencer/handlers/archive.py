@@ -33,10 +33,12 @@ from corfu.messages import (
     ArchiveStatus,
     CommitManifest,
     CreateGatewayStream,
+    FindDeletedStream,
     GetAges,
     GetArchive,
     GetStreamStates,
     Message,
+    ReleaseName,
     RemoveDeletedStreams,
     RunArchive,
     SetArchive,
@@ -59,7 +61,7 @@ from corfu.sequencer.state.archive import (
 )
 from corfu.sequencer.state.archive_placement import ReplacePlacement, copies_min, placement_of
 from corfu.sequencer.state.credentials import revision_of
-from corfu.sequencer.state.deleted_streams import PurgeStreams
+from corfu.sequencer.state.deleted_streams import PurgeStreams, RenameDeleted, deleted_state
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
 from corfu.sequencer.state.erasures import AddErasures, FinishErasures, erasures_of
 from corfu.sequencer.state.groups import accepted_revision
@@ -90,7 +92,7 @@ ARCHIVER_DEAD_S = 5.0
 
 _NEEDS_UPGRADE = "the names of deleted streams are kept until you run `corfu sequencer upgrade`"
 
-_WITHOUT_ARCHIVE = (AddGatewayStream, ChangeGatewayStream, PurgeStreams)
+_WITHOUT_ARCHIVE = (AddGatewayStream, ChangeGatewayStream, PurgeStreams, RenameDeleted)
 """The commands that an upgraded cluster also accepts while the archive is off."""
 
 
@@ -136,6 +138,8 @@ class ArchiveHandler:
             CreateGatewayStream: self._on_create_gateway_stream,
             SetGatewayPolicy: self._on_set_gateway_policy,
             RemoveDeletedStreams: self._on_remove_deleted,
+            FindDeletedStream: self._on_find_deleted,
+            ReleaseName: self._on_release_name,
             CommitManifest: self._on_commit,
             UpdateStreams: self._on_update_streams,
             RunArchive: self._on_run,
@@ -335,6 +339,21 @@ class ArchiveHandler:
             self._directory.refuse(message, sender, _NEEDS_UPGRADE)
         else:
             self._change(PurgeStreams(message.streams), message, sender, now, [])
+
+    def _on_find_deleted(self, message: FindDeletedStream, sender: Address, now: float) -> None:
+        def answer() -> Message:
+            state = deleted_state(self._core.directory, message.name)
+            return self._states(message, [] if state is None else [state.stream])
+
+        self._directory.confirm_and_reply(message, sender, answer, now)
+
+    def _on_release_name(self, message: ReleaseName, sender: Address, now: float) -> None:
+        if problem := name_problem(message.stream.name):
+            self._directory.refuse(message, sender, problem)
+        elif self._core.leads and not self._core.directory.is_enabled(ClusterFeature.CHAINS):
+            self._directory.refuse(message, sender, _NEEDS_UPGRADE)
+        else:
+            self._change(RenameDeleted(message.stream), message, sender, now, [])
 
     def _on_set_topic_policies(
         self, message: SetTopicPolicies, sender: Address, now: float

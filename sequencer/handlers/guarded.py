@@ -7,6 +7,7 @@ from itertools import islice
 
 from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
+    INTERNAL_IDS_PER_MESSAGE,
     IS_GUARDED,
     MIXED_WRITERS_REMEDY,
     NAMES_PER_MESSAGE_MAX,
@@ -16,6 +17,8 @@ from corfu.messages import (
     FindGuarded,
     GroupId,
     GuardedAre,
+    InternalStreamsAre,
+    ListInternalStreams,
     Message,
     Rejection,
     StreamUpdates,
@@ -25,11 +28,11 @@ from corfu.messages import (
 )
 from corfu.sequencer.state.dropped_tables import RemoveTable
 from corfu.sequencer.state.guarded import AddGuarded, group_of_done_table, retention_refusal
-from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded
+from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, internal_ids
 from corfu.sequencer.state.mixed_writers import RecordPlainWriters, has_plain_writers
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import ChangeStarts, state_of
-from corfu.types import Address, Offset, RequestId
+from corfu.types import Address, Offset, RequestId, StreamId
 
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
@@ -58,6 +61,7 @@ class GuardedHandler:
             CreateGuarded: self._on_create,
             FindGuarded: self._on_find,
             AllowMixedWriters: self._on_allow,
+            ListInternalStreams: self._on_list_internal,
             DropTable: self._on_drop,
         }
 
@@ -178,6 +182,20 @@ class GuardedHandler:
             self._directory.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
         else:
             self._directory.confirm(answer, now)
+
+    def _on_list_internal(self, message: ListInternalStreams, sender: Address, now: float) -> None:
+        def reply() -> InternalStreamsAre:
+            ids = internal_ids(self._core.directory, message.after)
+            page = tuple(ids[:INTERNAL_IDS_PER_MESSAGE])
+            more = len(page) < len(ids)
+            until = page[-1] if more else StreamId(self._core.directory.last_id)
+            return InternalStreamsAre(message.request, page, until, more)
+
+        if message.needed <= self._core.directory.last_id:
+            # A stream is internal from its creation on, so a stale directory is right too.
+            self._directory.send(sender, reply())
+        else:
+            self._directory.confirm_and_reply(message, sender, reply, now)
 
     def _named(self, message: Message, names: tuple[str, ...]) -> GuardedAre:
         directory = self._core.directory

@@ -1,4 +1,4 @@
-"""The command that removes the names of deleted streams. No I/O.
+"""The commands that free the names of deleted streams. No I/O.
 
 A deleted stream keeps its name and id at first, because writers cache ids (rule `name-keeps-id`).
 `corfu/client/deleted_streams.py` decides when no writer can have the id any more.
@@ -6,13 +6,21 @@ A deleted stream keeps its name and id at first, because writers cache ids (rule
 
 from __future__ import annotations
 
-from corfu.messages import DELETED_STREAMS_KEPT, DeletedStream, is_removable
+from msgspec.structs import replace
+
+from corfu.messages import (
+    DELETED_STREAMS_KEPT,
+    DeletedStream,
+    StreamState,
+    is_removable,
+    name_problem,
+)
 from corfu.types import StreamId
 
 from .directory import HIDDEN_STREAMS, Directory, DirectoryCommand, Kind
 from .gateways import count_reshapes
 from .guarded_rows import find_guarded, readable_id
-from .policies import expire_stream, state_of, streams_of_groups
+from .policies import expire_stream, is_deleted_topic, state_of, store_state, streams_of_groups
 from .removal import remove_stream
 
 
@@ -44,4 +52,43 @@ def purge_stream(directory: Directory, name: str, stream: StreamId) -> None:
     directory.remove(Kind.GUARDED, name.encode())
     remove_stream(directory, name, stream)
     expire_stream(directory, stream)
+    count_reshapes(directory, 1)
+
+
+def deleted_state(directory: Directory, name: str) -> StreamState | None:
+    """Return the state of a user's stream that is deleted, and that no group reads."""
+    if name_problem(name) or (stream := readable_id(directory, name)) is None:
+        return None
+    state = state_of(directory, stream)
+    is_deleted = state.is_hidden or is_deleted_topic(directory, state)
+    return state if is_deleted and stream not in streams_of_groups(directory) else None
+
+
+def released_name(name: str, stream: StreamId) -> str:
+    """Return the valid name that a deleted stream gets when a table takes its own."""
+    return f"{name[:230]}.deleted-{stream}"
+
+
+class RenameDeleted(DirectoryCommand, frozen=True):
+    """Command for `ReleaseName`. It tolerates being applied late or twice."""
+
+    stream: DeletedStream
+
+    def apply(self, directory: Directory) -> str | None:
+        """Rename the stream if it is still deleted at its revision (rule `table-gets-new-id`)."""
+        name, id_ = self.stream.name, self.stream.id
+        state = deleted_state(directory, name)
+        if state is None or (state.stream, state.revision) != (id_, self.stream.revision):
+            return None
+        if readable_id(directory, new := released_name(name, id_)) is not None:
+            return f"the deleted stream {name} needs the name {new}, which is in use"
+        rename_stream(directory, name, new)
+        store_state(directory, replace(state, is_hidden=True))
+        return None
+
+
+def rename_stream(directory: Directory, old: str, new: str) -> None:
+    """Give a plain or guarded stream an unused name, and have clients check their cached ids."""
+    for kind in (Kind.STREAM, Kind.GUARDED, Kind.SHAPE, Kind.COMPACTED, Kind.PERMANENT):
+        directory.rename(kind, old.encode(), new.encode())
     count_reshapes(directory, 1)

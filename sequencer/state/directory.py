@@ -11,6 +11,7 @@ from __future__ import annotations
 import enum
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import dropwhile
 from typing import ClassVar
 
 from msgspec import Struct
@@ -62,6 +63,8 @@ class Kind(enum.IntEnum):
     INPUTS = 30
     LETTERS = 31
     PLAIN_WRITERS = 35
+    REMOVED_INTERNAL = 40
+    DELETED_TOPIC = 41
 
 
 _LIMITS = {
@@ -126,6 +129,16 @@ class Directory:
         if row is not None:
             self.digest ^= xxh3_64_intdigest(row)
             del self._values[kind][name]
+
+    def rename(self, kind: Kind, old: bytes, new: bytes) -> None:
+        """Give a row an unused name, if it exists. It keeps its place among those of its kind."""
+        if (value := self.get(kind, old)) is None:
+            return
+        later = list(dropwhile(old.__ne__, values := self._values[kind]))[1:]
+        self.remove(kind, old)
+        self.put(kind, new, value)
+        for name in later:
+            values[name], self._rows[kind, name] = values.pop(name), self._rows.pop((kind, name))
 
     def number(self, kind: Kind, name: bytes) -> int:
         """Return the value of a name as a u64; 0 if there is none."""

@@ -47,7 +47,7 @@ from corfu.messages import (
 from corfu.types import OFFSET_MAX, Ballot, Offset, Position, ReplicaId, StreamId
 
 from .directory import STREAMS_REVISION, Directory, DirectoryCommand, Kind
-from .guarded_rows import done_table_of, readable_id
+from .guarded_rows import done_table_of, readable_id, remove_internal
 from .policies import expire_stream, state_of
 
 _U32_END = 1 << 32
@@ -647,6 +647,6 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         directory.remove(Kind.LETTERS, _key(self.group))
         directory.remove(Kind.ACCEPTED, _key(self.group))
         if (done := done_table_of(directory, self.group)) is not None:
-            directory.remove(Kind.GUARDED, done.name.encode())
+            remove_internal(directory, done)
             expire_stream(directory, done.id)
         return None

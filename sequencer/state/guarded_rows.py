@@ -9,13 +9,24 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
-from corfu.messages import DONE_PREFIX, MIRROR_REGISTRY, GroupId, GuardedInfo, GuardedKind
+from corfu.cluster_features import ClusterFeature
+from corfu.messages import (
+    DONE_PREFIX,
+    GUARDED_MAX,
+    INTERNAL_STREAMS,
+    MIRROR_REGISTRY,
+    GroupId,
+    GuardedInfo,
+    GuardedKind,
+)
 from corfu.types import StreamId
 
 from .directory import Directory, Kind
 
 _ROW = struct.Struct("<QBQ")
 """The id, kind and start."""
+
+_COLON = ord(":")
 
 
 def _decode(name: str, row: bytes) -> GuardedInfo:
@@ -50,6 +61,26 @@ def store_guarded(directory: Directory, stream: GuardedInfo) -> None:
     """Add a guarded stream."""
     row = _ROW.pack(stream.id, stream.kind, stream.start)
     directory.put(Kind.GUARDED, stream.name.encode(), row)
+
+
+def remove_internal(directory: Directory, table: GuardedInfo) -> None:
+    """Remove an internal table. Its id is remembered, because its rows are deleted only later."""
+    directory.remove(Kind.GUARDED, table.name.encode())
+    if directory.is_enabled(ClusterFeature.CHAINS):
+        directory.put(Kind.REMOVED_INTERNAL, table.id.to_bytes(8, "little"), b"")
+        if len(rows := directory.entries(Kind.REMOVED_INTERNAL)) > GUARDED_MAX:
+            directory.remove(Kind.REMOVED_INTERNAL, next(iter(rows)))
+
+
+def internal_ids(directory: Directory, after: StreamId) -> list[StreamId]:
+    """Return the ascending ids for `ListInternalStreams`."""
+    if after >= directory.last_id:
+        return []
+    rows = [row[:8] for name, row in directory.entries(Kind.GUARDED).items() if _COLON in name]
+    rows += *directory.entries(Kind.DROPPED), *directory.entries(Kind.REMOVED_INTERNAL)
+    ids = [int.from_bytes(row, "little") for row in rows]
+    ids += filter(None, map(directory.stream_id, INTERNAL_STREAMS))
+    return sorted([StreamId(each) for each in ids if each > after])
 
 
 def readable_id(directory: Directory, name: str) -> StreamId | None:

@@ -49,7 +49,7 @@ from .archive import (
 )
 from .archive_placement import ReplacePlacement
 from .credentials import ChangeKeys
-from .deleted_streams import PurgeStreams
+from .deleted_streams import PurgeStreams, RenameDeleted
 from .directory import (
     CreateStreams,
     Directory,
@@ -569,6 +569,7 @@ KINDS: dict[int, type[Command]] = {
     94: ChangeInputs,
     95: ExtendLetterHold,
     100: RecordPlainWriters,
+    120: RenameDeleted,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

@@ -224,6 +224,7 @@ def expire_stream(directory: Directory, stream: StreamId) -> None:
 def forget_removed(directory: Directory, stream: StreamId) -> None:
     """Remove the rows of a removed stream that no worker would remove."""
     directory.remove(Kind.NEW_TOPIC, _key(stream))
+    directory.remove(Kind.DELETED_TOPIC, _key(stream))
     if _has_many_removed(directory):
         _forget(directory, state_of(directory, stream))
 
@@ -242,6 +243,20 @@ def is_hidden(directory: Directory, name: str) -> bool:
     return (stream := directory.stream_id(name)) is not None and state_of(
         directory, stream
     ).is_hidden
+
+
+def _record_topic_deletion(directory: Directory, topic: TopicPolicy, has_stream: bool) -> None:
+    """Remember whether a topic's latest policy is that of its deletion, which alone has a start."""
+    if topic.start and has_stream and directory.is_enabled(ClusterFeature.CHAINS):
+        directory.put_number(Kind.DELETED_TOPIC, _key(topic.stream), topic.start)
+    else:
+        directory.remove(Kind.DELETED_TOPIC, _key(topic.stream))
+
+
+def is_deleted_topic(directory: Directory, state: StreamState) -> bool:
+    """Return True if a stream's start is still the one that the deletion of its topic has set."""
+    deleted_at = directory.number(Kind.DELETED_TOPIC, _key(state.stream))
+    return state.owner is PolicyOwner.TOPIC and 0 < deleted_at == state.start
 
 
 def reveal(directory: Directory, names: Iterable[str]) -> None:
@@ -407,6 +422,9 @@ class ChangeTopicPolicies(DirectoryCommand, frozen=True):
             new = old
             if topic.revision >= old.topic_revision:
                 new = replace(old, policy=topic.policy, topic_revision=topic.revision)
+                _record_topic_deletion(
+                    directory, topic, is_managed and _key(topic.stream) in existing
+                )
             if is_managed:
                 new = replace(new, start=max(old.start, topic.start))
             else:

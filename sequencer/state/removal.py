@@ -17,7 +17,7 @@ from corfu.types import StreamId
 from .directory import EXEMPT_STREAMS, Directory, DirectoryCommand, Kind, OpenDirectory
 from .gateways import count_reshapes
 from .groups import find_group
-from .guarded_rows import find_guarded
+from .guarded_rows import find_guarded, remove_internal
 from .policies import expire_stream, forget_removed
 
 
@@ -28,7 +28,7 @@ def remove_stream(directory: Directory, name: str, stream: StreamId) -> None:
     forget_removed(directory, stream)
     table = find_guarded(directory, pulsar_state_table(stream))
     if table is not None and directory.is_enabled(ClusterFeature.CHAINS):
-        directory.remove(Kind.GUARDED, table.name.encode())
+        remove_internal(directory, table)
         expire_stream(directory, table.id)
 
 

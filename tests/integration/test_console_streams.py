@@ -65,6 +65,17 @@ async def test_user_logs_in_and_browses_a_stream(tmp_path):
         await shows(page, "td.data", ["live", "24", "04"])
         await page.evaluate("location.hash = '/records?stream=clics'")
         await page.until(f"{texts('#records-problems')}[0].includes(\"did you mean 'clicks'\")")
+        await check_queue_links_to_its_jobs(log, page)
+
+
+async def check_queue_links_to_its_jobs(log, page):
+    async with log.queue("work", streams=["orders"]) as queue:
+        job = await anext(aiter(queue))
+        await page.evaluate("location.hash = '/queues'")
+        await shows(page, "#queues td:first-child", ["work"])
+        await click(page, "#queues td a")
+        await page.until("location.hash === '#/queues?name=work'")
+        await shows(page, "#running td a", [str(job.position)])
 
 
 async def check_command_agrees(cluster, url):

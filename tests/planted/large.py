@@ -69,7 +69,7 @@ BUGS = (
         edits=(
             edit(
                 InternalEntryFilter,
-                "_is_internal",
+                "_visible_part",
                 ("or is_part(value.headers)", "or (is_part(value.headers) and not planted())"),
             ),
         ),

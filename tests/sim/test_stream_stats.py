@@ -5,15 +5,15 @@ import sys
 
 import pytest
 
-from corfu.backend import Edges
 from corfu.formats import batches
 from corfu.formats.batches import Codec
 from corfu.formats.compression import Compression, EntryCodec
-from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES, encode_entry
-from corfu.formats.labels import Label, encode_headers
-from corfu.formats.value import Value
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import Label
+from corfu.storage_units.handlers import totals
+from corfu.tools.cli.clients import index_totals
 from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget, StreamMeter
-from corfu.types import State
+from tests.sim.archive import archive_test
 from tests.sim.inspection import figures, meter_of, scanned
 from tests.sim.large_appends import KEY, run_large
 from tests.sim.members import simulated
@@ -49,7 +49,7 @@ def test_figures_equal_a_scan_for_compressed_large_and_kafka_records_and_after_a
 
 
 @simulated
-async def test_rates_cover_the_last_minute_and_old_entries_are_not_read_again(log, world):
+async def test_rates_cover_the_last_minute_without_a_scan(log, world):
     stream = log.stream("s")
     await log.append_many([stream.record(b"old")] * 500)
     clock = log.endpoint.now
@@ -62,79 +62,83 @@ async def test_rates_cover_the_last_minute_and_old_entries_are_not_read_again(lo
     meter = StreamMeter(log, lambda: clock() + 130)
     (stats,) = (await meter.measure(ReadBudget())).streams
     assert (stats.records, stats.records_s, stats.bytes_s) == (620, 2, 10)
-    cost = meter.cost
+    log.internals.backend.scan = None
     assert (await meter.measure(ReadBudget())).streams == (stats,)
-    assert meter.cost == cost
 
 
-def replace_contents(log, tail, junk=range(0)):
-    """Let the log end at `tail`, with "s" in its first three quarters and "t" in the last one.
-
-    Entries have the timestamp 0, or 1,000 s after the offsets in `junk` if there are any. Return
-    the list of the ranges that are scanned from now on.
-    """
-    ranges, ids = [], log.directory.known
-    headers = [encode_headers([Label(ids[name])]) for name in "st"]
-
-    async def edges(*_):
-        return Edges(0, tail)
-
-    async def read(offset, _):
-        if offset in junk:
-            return Value(offset, State.JUNK)
-        labels, time_us = headers[offset >= tail * 3 // 4], 10**9 * (0 < junk.stop <= offset)
-        size = ENTRY_HEAD_BYTES + len(labels) + RECORD_LENGTH_BYTES + 40_000
-        return Value(offset, State.DATA, (), size, time_us, headers=labels, omitted=(1, size))
-
-    async def scan(start, end, _, rules):
-        ranges.append(range(start, end))
-        for offset in range(start, end):
-            yield [await read(offset, None)]
-
-    log.internals.backend.edges, log.internals.backend.scan, log.internals.scanner.read_value = (
-        edges,
-        scan,
-        read,
-    )
-    return ranges
+NO_READS = ReadBudget(cost=0)
 
 
 @pytest.mark.more
-@simulated
-async def test_entries_before_the_junk_of_an_epoch_change_do_not_count_in_rates(log, world):
-    await log.stream("t").create()
-    replace_contents(log, 8192, junk=range(10, 8180))
-    report = await StreamMeter(log, lambda: 1001).measure(ReadBudget())
+@archive_test(archivers=0, replicas=3)
+async def test_entries_before_the_junk_of_an_epoch_change_do_not_count_in_rates(scenario):
+    log = await scenario.log()
+    await log.stream("s").append_many([b"old"] * 10)
+    await asyncio.sleep(61)
+    scenario.leaders()[0].kill()
+    await log.stream("t").append_many([b"new"] * 12)
+    report = await meter_of(log).measure(ReadBudget())
     assert [(each.records, each.records_s) for each in report.streams] == [(10, 0), (12, 0.2)]
 
 
-@simulated
-async def test_long_log_is_estimated_within_the_budget_and_refined_by_later_calls(log, world):
-    await log.stream("t").create()
-    ranges = replace_contents(log, 10**9)
-    report = await StreamMeter(log, lambda: 1001).measure(ReadBudget())
-    assert sum(map(len, ranges)) < 4000
-    assert "--exact" in report.notes[0]
-    assert [each.estimated for each in report.streams] == [True, True]
-    assert [each.records for each in report.streams] == pytest.approx([75e7, 25e7], rel=0.03)
-    ranges, meter = replace_contents(log, 400), StreamMeter(log, lambda: 1001)
-    for _ in range(5):
-        report = await meter.measure(ReadBudget(4 << 20))
-    assert figures(report) == {"s": (300, 12_000_000, False), "t": (100, 4_000_000, False)}
-    assert sum(map(len, ranges)) == 400
+async def fill(log, rounds):
+    """Append to "a" and "b", with pauses in which the units write and merge posting files."""
+    a, b = log.stream("a"), log.stream("b")
+    for _ in range(rounds):
+        for n in range(140):
+            await log.append_many([a.record(bytes(n)), b.record(b"y", key=b"k"), a.record(b"z")])
+        await asyncio.sleep(5)
 
 
 @pytest.mark.more
-def test_large_appends_are_estimated_from_their_parts():
-    async def steps(world, log, _):
-        data = bytes(300_000)
-        for _ in range(12):
-            await log.stream("a").append(data, key=KEY)
-        (stats,) = (await StreamMeter(log, lambda: 1e6).measure(ReadBudget(2 << 20))).streams
-        assert stats.estimated
-        assert stats.records == pytest.approx(12, abs=2)
+@archive_test(archivers=0, chains=2)
+async def test_indexes_alone_count_exactly_after_merges_and_restarts(scenario):
+    log, names = await scenario.log(), ("a", "b", "rare", "empty")
+    meter = meter_of(log)
+    await log.stream("empty").create()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(index_totals, "_CACHED_REPLIES", 1)
+        patch.setattr(totals, "TOTALS_PER_MESSAGE", 2)
+        for _ in range(4):
+            await fill(log, 1)
+            rare = await log.stream("rare").append(b"rare")
+            assert figures(await meter.measure(NO_READS)) == await scanned(log, *names)
+    for host in scenario.units:
+        host.kill()
+        host.start()
+    await asyncio.sleep(20)
+    assert figures(await meter_of(log).measure(NO_READS)) == await scanned(log, *names)
+    await log.trim(rare.offset - 70)
+    found = figures(await meter.measure(NO_READS))
+    assert found["empty"] == (0, 0, False)
+    assert (found["rare"][0], found["a"][0]) == (1, pytest.approx(140, abs=6))
 
-    run_large(steps, {"compression": Compression("zstd")})
+
+@pytest.mark.more
+@archive_test()
+async def test_archive_counts_without_a_read_also_after_compaction(scenario):
+    log = await scenario.archive_on()
+    await log.stream("rare").append(b"rare")
+    await fill(log, 1)
+    await log.stream("b").retain(compact=True)
+    await scenario.run_archive(log)
+    await log.stream("a").append(b"on the units")
+    expected = await scanned(log, "a", "b", "rare")
+    assert expected["b"] == (1, 1, False)
+    assert figures(await meter_of(log).measure(NO_READS)) == expected
+
+
+@pytest.mark.more
+@simulated
+async def test_units_without_totals_are_read_and_never_give_a_false_zero(log, world):
+    await log.stream("s").append(b"x")
+    await log.stream("t").append(b"x")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(index_totals, "FEATURE_TOTALS", 1 << 40)
+        assert figures(await meter_of(log).measure(ReadBudget())) == await scanned(log, "s", "t")
+        report = await meter_of(log).measure(ReadBudget(cost=1))
+    assert figures(report) == {"s": (1, 1, True), "t": (None, None, False)}
+    assert "need an upgrade" in report.problems[0]
 
 
 @pytest.mark.more
@@ -158,11 +162,8 @@ async def test_entries_that_cannot_be_decoded_are_reported(log, world):
 async def test_streams_are_listed_without_figures_while_the_units_do_not_reply(log, world):
     await log.stream("s").append(b"x")
 
-    async def silent(*_, rules):
-        await asyncio.Event().wait()
-        yield []
-
-    log.internals.backend.scan = silent
+    for host in world.units:
+        host.kill()
     report = await meter_of(log).measure(ReadBudget())
     assert figures(report) == {"s": (None, None, False)}
     assert "no reply in time at offset 0" in report.problems[0]

@@ -31,7 +31,7 @@ from corfu.sequencer.state.archive import (
     store_progress,
 )
 from corfu.sequencer.state.archive_placement import store_placement
-from corfu.sequencer.state.deleted_streams import purge_stream
+from corfu.sequencer.state.deleted_streams import purge_stream, released_name, rename_stream
 from corfu.sequencer.state.directory import (
     ARCHIVE_CONFIG,
     EXEMPT_STREAMS,
@@ -125,7 +125,8 @@ def merge_later(
     That is the names of new or reused streams, the gateways' offset floor, and the groups' fences.
     `log_end` is the end of the log, if archived records follow the entries.
     """
-    removed, kept = _merge_removals(directory, later, log_end or end)
+    renamed, kept = _merge_renames(directory, later, log_end or end)
+    removed, kept = _merge_removals(directory, later, log_end or end, kept)
     dropped = _merge_drops(directory, later, end)
     _merge_features(directory, later)
     for name, row in later.entries(Kind.STREAM).items():
@@ -147,26 +148,52 @@ def merge_later(
     _raise_floor(directory, later)
     if directory.is_open:
         restart_groups(directory, Position(end, 0), max(map(highest_fence, (directory, later))))
-    for stream in removed + [NamedStream(each.name, each.id) for each in dropped]:
+    for stream in renamed + removed + [NamedStream(each.name, each.id) for each in dropped]:
         _remove_groups_of(directory, stream)
 
 
-def _merge_removals(
+def _merge_renames(
     directory: Directory, later: Directory, end: Offset
+) -> tuple[list[NamedStream], set[str]]:
+    """Of the streams whose names tables have taken, rename those that were deleted below `end`.
+
+    Returns them, and both names of each other one.
+    """
+    renamed: list[NamedStream] = []
+    kept: set[str] = set()
+    for row in [*directory.entries(Kind.STREAM), *directory.entries(Kind.GUARDED)]:
+        stream = readable_id(directory, name := row.decode())
+        assert stream is not None
+        if readable_id(later, new := released_name(name, stream)) != stream:
+            continue
+        state, start = state_of(directory, stream), state_of(later, stream).start
+        if start < end or state.is_hidden:
+            rename_stream(directory, name, new)
+            if directory.has_policies and not state.is_hidden:
+                store_state(directory, replace(state, start=start, is_hidden=True))
+            renamed.append(NamedStream(name, stream))
+        else:
+            kept |= {name, new}
+    return renamed, kept
+
+
+def _merge_removals(
+    directory: Directory, later: Directory, end: Offset, kept: set[str]
 ) -> tuple[list[NamedStream], set[str]]:
     """Of the streams whose names were reused, remove those that were deleted below `end`.
 
-    Returns them, and the names of the others. The streams that Kafka gateways remove are left out.
+    Returns them, and `kept` with the names of the others. The streams that Kafka gateways remove
+    are left out.
     """
     shaped = directory.entries(Kind.SHAPE).keys() - directory.entries(Kind.PERMANENT).keys()
     names = [name.decode() for name in directory.entries(Kind.STREAM) if name not in shaped]
     names += [each.name for each in all_guarded(directory) if is_removable(each)]
     removed: list[NamedStream] = []
-    kept: set[str] = set()
+    kept = set(kept)
     for name in names:
         old = readable_id(directory, name)
         assert old is not None
-        if readable_id(later, name) in (None, old):
+        if name in kept or readable_id(later, name) in (None, old):
             continue
         # The new stream has no record below its own start, or below the old one's deletion.
         start = (find_guarded(later, name) or state_of(later, old)).start

@@ -66,14 +66,13 @@ _FRESH_S = 0.9
 _KEYS_FRESH_S = 5.0
 
 _STREAMS_FRESH_S = 1.9
-_STREAMS_BUDGET = ReadBudget(16 << 20, 2.0)
-"""Limit on each measurement of the streams, which pages request every two seconds."""
+_STREAMS_PAUSE_FACTOR, _STREAMS_PAUSE_S_MAX = 4, 30.0
+"""A slow measurement of the streams is reused for this many times its duration, up to a limit."""
+
+_STREAMS_BUDGET = ReadBudget(4 << 20, 1.0)
 
 _SIZES_FRESH_S = 10.0
 """An archiver visits the footer of every file to measure the archive."""
-
-_ARCHIVED_SAMPLE_S = 60.0
-"""Age at which a sample of the streams is discarded, if the archive may have deleted from it."""
 
 _ARCHIVED_SHOWN_MAX = 10
 
@@ -107,8 +106,6 @@ class ClusterMonitor:
         self._meter: StreamMeter | None = None
         self._streams: StreamReport | None = None
         self._streams_until = 0.0
-        self._sampled_archive: tuple[int, int] | None = None
-        self._sampled_at = 0.0
         self._sizes: ArchiveSizes | None = None
         self._sizes_until = 0.0
         self._mirrors_lock = asyncio.Lock()
@@ -275,20 +272,17 @@ class ClusterMonitor:
         raise ValueError(f"there is no {kind} group {name!r}")
 
     async def streams(self) -> StreamReport:
-        """Return the streams' sizes and rates. Each call refines the estimates of a long log."""
+        """Return the streams' sizes and rates."""
         log = await self.log()
-        archive = (await self.snapshots())[-1].archive
-        # Retention and compaction delete records without raising the log's trim mark.
-        version = None if archive is None else (archive.status.revision, archive.status.number)
         async with self._streams_lock:
-            is_old = time.monotonic() - self._sampled_at >= _ARCHIVED_SAMPLE_S
-            is_stale = is_old and version != self._sampled_archive
-            if self._meter is None or self._meter.log is not log or is_stale:
+            if self._meter is None or self._meter.log is not log:
                 self._meter, self._streams = StreamMeter(log, time.time), None
-                self._sampled_archive, self._sampled_at = version, time.monotonic()
-            if self._streams is None or time.monotonic() >= self._streams_until:
+            began = time.monotonic()
+            if self._streams is None or began >= self._streams_until:
                 self._streams = await self._meter.measure(_STREAMS_BUDGET)
-                self._streams_until = time.monotonic() + _STREAMS_FRESH_S
+                now = time.monotonic()
+                pause_s = min(_STREAMS_PAUSE_S_MAX, _STREAMS_PAUSE_FACTOR * (now - began))
+                self._streams_until = now + max(_STREAMS_FRESH_S, pause_s)
             return self._streams
 
     async def history(self) -> list[dict[str, object]]:

@@ -29,10 +29,10 @@ from corfu.formats.labels import NO_STREAM, batch_labels
 from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value
 from corfu.places import EARLIEST, end_of
+from corfu.scans.internal_rows import marked_like, visible_streams
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector, StreamRecord
-from corfu.tools.cli.clients.internal_rows import is_internal_table
-from corfu.tools.cli.clients.stream_sample import stream_runs
+from corfu.tools.cli.clients.record_counts import stream_runs
 from corfu.types import Offset, Position, State, StreamId
 
 SEARCH_COST_MAX = 64 << 20
@@ -131,7 +131,7 @@ class RecordSearch:
     def __init__(
         self, log: LogClient, only: RecordFilter, *, raw: bool = False, hides_internal: bool = False
     ) -> None:
-        """With `hides_internal`, the rows of internal tables are skipped."""
+        """With `hides_internal`, the records of internal streams and tables are skipped."""
         self._log = log
         self._backend = log.internals.backend
         self._only = only
@@ -200,7 +200,9 @@ class RecordSearch:
         cost_max = self._cost + _WINDOW_COST_MAX
         found: deque[Match] = deque(maxlen=count)
         scan = self._backend.scan(first, last, _TIMEOUT_S, self._unit_filter, KEPT)
-        async with aclosing(scan if self._raw else self._backend.without_internal(scan)) as lists:
+        if self._hides_internal:
+            scan = self._backend.without_internal(scan)
+        async with aclosing(scan) as lists:
             async for values in lists:
                 for value in values:
                     if self._cost > cost_max and last - first > 1:
@@ -221,9 +223,9 @@ class RecordSearch:
         """Add the matches of one entry to `found`, which keeps the first or the last ones."""
         try:
             if not self._raw:
-                value = await self._log.joined(value)
+                value = marked_like(value, await self._log.joined(value))
             _check_readable(value)
-            if not value.records:
+            if not value.records or (is_part(value.headers) and not self._raw):
                 return
             self._cost += _ENTRY_COST + value.size
             appended = value.timestamp_us / 1e6
@@ -255,8 +257,8 @@ class RecordSearch:
             return iter([self._stored_records(value, chain(streams, repeat("")))])
         # A transaction's batches are shown once they are committed, as copies.
         hidden = {each.stream for each in batches if each.stream != each.topic}
-        if self._hides_internal:
-            hidden |= {stream for stream, name in names.items() if is_internal_table(name)}
+        if (visible := visible_streams(value)) is not None:
+            hidden |= names.keys() - visible
         names = {stream: name for stream, name in names.items() if stream not in hidden}
         return self._labelled_records(value, names) if names else iter(())
 

@@ -1,23 +1,32 @@
-"""Recognizes the entries that gateways write for themselves, which whole-log readers skip."""
+"""Finds a cluster's internal streams and tables, which readers of the whole log skip."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Set
 from contextlib import aclosing
 
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
+from corfu.client.guarded_directory import GuardedDirectory
+from corfu.cluster_features import ClusterFeature
 from corfu.errors import UnavailableError, WireError
 from corfu.formats.labels import NO_STREAM, Label, counted_headers, encode_headers, only_stream_of
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
-from corfu.messages import INTERNAL_STREAMS, FindStreams, StreamsAre
+from corfu.messages import (
+    INTERNAL_STREAMS,
+    FindStreams,
+    InternalStreamsAre,
+    ListInternalStreams,
+    StreamsAre,
+)
+from corfu.scans.internal_rows import streams_of, without_streams
 from corfu.types import StreamId
 
-_LOOKUP_S = 1.0
+_LOOKUP_S = 3.0
 _RETRY_S = 10.0
-"""Time between lookups while no leader answers, so that they hardly delay the reader."""
+"""Time between lookups while no replica answers, so that they hardly delay the reader."""
 
 COMMAND_MAGIC = b"\xc0\xfa"
 _CHECKPOINT_MAGIC_AT, _CHECKPOINT_MAGIC = 8, b"\x78\x01"
@@ -25,18 +34,24 @@ _CHECKPOINT_MAGIC_AT, _CHECKPOINT_MAGIC = 8, b"\x78\x01"
 
 
 class InternalEntryFilter:
-    """Removes the entries of internal streams, and the parts of large appends, from scans.
+    """Removes internal records, and the parts of large appends, from scans.
 
-    The leader is asked for the ids of the internal streams. A scan must also work without a leader,
-    so until one answers, commands and checkpoints are recognized by their format.
+    Any replica that knows an id can say whether it is internal. A scan must also work while none
+    answers, and then recognizes only the Kafka gateways' entries, by their format.
     """
 
-    def __init__(self, cluster: Cluster, directory: DirectoryClient) -> None:
+    def __init__(
+        self, cluster: Cluster, directory: DirectoryClient, guarded: GuardedDirectory
+    ) -> None:
         self._endpoint = cluster.endpoint
+        self._codec = cluster.codec
         self._directory = directory
+        self._guarded = guarded
         self._internal: set[StreamId] = set()
+        self._listed_until = NO_STREAM
+        """`_internal` is complete up to this id."""
         self._classified = {NO_STREAM}
-        """Streams that existed before a lookup, which would have returned them if internal."""
+        """Streams that scans have met, and that a lookup would have returned if internal."""
         self._retry_at = 0.0
         self._lookup_lock = asyncio.Lock()
         """All followers meet a new stream at the same time, and one lookup serves them."""
@@ -55,45 +70,64 @@ class InternalEntryFilter:
                 if self._are_ordinary(values):
                     yield values
                     continue
-                streams = [only_stream_of(value.headers) for value in values]
-                if not self._classified.issuperset(streams):
+                streams = [streams_of(value, self._codec) for value in values]
+                if new := set[StreamId]().union(*streams) - self._classified:
                     async with self._lookup_lock:
-                        if not self._classified.issuperset(streams):
-                            await run(self._classify(streams))
-                pairs = zip(values, streams, strict=True)
-                yield [value for value, stream in pairs if not self._is_internal(value, stream)]
+                        await run(self._classify(new))
+                yield list(filter(None, map(self._visible_part, values, streams)))
 
     def _are_ordinary(self, values: list[Value]) -> bool:
         """Return True if no entry must be removed or looked up, which is the common case."""
+        classified, internal = self._classified, self._internal
         for value in values:
-            if headers := value.headers:
-                stream = only_stream_of(headers)
-                if stream not in self._classified or stream in self._internal or is_part(headers):
+            if not (headers := value.headers):
+                continue
+            if stream := only_stream_of(headers):
+                if stream not in classified or stream in internal:
+                    return False
+            else:
+                streams = streams_of(value, self._codec)
+                if is_part(headers) or not (streams <= classified and internal.isdisjoint(streams)):
                     return False
         return True
 
-    def _is_internal(self, value: Value, stream: StreamId) -> bool:
-        if stream in self._classified:
-            return stream in self._internal or is_part(value.headers)
-        return has_gateway_format(value, stream)
+    def _visible_part(self, value: Value, streams: Set[StreamId]) -> Value | None:
+        is_unknown = len(streams) == 1 and not streams <= self._classified
+        if (is_unknown and has_gateway_format(value, *streams)) or is_part(value.headers):
+            return None
+        return without_streams(value, streams, self._internal)
 
-    async def _classify(self, streams: list[StreamId]) -> None:
-        if len(self._internal) < len(INTERNAL_STREAMS):
+    async def _classify(self, streams: set[StreamId]) -> None:
+        if (highest := max(streams - self._classified, default=NO_STREAM)) > self._listed_until:
             if self._endpoint.now() < self._retry_at:
                 return
             try:
-                await self._look_up(self._endpoint.now() + _LOOKUP_S)
+                await self._look_up(highest, self._endpoint.now() + _LOOKUP_S)
             except UnavailableError:
                 self._retry_at = self._endpoint.now() + _RETRY_S
                 return
-        self._classified.update(streams)
+        self._classified |= streams
 
-    async def _look_up(self, deadline: float) -> None:
+    async def _look_up(self, highest: StreamId, deadline: float) -> None:
+        directory, doing = self._directory, "find the internal streams"
+        more = await directory.leader_supports(ClusterFeature.CHAINS.version, deadline, doing)
+        if not more:
+            await self._ask_older_leader(deadline)
+        while more:
+            request = ListInternalStreams(self._endpoint.new_request(), self._listed_until, highest)
+            reply = await directory.expect(InternalStreamsAre, request, deadline, doing)
+            self._internal.update(reply.streams)
+            self._listed_until, more = max(self._listed_until, reply.until), reply.more
+
+    async def _ask_older_leader(self, deadline: float) -> None:
+        directory = self._directory
         # The leader refuses internal names until a gateway has run.
-        if await self._directory.has_gateways(deadline):
+        if await directory.has_gateways(deadline):
             request = FindStreams(self._endpoint.new_request(), INTERNAL_STREAMS, False)
-            reply = await self._directory.expect(StreamsAre, request, deadline, "find streams")
+            reply = await directory.expect(StreamsAre, request, deadline, "find streams")
             self._internal.update(stream.id for stream in reply.streams)
+        await self._guarded.learn_new(deadline)
+        self._internal.update(each.id for each in directory.guarded.values() if ":" in each.name)
 
 
 def has_gateway_format(value: Value, stream: StreamId) -> bool:

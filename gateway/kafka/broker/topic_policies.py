@@ -208,6 +208,9 @@ async def store_policy(
     topic = state.topic_of(stream)
     policy = StreamPolicy() if topic is None else policy_of(topic.configs, len(topic.partitions))
     await _set_policy(log, TopicPolicy(stream, state.at, policy, Offset(deleted_at)))
+    if deleted_at and topic is not None:
+        # The topic was created again meanwhile, and must not count as deleted.
+        await store_policy(log, state, stream)
 
 
 async def protect_topics(log: LogClient, state: GatewayState) -> None:

@@ -135,13 +135,15 @@ async def _learn_streams(broker: StateWriter) -> None:
 
 
 async def _delete_dropped_tables(broker: StateWriter) -> None:
-    """Delete the topics of tables that were dropped, which frees their names."""
+    """Delete the topics of dropped tables, and of deleted streams whose names tables have."""
     log, guarded = broker.log, broker.log.directory.guarded
     topics = broker.discovery.read_only_topics(broker.state)
     names = [name for name, each in guarded.items() if is_droppable(each) and ":" not in name]
     names += [each.name for each in topics if each.name not in guarded]
     await log.guarded.refresh(names, request_deadline(log))
     dropped = [e for e in topics if e.name not in guarded or guarded[e.name].id > e.stream]
+    named = filter(None, map(broker.state.topic, filter(guarded.__contains__, names)))
+    dropped += [e for e in named if not e.is_read_only and guarded[e.name].id > e.stream]
     await asyncio.gather(*(broker.write(DeleteTopic(each.generation)) for each in dropped))
 
 

@@ -35,7 +35,10 @@ async def create_stream(
 
     async def create(old: StreamRow | None) -> StreamRow:
         found = await service.registry.ownership(name, deadline)
-        if not (found.is_free or (old is not None and old.is_deleted)):
+        is_free = found.is_free or (old is not None and old.is_deleted)
+        if not (
+            is_free or (old is None and await service.registry.is_deleted_topic(found, deadline))
+        ):
             raise KinesisError(ErrorType.IN_USE, f"stream {name} already exists")
         allowance.take(name, len(new.shards))
         return replace(new, is_managed=found.is_owned_after_creation(Interface.KINESIS))

@@ -204,10 +204,14 @@ class PulsarCatalog:
 
         async def write(tx: Transaction) -> TopicRow:
             old = _decode(TopicRow, await tx.get(table, key))
-            found = await self.registry.ownership(stream, log.internals.deadline(None))
+            deadline = log.internals.deadline(None)
+            found = await self.registry.ownership(stream, deadline)
             is_free = found.is_free and (found.id is None or not self._is_used(stream))
             is_live = _live(name, old) is not None
-            if not is_free and (is_live or old is None):
+            is_taken = not is_free and (is_live or old is None)
+            if is_taken and (
+                self._is_used(stream) or not await self.registry.is_deleted_topic(found, deadline)
+            ):
                 raise TopicExistsError(ServerError.NOT_ALLOWED_ERROR, f"{name.base} already exists")
             if is_live:
                 # A gateway may still serve the topic of the stream that had this name.

@@ -38,7 +38,9 @@ from corfu.messages import (
     EVERY_START,
     Copy,
     Entries,
+    FindGuarded,
     GetHoles,
+    GuardedAre,
     HolesAre,
     InspectedOffset,
     ListStreams,
@@ -404,7 +406,7 @@ async def inspect_offset(
         tuple(copies),
         content,
         await _age(client, health, offset, budget_s),
-        await _names(client, health, budget_s) if content and content.streams else {},
+        await _names(client, health, content, budget_s) if content and content.streams else {},
         archived,
     )
 
@@ -434,14 +436,23 @@ async def _archived_copy(
     return ArchivedCopy(State.DATA, is_evicted, archived_info(rows[-1]))
 
 
-async def _names(client: AdminClient, health: Health, budget_s: float) -> dict[StreamId, str]:
-    """Return the stream names by id. The result is incomplete if no leader responds."""
+async def _names(
+    client: AdminClient, health: Health, content: EntryInfo, budget_s: float
+) -> dict[StreamId, str]:
+    """Return the names of an entry's streams and tables by id, as far as a leader responds."""
     listing = StreamListing()
     while (leader := health.leader_address) is not None:
         reply = await client.ask(leader, ListStreams(client.new_request(), listing.skip), budget_s)
         if not isinstance(reply, StreamsAre) or listing.add_page(reply):
             break
-    return {stream.id: stream.name for stream in listing.found}
+    names = {stream.id: stream.name for stream in listing.found}
+    for id_, _ in sorted(content.streams or ()):
+        if leader is not None and id_ != NO_STREAM and id_ not in names:
+            request = FindGuarded(client.new_request(), (), StreamId(id_ - 1))
+            if not isinstance(page := await client.ask(leader, request, budget_s), GuardedAre):
+                break
+            names |= {stream.id: stream.name for stream in page.streams}
+    return names
 
 
 async def _inspect_unit(client: AdminClient, unit: Unit, offset: Offset) -> UnitCopy:

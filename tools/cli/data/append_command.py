@@ -76,7 +76,8 @@ Lines end with LF, or with CRLF if the first line does. A byte order mark is rem
 UTF-32 text that has one is converted to UTF-8. --binary, --delimiter and --frames change no byte.
 
 --jsonl reads the fields stream, key, headers, time and data, with key_base64 and base64 for bytes
-that are not UTF-8. With it, --stream replaces the stream of every record.
+that are not UTF-8. An object with "table": true is a row of a table. With --jsonl, --stream
+replaces the stream or table of every record.
 """
 )
 @click.argument("file", type=InputFile("rb"), default="-")
@@ -221,7 +222,7 @@ def _json_format(options: _InputOptions) -> InputFormat[InputRecord]:
         lines = split(decode_text(chunks, lambda _: None), bytes_max=bytes_max)
         return parse_json_lines(lines, options.stream, headers, _report)
 
-    return InputFormat(parse, json_writer, "record")
+    return InputFormat(parse, partial(json_writer, is_renamed=options.stream is not None), "record")
 
 
 def _report(message: str) -> None:

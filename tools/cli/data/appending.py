@@ -187,13 +187,12 @@ class AppendPipeline(Generic[Item]):
             await self.confirm_all()
         while items := items[self._submit_some(items) :]:
             await self.confirm_all()
-            await self._append_alone(items[0])
-            items = items[1:]
+            items = items[await self._append_some(items) :]
 
     def _submit_some(self, items: list[Item]) -> int:
         """Submit items up to the first one that is refused, and return their number."""
         submitted: list[Submitted] = []
-        # The refused item may be a large record. If not, `_append_alone` raises the error again.
+        # The refused item may be a large record. If not, `_append_some` raises the error again.
         with suppress(UsageError):
             submitted += self._writer.submit_each(items)
         if submitted:
@@ -203,15 +202,18 @@ class AppendPipeline(Generic[Item]):
             self._pending_bytes += size + _ITEM_BYTES * len(accepted)
         return len(submitted)
 
-    async def _append_alone(self, item: Item) -> None:
+    async def _append_some(self, items: list[Item]) -> int:
+        """Append at least the first item, and return the number of appended ones."""
         try:
-            position = await self._writer.append(item)
+            positions = await self._writer.append(items)
         except AccessError:
             raise
         except UsageError as error:
             text = f"{self._noun} {self._totals.records + 1:,}: {error}"
             raise CommandError(text, Status.USAGE) from error
-        self._totals.count(1, len(item), position, position)
+        count = len(positions)
+        self._totals.count(count, sum(map(len, items[:count])), positions[0], positions[-1])
+        return count
 
     async def _confirm_oldest(self) -> None:
         items, size, submitted = self._pending[0]

@@ -30,6 +30,8 @@ class InputRecord(Struct, frozen=True, gc=False):
     key: bytes | None = None
     headers: Headers = ()
     time: float | None = None
+    is_row: bool = False
+    """Whether `stream` is a table."""
 
     def __len__(self) -> int:
         """Return the bytes of the key and the data."""
@@ -52,6 +54,7 @@ class _JsonRecord(Struct, forbid_unknown_fields=True, gc=False):
     key_base64: bytes | None = None
     headers: list[_JsonHeader] | dict[str, str | None] | None = None
     time: str | float | None = None
+    table: bool = False
     # The log assigns these when it appends the record.
     position: object = None
     offset: object = None
@@ -120,8 +123,10 @@ def _convert(found: _JsonRecord, stream: str | None, added: Headers) -> InputRec
             'only the records of a stream have keys, headers or null data: add "stream" to the '
             "object, or use --stream"
         )
+    if found.table and key is None:
+        raise UsageError('a row of a table needs a "stream" and a "key"')
     time = None if found.time is None else _seconds_of(found.time)
-    return InputRecord(stream, data, key, headers, time)
+    return InputRecord(stream, data, key, headers, time, found.table)
 
 
 def _bytes_of(text: str | UnsetType | None, binary: bytes | None, names: str) -> bytes | None:

@@ -6,10 +6,10 @@ import asyncio
 import sys
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from itertools import islice
+from itertools import groupby, islice
 from typing import TYPE_CHECKING
 
 import click
@@ -18,10 +18,10 @@ import corfu
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError
 from corfu.formats.filters import key_filter
+from corfu.messages import GuardedInfo, is_droppable
 from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
 from corfu.scans.last_record import find_suffix
 from corfu.scans.scanner import ScanOptions
-from corfu.tools.cli.clients.internal_rows import InternalRowFilter
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.output import Output
@@ -69,8 +69,6 @@ class ReadOptions:
     """Whether a read of the whole log needs the streams, keys, headers and times of records."""
     group: str | None = None
     parquet: ParquetTarget | None = None
-    hides_internal: bool = False
-    """Whether a read of the whole log omits the rows of internal tables."""
     keys: tuple[bytes, ...] | None = None
 
     def scan_options(self, start: Place | Edge, end: Place | None) -> ScanOptions:
@@ -115,36 +113,21 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
                 )
 
 
-def _scan(
-    log: corfu.Log,
-    streams: Sequence[str],
-    options: ScanOptions,
-    rows: InternalRowFilter | None = None,
-) -> Batches:
-    if streams:
-        return log.internals.scanner.stream_batches(streams, options)
-    return _scan_log(log, options, rows)
-
-
-def _scan_log(
-    log: corfu.Log, options: ScanOptions, rows: InternalRowFilter | None
-) -> AsyncGenerator[corfu.Batch, None]:
-    batches = log.internals.scanner.log_batches(options)
-    return batches if rows is None else rows.filtered(batches)
+def _scan(log: corfu.Log, streams: Sequence[str], options: ScanOptions) -> Batches:
+    scanner = log.internals.scanner
+    return scanner.stream_batches(streams, options) if streams else scanner.log_batches(options)
 
 
 async def _start_place(log: LogClient, options: ReadOptions) -> Place | Edge:
     if options.since is not None:
         return await log.seek(options.since)
     if options.last is not None:
-        rows = InternalRowFilter(log) if options.hides_internal else None
         return await last_place(
             log,
             options.last,
             options.on_lost,
             options.streams,
             raw=options.raw,
-            rows=rows,
             keys=options.keys,
         )
     return corfu.EARLIEST if options.start is None else options.start
@@ -176,7 +159,6 @@ async def last_place(
     streams: Sequence[str] = (),
     *,
     raw: bool = False,
-    rows: InternalRowFilter | None = None,
     keys: Sequence[bytes] | None = None,
 ) -> Place | Edge:
     """Return the position of the `count`-th last record; EARLIEST if there are fewer."""
@@ -184,7 +166,7 @@ async def last_place(
         end = await log.tail(timeout=TAIL_TIMEOUT_S)
     except UnavailableError:
         end = await log.tail(linearizable=False)
-    return await place_before(log, end, count, on_lost, streams, raw=raw, rows=rows, keys=keys)
+    return await place_before(log, end, count, on_lost, streams, raw=raw, keys=keys)
 
 
 async def place_before(
@@ -195,7 +177,6 @@ async def place_before(
     streams: Sequence[str] = (),
     *,
     raw: bool = False,
-    rows: InternalRowFilter | None = None,
     keys: Sequence[bytes] | None = None,
 ) -> Place | Edge:
     """Return the position `count` records before `end`; EARLIEST if there are fewer."""
@@ -208,7 +189,7 @@ async def place_before(
         places: deque[Position] = deque(maxlen=count)
         options = ScanOptions(start, end, on_lost, raw=raw, accepts_starts=True, keys=keys)
         try:
-            async with aclosing(_scan(log, streams, options, rows)) as batches:
+            async with aclosing(_scan(log, streams, options)) as batches:
                 async for batch in batches:
                     places.extend(record.position for record in batch)
         except TrimmedError as error:
@@ -238,10 +219,9 @@ def _selected(
 ) -> Batches:
     """Scan or follow the records that `options` selects."""
     scan = options.scan_options(start, end)
-    rows = InternalRowFilter(log) if options.hides_internal else None
     if options.streams or not options.labelled:
-        return _scan(log, options.streams, scan, rows)
-    batches = _scan_log(log, scan, rows)
+        return _scan(log, options.streams, scan)
+    batches = log.internals.scanner.log_batches(scan)
     return RecordLabeller(log, warn, waits=options.follow).labelled(batches)
 
 
@@ -255,7 +235,7 @@ async def _read_as_member(log: LogClient, group: str, options: ReadOptions) -> N
     elif (options.start, options.since, options.last) != (None, None, None):
         warn(f"group {group} exists and continues from its cursors: corfu group reset moves them")
     streams = options.streams if options.streams or existing is None else existing.streams
-    printing = _RecordPrinter(options)
+    printing = _RecordPrinter(options, log.directory.guarded)
     read = GroupRead(group, streams, start, options.count, options.follow, options.on_lost)
     await GroupReader(log, read, printing.write).run()
     await printing.end()
@@ -270,13 +250,16 @@ async def _record_batches(
 
 async def _follow(log: LogClient, options: ReadOptions) -> None:
     batches = _selected(log, options, await _start_place(log, options))
-    printing = _RecordPrinter(options)
+    printing = _RecordPrinter(options, log.directory.guarded)
     await printing.print(batches)
     await printing.end()
 
 
 async def _read(log: LogClient, options: ReadOptions, timeout_s: float) -> None:
-    place, printing = await _start_place(log, options), _RecordPrinter(options)
+    place, printing = (
+        await _start_place(log, options),
+        _RecordPrinter(options, log.directory.guarded),
+    )
     try:
         tail = await log.tail(timeout=min(timeout_s, TAIL_TIMEOUT_S))
     except UnavailableError:
@@ -312,7 +295,9 @@ async def _confirmed_tail(log: corfu.Log, unconfirmed_tail: Offset) -> Offset:
 class _RecordPrinter:
     """Prints records in the requested format, up to the requested count."""
 
-    def __init__(self, options: ReadOptions) -> None:
+    def __init__(self, options: ReadOptions, guarded: Mapping[str, GuardedInfo]) -> None:
+        """`guarded` has each table by the time at which its first row is printed."""
+        self._guarded = guarded
         self._left = options.count
         self._form = options.form
         self._before = options.form.begin
@@ -370,7 +355,18 @@ class _RecordPrinter:
         while some := list(islice(records, _RECORDS_PER_WRITE)):
             yield self._before
             self._before = self._form.between
-            yield self._form.write(some)
+            yield self._with_marked_rows(some)
+
+    def _with_marked_rows(self, records: Sequence[AnyRecord]) -> bytes:
+        form, mark = self._form, self._form.mark_rows
+        if mark is None or not self._guarded:
+            return form.write(records)
+        names = {getattr(each, "stream", "") for each in records}
+        if not (tables := {name for name in names if is_droppable(self._guarded.get(name))}):
+            return form.write(records)
+        runs = groupby(records, lambda each: getattr(each, "stream", "") in tables)
+        parts = ((is_row, form.write(list(run))) for is_row, run in runs)
+        return form.between.join(mark(text) if is_row else text for is_row, text in parts)
 
     async def _flush_regularly(self) -> None:
         while True:

@@ -15,7 +15,7 @@ from corfu.streams import StreamRecord
 from corfu.tools.cli.common.position_json import time_text
 from corfu.types import Record
 
-from .record_json import json_objects
+from .record_json import json_objects, mark_as_rows
 
 FRAME_BYTES = 4
 """Size of the big-endian length prefix of each record in the `frames` format."""
@@ -60,13 +60,14 @@ class RecordFormat:
     """An output format.
 
     `write` encodes one or more records, with `between` between them. `begin` and `end` enclose the
-    whole output.
+    whole output. `mark_rows` changes a result of `write` for the rows of tables.
     """
 
     write: Callable[[Sequence[AnyRecord]], bytes]
     begin: bytes = b""
     between: bytes = b""
     end: bytes = b""
+    mark_rows: Callable[[bytes], bytes] | None = None
 
 
 def unescape(text: str) -> bytes:
@@ -171,9 +172,13 @@ def record_format(
         return _each(template(text, of_streams=of_streams, escape=escape))
     match output:
         case "json":
-            return RecordFormat(partial(json_objects, separator=b",\n"), b"[", b",\n", b"]\n")
+            return RecordFormat(
+                partial(json_objects, separator=b",\n"), b"[", b",\n", b"]\n", mark_as_rows
+            )
         case "jsonl":
-            return RecordFormat(lambda records: json_objects(records, b"\n") + b"\n")
+            return RecordFormat(
+                lambda records: json_objects(records, b"\n") + b"\n", mark_rows=mark_as_rows
+            )
         case "frames":
             return _each(_escaped(frame, escape))
         case _ if escape is not None:

@@ -38,6 +38,11 @@ def json_objects(records: Sequence[Record | StreamRecord], separator: bytes) -> 
     return python_json_objects(records, separator) if found is None else found
 
 
+def mark_as_rows(objects: bytes) -> bytes:
+    """Add `"table": true` to the objects of stream records. No string has an unescaped quote."""
+    return objects.replace(b', "slot": ', b', "table": true, "slot": ')
+
+
 def python_json_objects(records: Iterable[Record | StreamRecord], separator: bytes) -> bytes:
     """The Python fallback of `json_objects`."""
     text = separator.decode().join(_objects(records))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import Generic, TypeVar
 
 import corfu
@@ -13,6 +14,7 @@ from corfu.formats.labels import Headers
 from corfu.types import Position
 
 from .json_input import InputRecord
+from .row_import import RowImporter
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -20,11 +22,12 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True, slots=True)
 class RecordWriter(Generic[Item]):
-    """Two ways to append the items of the input. Only `append` accepts a large record."""
+    """Two ways to append the items of the input. Only `append` accepts all of them."""
 
     submit_each: Callable[[list[Item]], Iterator[Submitted]]
-    """Returns an iterator that submits one item at each step."""
-    append: Callable[[Item], Awaitable[Position]]
+    """Returns an iterator that submits one item at each step, up to the first row of a table."""
+    append: Callable[[list[Item]], Awaitable[Sequence[Position]]]
+    """Appends the first item, and possibly some of the next ones."""
 
 
 def line_writer(
@@ -39,8 +42,12 @@ def line_writer(
 
     The record key is the text before `separator`, or `key` if there is no separator.
     """
+
+    async def append_plain(lines: list[bytes]) -> Sequence[Position]:
+        return [await log.append(lines[0])]
+
     if name is None:
-        return RecordWriter(partial(map, log.submit), log.append)
+        return RecordWriter(partial(map, log.submit), append_plain)
 
     stream, given = log.stream(name), headers or None
 
@@ -53,14 +60,18 @@ def line_writer(
             for before, found, data in [line.partition(separator)]
         )
 
-    def append(line: bytes) -> Awaitable[Position]:
-        return next(call_each(stream.append, [line]))
+    async def append(lines: list[bytes]) -> Sequence[Position]:
+        return [await next(call_each(stream.append, lines))]
 
     return RecordWriter(partial(call_each, stream.submit), append)
 
 
-def json_writer(log: corfu.Log) -> RecordWriter[InputRecord]:
-    """Return the writer of records that name their own stream, key, headers and time."""
+def json_writer(log: corfu.Log, *, is_renamed: bool = False) -> RecordWriter[InputRecord]:
+    """Return the writer of records that name their own stream, key, headers and time.
+
+    `is_renamed` indicates that the user has chosen the stream of all records.
+    """
+    rows = RowImporter(log, accepts_streams=is_renamed)
 
     def submit(record: InputRecord) -> Submitted:
         if record.stream is None:
@@ -69,11 +80,18 @@ def json_writer(log: corfu.Log) -> RecordWriter[InputRecord]:
             record.data, key=record.key, headers=record.headers, time=record.time
         )
 
-    def append(record: InputRecord) -> Awaitable[Position]:
+    def submit_each(records: list[InputRecord]) -> Iterator[Submitted]:
+        return map(submit, takewhile(lambda record: not record.is_row, records))
+
+    async def append(records: list[InputRecord]) -> Sequence[Position]:
+        record = records[0]
+        if record.is_row:
+            return await rows.commit(records)
         if record.stream is None:
-            return log.append(record.data or b"")
-        return log.stream(record.stream).append(
+            return [await log.append(record.data or b"")]
+        position = await log.stream(record.stream).append(
             record.data, key=record.key, headers=record.headers, time=record.time
         )
+        return [position]
 
-    return RecordWriter(partial(map, submit), append)
+    return RecordWriter(submit_each, append)

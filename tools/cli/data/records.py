@@ -69,7 +69,7 @@ Fields (-f): %s data  %S its length  %p position  %o offset  %i index in the ent
              a null value prints as nothing, and its length as -1
 
 On a terminal, control characters other than tab and newline are printed as escapes such as \\x1b.
-The binary rows of internal tables, such as those of queues, are hidden there unless you add --raw.
+Only --raw prints the internal records of queues, groups, mirrors and gateways.
 A pipe or file gets the exact bytes, and those rows too.
 
 If a majority of the replicas is down, everything that the units have is printed. If a whole chain
@@ -214,7 +214,6 @@ def read(
         until,
         parquet=parquet,
         keys=tuple(map(os.fsencode, record_keys)) or None,
-        hides_internal=sys.stdout.isatty() and parquet is None and not raw,
         labelled=output in ("json", "jsonl") and template is None and not raw,
         group=None if group is None else checked_name(group, "group"),
     )

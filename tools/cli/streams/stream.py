@@ -105,7 +105,7 @@ Examples:
 @click.option(
     "--long", "-l", "is_long", is_flag=True, help="Print the table to a pipe or file too."
 )
-@click.option("--exact", is_flag=True, help="Read the whole log, instead of sampling a long one.")
+@click.option("--exact", is_flag=True, help="Read the whole log, so that no figure is an estimate.")
 @dictionary_option
 @common_options
 def ls(is_long: bool, exact: bool, opts: CommonOptions) -> None:
@@ -114,9 +114,8 @@ def ls(is_long: bool, exact: bool, opts: CommonOptions) -> None:
     A pipe or file gets only the names, one per line, unless --long, --exact or -o json is given.
 
     A size is that of the untrimmed records' values, before compression and replication. Rates are
-    averages over the last minute. The figures come from reading about 128 MB of the log, for at
-    most 5 seconds. For a longer log they are estimates, marked with ~. The
-    table also shows what each stream keeps.
+    averages over the last minute. The figures come from the indexes of the storage units and
+    the archive. Estimates are marked with ~. The table also shows what each stream keeps.
     """
 
     async def measured(log: LogClient) -> StreamReport:
@@ -153,8 +152,6 @@ def _print_streams(report: StreamReport) -> None:
     def figure(value: float | None, is_estimate: bool, text: Callable[[float], str]) -> str:
         if value is None:
             return "unknown"
-        if is_estimate and not value:
-            return "none seen"
         # More than three digits of an estimate would suggest a precision that it does not have.
         return "~" + text(float(f"{value:.3g}")) if is_estimate else text(value)
 
@@ -170,7 +167,7 @@ def _print_streams(report: StreamReport) -> None:
     for each in report.streams:
         table.add_row(
             each.name,
-            figure(each.records, each.estimated, number),
+            figure(each.records, each.records_estimated, number),
             figure(each.bytes, each.estimated, size),
             figure(each.records_s, each.rate_estimated, number),
             figure(each.bytes_s, each.rate_estimated, size),

@@ -1,6 +1,6 @@
-// The lists of work queues and of their running jobs. A queue links to the consumer group of its workers.
+// The lists of work queues and of their running jobs. A queue links to its own jobs.
 
-import { getJson, href, poll } from "./api.js";
+import { getJson, href, poll, route } from "./api.js";
 import { $, duration, link, lowerBound, messages, number } from "./dom.js";
 import { sortableTable } from "./table.js";
 
@@ -18,10 +18,13 @@ const showList = sortableTable("queues", [
   {
     title: "queue",
     sortKey: (each) => each.name,
-    cell: (each) => [link(each.name, href("groups", { name: `${each.name}.queue`, kind: "native" }))],
+    cell: (each) => [link(each.name, href("queues", { name: each.name }))],
   },
   streamsColumn("streams", "streams"),
-  countColumn("workers", "worker_count"),
+  {
+    ...countColumn("workers", "worker_count"),
+    cell: (each) => [link(number(each.worker_count), href("groups", { name: `${each.name}.queue`, kind: "native" }))],
+  },
   ...["waiting", "running", "delayed", "dead"].map((field) => ({
     ...countColumn(field, field), cell: (each) => [lowerBound(each[field], each.count_problem)],
   })),
@@ -32,7 +35,7 @@ const showList = sortableTable("queues", [
 
 const showRunning = sortableTable("running", [
   { title: "queue", sortKey: (job) => job.name, cell: (job) => [job.name] },
-  { title: "job", sortKey: (job) => job.offset, cell: (job) => [job.position] },
+  { title: "job", sortKey: (job) => job.offset, cell: (job) => [link(job.position, href("records", { from: job.position }))] },
   { title: "worker", sortKey: (job) => job.worker, cell: (job) => [job.worker] },
   countColumn("tries used", "deliveries"),
   { ...countColumn("running for", "running_s"), cell: (job) => [job.running_s === null ? "unknown" : duration(job.running_s)] },
@@ -40,12 +43,19 @@ const showRunning = sortableTable("running", [
 
 poll(({ view }) => view === "queues", async () => {
   const { queues, error, problems } = await getJson("queues");
+  const chosen = route().query.name;
+  const notes = [];
   if (queues) {
-    showList(queues);
-    const jobs = queues.flatMap(({ name, running_jobs }) => running_jobs.map((job) => ({ name, ...job })));
+    const shown = queues.filter(({ name }) => !chosen || name === chosen);
+    const jobs = shown.flatMap(({ name, running_jobs }) => running_jobs.map((job) => ({ name, ...job })));
+    showList(shown);
     showRunning(jobs);
     $("running-section").hidden = !jobs.length;
+    if (!shown.length && !problems.length) {
+      notes.push(chosen ? "There is no queue of this name." : "There is no queue yet. `log.queue(NAME, streams=[...])` creates one.");
+    } else if (chosen && shown.length && !jobs.length) {
+      notes.push("No job of this queue is running. Its streams have the other jobs.");
+    }
   }
-  messages($("queues-messages"), (error ? [error] : problems).map((text) => `Not up to date: ${text}`),
-    queues?.length === 0 && !problems.length ? ["There is no queue yet. `log.queue(NAME, streams=[...])` creates one."] : []);
+  messages($("queues-messages"), (error ? [error] : problems).map((text) => `Not up to date: ${text}`), notes);
 });

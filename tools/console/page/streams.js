@@ -13,10 +13,10 @@ let largest = 0;
 
 // More than three digits of an estimate would suggest a precision that it does not have.
 const figure = (value, isEstimate, text) => (value === null ? "unknown"
-  : !isEstimate ? text(value) : value ? `~${text(Number(value.toPrecision(3)))}` : "none seen");
+  : isEstimate ? `~${text(Number(value.toPrecision(3)))}` : text(value));
 const bytesRate = (value) => `${size(value)}/s`;
 const FIGURES = {
-  "records": (each) => figure(each.records, each.estimated, number),
+  "records": (each) => figure(each.records, each.records_estimated, number),
   "size": (each) => figure(each.bytes, each.estimated, size),
   "records/s": (each) => figure(each.records_s, each.rate_estimated, perSecond),
   "throughput": (each) => figure(each.bytes_s, each.rate_estimated, bytesRate),
@@ -47,6 +47,7 @@ function total(streams) {
   return {
     ...Object.fromEntries(["records", "bytes", "records_s", "bytes_s"].map((field) => [field, sum(field)])),
     estimated: streams.some((each) => each.estimated),
+    records_estimated: streams.some((each) => each.records_estimated),
     rate_estimated: streams.some((each) => each.rate_estimated),
   };
 }
@@ -56,7 +57,7 @@ const figuresOf = (stream) => Object.fromEntries(Object.entries(FIGURES).map(([t
 function drawList() {
   const problems = error ? [`Not up to date: ${error}`] : report?.problems ?? [];
   if (!report) {
-    messages($("streams-messages"), problems, error ? [] : ["Reading the log…"]);
+    messages($("streams-messages"), problems, error ? [] : ["Reading the indexes…"]);
     return;
   }
   const { streams, no_stream: rest } = report;

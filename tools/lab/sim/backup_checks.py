@@ -10,7 +10,12 @@ from itertools import pairwise
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
+from corfu.formats.labels import only_stream_of
+from corfu.formats.large import is_part
+from corfu.messages import INTERNAL_STREAMS
 from corfu.places import EARLIEST
+from corfu.read_batch import Batch, EntrySlice
+from corfu.scans.scanner import ScanOptions
 from corfu.tools.backup.catalog import Catalog, read_catalog, verify
 from corfu.tools.backup.files import NO_GATEWAYS, RestorePoint, StreamGap
 from corfu.tools.backup.restore import Restorer
@@ -52,8 +57,20 @@ class _Known:
 
 
 async def _read_all(log: LogClient) -> dict[Position, str]:
-    scan = log.scan(EARLIEST, on_lost="skip")
-    return {record.position: key_of(record.data) async for record in scan}
+    """Return the records of the whole log, including the rows of internal and dropped tables."""
+    await log.directory.learn_new_streams(log.internals.deadline(None))
+    of_gateways = set(map(log.directory.known.get, INTERNAL_STREAMS))
+
+    def is_compared(part: EntrySlice) -> bool:
+        headers = b"" if part.value is None else part.value.headers
+        return not (is_part(headers) or only_stream_of(headers) in of_gateways)
+
+    options = ScanOptions(EARLIEST, on_lost="skip", hides_internal=False)
+    return {
+        record.position: key_of(record.data)
+        async for batch in log.internals.scanner.log_batches(options)
+        for record in Batch(list(filter(is_compared, batch.parts)))
+    }
 
 
 def _is_named(gaps: Iterable[StreamGap], offset: Offset, known: _Known) -> bool:

@@ -19,13 +19,16 @@ class OrderedLog:
         self.stored, self.queue, self.queued_max = [], [], 0
         self.totals = Totals()
         self.pipeline = AppendPipeline(
-            RecordWriter(lambda items: map(self.submit, items), self.append), self.totals
+            RecordWriter(lambda items: map(self.submit, items), self.append_first), self.totals
         )
 
     def submit(self, data):
         if data in (b"large", b"invalid"):
             raise UsageError("too large")
         return self.append(data)
+
+    async def append_first(self, items):
+        return [await self.append(items[0])]
 
     def append(self, data):
         if data == b"invalid":

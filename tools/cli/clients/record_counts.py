@@ -1,0 +1,166 @@
+"""Counts the records of each stream in a range of the log exactly, by reading it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import NamedTuple
+
+from corfu.backend import KEPT
+from corfu.client.log_client import LogClient
+from corfu.errors import ConflictError, MissingCodecError, TrimmedError, WireError
+from corfu.formats.compression import EntryCodec, MissingCodec
+from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
+from corfu.formats.labels import NO_STREAM, batch_labels, decode_columns, summary_of
+from corfu.formats.large import is_main, is_part
+from corfu.formats.stream_totals import SIZE_ESTIMATED, Totals, add_totals
+from corfu.formats.value import Value
+from corfu.stream_records import batches_in, expand_fields
+from corfu.types import Offset, State, StreamId
+
+_ENTRY_COST, _JUNK_COST, _RECORD_COST = 2000, 20, 10
+"""The cost of a read is its size in bytes plus these amounts, which stand for CPU time."""
+
+
+@dataclass(slots=True)
+class RangeTotals:
+    """The totals of a range of the log.
+
+    Attributes:
+        gap: Why they lack some records, of any streams; empty if they are complete.
+        unreadable: The number of lost or malformed entries.
+        uncounted: The stored size of each stream whose number of records is unknown.
+    """
+
+    totals: Totals = field(default_factory=dict)
+    gap: str = ""
+    unreadable: int = 0
+    uncounted: dict[StreamId, int] = field(default_factory=dict)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether reading the range would add nothing."""
+        return not (self.gap or self.uncounted or any(each[1] for each in self.totals.values()))
+
+    @property
+    def read_cost(self) -> int:
+        """A lower bound on the cost of reading the range."""
+        costs = (
+            size + _RECORD_COST * records for _, _, records, size, _, _ in self.totals.values()
+        )
+        return sum(costs) + sum(self.uncounted.values())
+
+
+class StreamCount(NamedTuple):
+    """Records of one stream in one entry. `size` is the uncompressed size of their values."""
+
+    stream: StreamId
+    records: int
+    size: int
+    is_exact: bool = True
+
+
+def stream_runs(value: Value, codec: EntryCodec) -> tuple[tuple[StreamId, int], ...]:
+    """Return an entry's (stream, number of stored records) pairs, in order.
+
+    Raises:
+        WireError: The labels are malformed.
+        MissingCodecError: The pairs are compressed, and this process lacks the codec.
+    """
+    if not value.headers:
+        return ((NO_STREAM, value.record_count),)
+    summary = summary_of(value.headers)
+    if summary.runs is not None:
+        return summary.runs
+    columns = codec.columns(value.headers)
+    if isinstance(columns, MissingCodec):
+        raise MissingCodecError(value.offset, columns.library, columns.dictionary)
+    return decode_columns(summary, columns, value.record_count).runs
+
+
+def count_value(value: Value, codec: EntryCodec) -> Iterator[StreamCount]:
+    """Count the records that stream readers receive from an entry. Raises as `stream_runs` does.
+
+    The size is approximate if it takes a codec that this process lacks.
+    """
+    if labels := batch_labels(value.headers):
+        if value.missing is not None:
+            yield from (StreamCount(each.stream, each.count, each.size, False) for each in labels)
+            return
+        for batch, label, _ in batches_in(value, labels):
+            try:
+                (_, values, _, _), _ = expand_fields(value, batch, label.count)
+            except (MissingCodecError, ConflictError):
+                yield StreamCount(label.stream, label.count, label.size, False)
+            else:
+                yield StreamCount(label.stream, label.count, sum(map(len, filter(None, values))))
+        return
+    runs, total = stream_runs(value, codec), value.record_count
+    if sum(count for _, count in runs) != total:
+        raise WireError(f"the labels do not match the entry's {total} records")
+    size = value.entry_bytes - ENTRY_HEAD_BYTES - len(value.headers) - RECORD_LENGTH_BYTES * total
+    if len(runs) == 1:
+        yield StreamCount(runs[0][0], total, size)
+    elif value.missing is not None:
+        yield from (StreamCount(stream, n, size * n // total, False) for stream, n in runs)
+    else:
+        lengths = map(len, value.records)
+        yield from (StreamCount(stream, n, sum(islice(lengths, n))) for stream, n in runs)
+
+
+async def scan_kept(log: LogClient, start: int, end: int) -> AsyncGenerator[list[Value], None]:
+    """Yield the values of a range, without what the streams' policies have deleted."""
+    backend, timeout_s = log.internals.backend, log.settings.timeout_s
+    while (start := max(start, backend.known.trim_mark)) < end:
+        scan = backend.scan(Offset(start), Offset(end), timeout_s, rules=KEPT)
+        # The error means that a start has risen during the scan. A new scan accepts that.
+        with suppress(TrimmedError):
+            async with aclosing(scan):
+                async for values in scan:
+                    start = values[-1].offset + 1 if values else start
+                    yield values
+            return
+
+
+async def read_totals(
+    log: LogClient, offsets: range, cost_max: float, on_progress: Callable[[int], None]
+) -> RangeTotals:
+    """Count a range until the cost reaches a limit. `on_progress` gets the offset reached.
+
+    Raises:
+        UnavailableError: The units or archivers do not reply.
+    """
+    found, cost = RangeTotals(), 0
+    async with aclosing(scan_kept(log, offsets.start, offsets.stop)) as lists:
+        async for values in lists:
+            for value in values:
+                if cost >= cost_max:
+                    found.gap = "the read has reached its limit"
+                    return found
+                cost += await _add_value(log, found, value)
+            if values:
+                on_progress(values[-1].offset + 1)
+    return found
+
+
+async def _add_value(log: LogClient, found: RangeTotals, value: Value) -> int:
+    """Count one offset, and return the cost."""
+    if value.state is not State.DATA:
+        found.unreadable += value.state is State.LOST
+        return _JUNK_COST
+    counts: list[StreamCount] = []
+    joined = value
+    try:
+        joined = await log.joined(value) if is_main(value.headers) else value
+        if joined.state is not State.DATA:
+            found.unreadable += 1
+        elif not is_part(value.headers):
+            counts = list(count_value(joined, log.internals.backend.codec))
+    except (WireError, ConflictError, MissingCodecError):
+        found.unreadable += 1
+    for stream, records, size, is_exact in counts:
+        flags = 0 if is_exact and not (joined is not value and joined.missing) else SIZE_ESTIMATED
+        add_totals(found.totals, [(stream, flags, records, size, value.offset, value.offset)])
+    return _ENTRY_COST + max(value.size, sum(e.size + _RECORD_COST * e.records for e in counts))
