@@ -127,7 +127,7 @@ def test_transaction_that_is_too_large_names_the_remedy_and_writes_nothing(clien
 def test_result_that_is_too_large_becomes_a_dead_letter_without_its_writes(client, api):
     log = client.connect()
     seen = log.table(f"{api}.seen")
-    client.wait(log.stream(f"{api}.in").append_many([b"1", b"2000000", b"3"]))
+    client.wait(log.stream(f"{api}.in").append_many([b"1", b"17000000", b"3"]))
 
     def handle(tx, record):
         tx.put(seen, record.data, b"")
@@ -135,7 +135,7 @@ def test_result_that_is_too_large_becomes_a_dead_letter_without_its_writes(clien
 
     client.process(log, f"{api}.sizer", f"{api}.in", handle, dead=f"{api}.dead")
     assert sorted(map(len, client.scan(log.stream(f"{api}.out")))) == [1, 3]
-    assert client.scan(log.stream(f"{api}.dead")) == [b"2000000"]
+    assert client.scan(log.stream(f"{api}.dead")) == [b"17000000"]
     assert client.wait(seen.items()) == [(b"1", b""), (b"3", b"")]
 
 
