@@ -17,6 +17,7 @@ from corfu.tools.lab.sim.progress import RULES as PROGRESS_RULES
 from corfu.tools.lab.sim.pulsar import RULES as PULSAR_RULES
 from corfu.tools.lab.sim.queues import RULES as QUEUE_RULES
 from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.shared_stream_history import RULES as SHARED_STREAM_RULES
 from corfu.tools.lab.sim.stalled_writers import RULES as STALLED_RULES
 from corfu.tools.lab.sim.stream_changes import RULES as STREAM_CHANGE_RULES
 from corfu.tools.lab.sim.tenant_auditor import RULES as TENANT_RULES
@@ -72,6 +73,7 @@ def violation_of(problem: str) -> str:
     rule = text.split(":")[0]
     simulated = (
         *PAXOS_RULES,
+        *SHARED_STREAM_RULES,
         *KEY_RULES,
         *TENANT_RULES,
         *KAFKA_RULES,

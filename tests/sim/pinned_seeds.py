@@ -16,6 +16,7 @@ UNSTRESSED = (
     "copies_changes=default",
     "archiver_changes=default",
     "stream_changes=default",
+    "conditional_writers=default",
     "full_chains=default",
     "replica_counts=default",
 )

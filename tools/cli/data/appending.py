@@ -192,7 +192,7 @@ class AppendPipeline(Generic[Item]):
     def _submit_some(self, items: list[Item]) -> int:
         """Submit items up to the first one that is refused, and return their number."""
         submitted: list[Submitted] = []
-        # The refused item may be a large record. If not, `_append_some` raises the error again.
+        # The refused item may be a table's row. If not, `_append_some` raises the error again.
         with suppress(UsageError):
             submitted += self._writer.submit_each(items)
         if submitted:

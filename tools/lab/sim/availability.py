@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from itertools import pairwise
 
@@ -73,23 +73,30 @@ async def check_availability(world: World) -> list[Operation]:
         return []
     rng = generator("availability", world.seed)
     (kind,) = rng.choices(kinds, [_WEIGHTS.get(kind, 1) for kind in kinds])
-    # The limits hold for a default client that never blocks, and for disks that never stall.
+    with without_stalls(world):
+        log = await connect(world)
+        client = _TimedClient(world, log, kind)
+        async with client.within(options.settle_s, "the cluster did not become healthy"):
+            for _ in range(2 * options.chains):
+                await client.append()
+            await wait_for_redundancy(world)
+        world.count(f"lasting {kind}")
+        world.note("availability", kind)
+        await _LastingFaults(world, client).kinds()[kind](rng)
+        await log.close()
+    return client.history
+
+
+@contextmanager
+def without_stalls(world: World) -> Iterator[None]:
+    """Let no disk stall, and give new clients the default settings and a loop that never blocks."""
+    options = world.options
     latency = replace(options.latency, stall_probability=0.0)
     _set_options(
         world, replace(options, client=ClientSettings(), blocking_share=0.0, latency=latency)
     )
-    log = await connect(world)
-    client = _TimedClient(world, log, kind)
-    async with client.within(options.settle_s, "the cluster did not become healthy"):
-        for _ in range(2 * options.chains):
-            await client.append()
-        await wait_for_redundancy(world)
-    world.count(f"lasting {kind}")
-    world.note("availability", kind)
-    await _LastingFaults(world, client).kinds()[kind](rng)
-    await log.close()
+    yield
     _set_options(world, options)
-    return client.history
 
 
 def _set_options(world: World, options: Options) -> None:

@@ -51,6 +51,9 @@ FEATURES = ("kafka", "pulsar", "archive", "transactions", "queue")
 BACKUP_SHARE = 0.5
 """Fraction of the mixed seeds that are also backed up and restored."""
 
+CONDITIONS_SHARE = 0.35
+"""Fraction of the mixed seeds with tables in which plain and conditional writers share a stream."""
+
 LOW_COST_SHARE = 0.85
 """Probability of each of the reductions in `with_low_cost`."""
 
@@ -66,13 +69,15 @@ def draw_features(seed: int) -> frozenset[str]:
 
 
 def draw_with_features(seed: int, features: Collection[str]) -> Options:
-    """Return a seed's options with any subset of `FEATURES`, and "disasters"."""
+    """Return a seed's options with any subset of `FEATURES`, "conditions" and "disasters"."""
     if "disasters" in features:
         return with_disasters(draw_with_features(seed, {*features} - {"disasters"}))
     options = draw_with_gateways(seed) if "kafka" in features else draw(seed)
+    if "conditions" in features and "kafka" not in features:
+        options = _draw_with_idle_gateways(seed)
     if "archive" in features:
         options = with_archive(options, seed)
-    table_users = {"transactions", "queue", "pulsar"}.intersection(features)
+    table_users = {"transactions", "queue", "pulsar", "conditions"}.intersection(features)
     if not table_users:
         return options
     options = _with_transactions(options, seed)
@@ -82,6 +87,8 @@ def draw_with_features(seed: int, features: Collection[str]) -> Options:
         options = _with_queue(options, seed)
     if "pulsar" in features:
         options = _with_pulsar(options, seed)
+    if "conditions" in features:
+        options = _with_shared_stream(options, seed)
     return _with_shared_load(options, len(table_users) + ("kafka" in features))
 
 
@@ -238,6 +245,45 @@ def _with_transactions(options: Options, seed: int) -> Options:
         transact_gap_s=2 * options.transact_gap_s,
         # The checks scan the archive many times, and a scan may need a request for each record.
         settle_s=max(options.settle_s, 360.0),
+    )
+
+
+def _draw_with_idle_gateways(seed: int) -> Options:
+    """Return the options of a short run whose Kafka gateways have no clients of their own."""
+    rng, options = generator("idle-gateways", seed), draw_with_gateways(seed)
+    return replace(
+        options,
+        kafka_clients=False,
+        transactions=False,
+        gateways=rng.choice((1, 1, 2)),
+        gateway_level=LATEST_LEVEL,
+        gateway_upgrade=False,
+        gateway_fault_share=0.25,
+        clients=0,
+        streams=False,
+        seconds=rng.uniform(1, 3),
+        fault_gap_s=rng.choice((0.3, 0.6)),
+        client=structs.replace(options.client, part_bytes=16_384),
+        window_offsets_min=min(options.window_offsets_min, 32),
+    )
+
+
+def with_some_shared_streams(options: Options, seed: int) -> Options:
+    """Add the writers of a shared stream to some of the mixed seeds that have tables."""
+    is_drawn = generator("has-conditions", seed).random() < CONDITIONS_SHARE
+    return _with_shared_stream(options, seed) if is_drawn and options.has_tables else options
+
+
+def _with_shared_stream(options: Options, seed: int) -> Options:
+    """Add plain and conditional writers of one stream to options that allow tables."""
+    rng = generator("shared-stream-options", seed)
+    return replace(
+        options,
+        conditional_writers=rng.choice((1, 2, 2, 3)),
+        shared_stream_gap_s=options.seconds / rng.choice((10, 20)),
+        shared_stream_guarded=rng.random() < 0.25,
+        unnamed_tokens=rng.random() < 0.5,
+        starvation_check=rng.random() < 0.3,
     )
 
 

@@ -134,6 +134,9 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
             raise RuleBroken("liveness: no gateway created the topic") from None
         log = await self._world.client()[0].open()
         await self._levels.begin(log)
+        if not self._world.options.kafka_clients:
+            await log.close()
+            return
         programs = [*[Client.producing, Client.consuming] * 2, Client.watching, Client.remaking]
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
@@ -200,7 +203,8 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         if self._counting is not None:
             self._counting.check(final, is_intact=is_intact, leases_held=leases_held)
         if is_intact:
-            self._changes.check()
+            if world.options.kafka_clients:
+                self._changes.check()
             if observed.has_jumped:
                 raise RuleBroken("trim-limit: offsets have jumped, although nothing was lost")
         if final.lost or observed.may_have_gaps:

@@ -367,6 +367,24 @@ class Options:
     mirror: str = "off"
     """How the transactors' streams are mirrored to a second cluster, one of `MIRRORS`."""
 
+    conditional_writers: int = 0
+    """Number of conditional writers of one stream, which plain and Kafka writers then share."""
+
+    shared_stream_gap_s: float = 0.15
+    """Time between the rounds in which those writers make their calls."""
+
+    shared_stream_guarded: bool = False
+    """Whether that stream is created with `guarded=True`."""
+
+    unnamed_tokens: bool = False
+    """Whether it also has a writer whose tokens name no streams, as in earlier releases."""
+
+    starvation_check: bool = False
+    """Whether each kind of writer must succeed beside busy ones of the other, before the faults."""
+
+    kafka_clients: bool = True
+    """Whether Kafka gateways get the usual producers, consumers and admins."""
+
     queue_workers: int = 0
     """Number of workers of a work queue, which then also gets a producer."""
 
@@ -502,7 +520,8 @@ class Options:
     @property
     def has_tables(self) -> bool:
         """Whether the run has transactions, a queue or Pulsar gateways, which all use tables."""
-        return bool(self.transactors or self.queue_workers or self.pulsar_gateways)
+        transactors = self.transactors + self.conditional_writers
+        return bool(transactors or self.queue_workers or self.pulsar_gateways)
 
     @property
     def has_features(self) -> bool:

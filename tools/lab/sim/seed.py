@@ -57,6 +57,7 @@ from .recovery import (
 )
 from .replica_changes import FAULTS_S_PER_COUNT, ReplicaChanges
 from .retirement import RETIREMENT_FAULTS_S, RetirementOperator
+from .shared_stream import SharedStreamWorkload
 from .stalled_writers import StalledWriters
 from .stream_changes import StreamChangeWorkload
 from .transactions import TransactionWorkload, transaction_constants
@@ -198,7 +199,7 @@ async def _run(
     await stalled.begin()
     if pulsar is not None:
         await pulsar.begin()
-    transactional = await _begin_transactions(world)
+    transactional = await _begin_transactions(world, gateways)
     workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
     backups = SimulatedBackups(world)
     await backups.begin()
@@ -310,10 +311,13 @@ _TableWorkload = (
     | StreamChangeWorkload
     | QueueMirrorWorkload
     | CancellationWorkload
+    | SharedStreamWorkload
 )
 
 
-async def _begin_transactions(world: World) -> list[_TableWorkload]:
+async def _begin_transactions(
+    world: World, gateways: SimulatedGateways | None
+) -> list[_TableWorkload]:
     """Start the transactional clients, their mirrors and the queue, if the run has any."""
     workloads: list[_TableWorkload] = []
     if world.options.transactors:
@@ -328,6 +332,8 @@ async def _begin_transactions(world: World) -> list[_TableWorkload]:
             workloads.append(QueueMirrorWorkload(world, queue))
     if world.options.cancelled_writes and world.options.has_tables:
         workloads.append(CancellationWorkload(world))
+    if world.options.conditional_writers:
+        workloads.append(SharedStreamWorkload(world, gateways))
     if not workloads:
         return []
     for workload in workloads:

@@ -41,6 +41,7 @@ from .features import (
     with_backup,
     with_cancellations_and_bursts,
     with_low_cost,
+    with_some_shared_streams,
 )
 from .full_chains import with_some_full_chains
 from .indexes import with_some_keyed_reads
@@ -131,6 +132,9 @@ class SeedChoices:
         options = with_some_archiver_changes(options, seed)
         options = with_some_full_chains(options, seed)
         options = with_some_copies_changes(options, seed)
+        if self.features_of(seed) - {"archive"} == {"conditions"}:
+            # These checks take most of a short run's time, and use no shared stream.
+            options = replace(options, burst_calls=0, cancelled_writes=False, lasting_kinds=())
         return replace(options, limits=draw_limits(options, seed))
 
     def _drawn_workloads(self, seed: int) -> Options:
@@ -141,7 +145,9 @@ class SeedChoices:
         if is_drawn or "backup" in self.features:
             options = with_backup(options, seed)
         options = with_some_stalled_writers(options, seed)
-        return with_low_cost(options, seed) if self.mixed else options
+        if not self.mixed:
+            return options
+        return with_some_shared_streams(with_low_cost(options, seed), seed)
 
     def options(self, seed: int) -> Options:
         """Return a seed's final options."""
@@ -222,8 +228,11 @@ lowered limits and settings that still fail.
 @click.option("--archive", is_flag=True, help="Add archivers, stream policies and their faults.")
 @click.option("--transactions", is_flag=True, help="Add tables, processing and mirrors.")
 @click.option("--queue", is_flag=True, help="Add a work queue, with workers that fail.")
+@click.option(
+    "--conditions", is_flag=True, help="Add plain, Kafka and conditional writers of one stream."
+)
 @click.option("--backup", is_flag=True, help="Add backups, and restore them after the run.")
-@click.option("--mixed", is_flag=True, help="Let each seed add a random subset of those six.")
+@click.option("--mixed", is_flag=True, help="Let each seed add a random subset of those seven.")
 @click.option(
     "--disasters", is_flag=True, help="Lose most replicas or a chain's power, and recover."
 )
@@ -248,7 +257,7 @@ def simulate(
     """Simulate whole clusters with faults in virtual time, and check the log's guarantees."""
     if seeds is not None and hours is not None:
         raise click.UsageError("--seeds and --hours cannot be used together")
-    if mixed or features["kafka"]:
+    if mixed or features["kafka"] or features["conditions"]:
         require_extra()
     if mixed or features["pulsar"]:
         require_pulsar_extra()

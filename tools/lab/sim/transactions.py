@@ -10,7 +10,7 @@ import itertools
 import math
 import random
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 
@@ -101,15 +101,43 @@ async def wait_for_outputs(
         await asyncio.sleep(pause_s := 1.5 * pause_s)
 
 
+class TransactionHistory:
+    """The recorded transactions that share an audit stream.
+
+    Attributes:
+        numbers: Unique numbers, for the names of clients and records.
+    """
+
+    def __init__(self, world: World, audit: str) -> None:
+        self.operations: list[Operation] = []
+        self.numbers = itertools.count()
+        self._world = world
+        self._audit = audit
+        self._recorder = Recorder(lambda: world.loop.now, self.operations.append)
+
+    def recorder(self, log: LogClient) -> TransactionRecorder:
+        """Return the recorder of a new client."""
+        return TransactionRecorder(log, self._recorder, f"t{next(self.numbers)}", self._audit)
+
+    async def check(self, log: LogClient, names: Sequence[str]) -> list[dict[str, str]]:
+        """Check strict serializability after all calls have ended. Return the tables' rows."""
+        recorded, tables = self.recorder(log), [table_of(log, name) for name in names]
+        rows = await until_available(partial(recorded.read_tables, tables))
+        first = self._world.options.first_offset
+        for _ in await until_available(partial(recorded.read_commits, first)):
+            self._world.count("transactions")
+        if violations := check_transaction_history(self.operations):
+            raise RuleBroken("; ".join(map(str, violations[:5])))
+        return rows
+
+
 class TransactionWorkload:
     """Runs the transactional clients of a simulation."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = generator("transactions", world.seed)
-        self._numbers = itertools.count()
-        self._history: list[Operation] = []
-        self._recorder = Recorder(lambda: world.loop.now, self._history.append)
+        self._history = TransactionHistory(world, AUDIT)
         self._clients = ClientProcesses(world, "transactor")
         self._members = ClientProcesses(world, "member")
         self._watcher = ClientProcesses(world, "watcher")
@@ -147,8 +175,8 @@ class TransactionWorkload:
     async def end_work(self) -> None:
         """After healing, let the clients make some more calls, and process all inputs."""
         self._clients.heal()
-        wanted = len(self._history) + _CALLS_AFTER_HEALING
-        while len(self._history) < wanted:
+        wanted = len(self._history.operations) + _CALLS_AFTER_HEALING
+        while len(self._history.operations) < wanted:
             await asyncio.sleep(_POLL_S / 4)
             self._world.check()
         self._is_ending = True
@@ -163,13 +191,7 @@ class TransactionWorkload:
         world = self._world
         self._members.kill()
         async with await connect(world) as log:
-            recorded, tables = self._recorded(log), [table_of(log, name) for name in TABLES]
-            rows = await until_available(partial(recorded.read_tables, tables))
-            first = world.options.first_offset
-            for _ in await until_available(partial(recorded.read_commits, first)):
-                world.count("transactions")
-            if violations := check_transaction_history(self._history):
-                raise RuleBroken("; ".join(map(str, violations[:5])))
+            rows = await self._history.check(log, TABLES)
             await wait_for_outputs(world, log, INPUTS, OUTPUTS)
             self._check_conditions(await records_of(log, GUARDED))
         until = world.loop.now + _WATCH_S_MAX
@@ -179,9 +201,6 @@ class TransactionWorkload:
             await asyncio.sleep(_POLL_S)
         self._watcher.kill()
 
-    def _recorded(self, log: LogClient) -> TransactionRecorder:
-        return TransactionRecorder(log, self._recorder, f"t{next(self._numbers)}", AUDIT)
-
     async def _run_client(self) -> None:
         rng, options = self._rng, self._world.options
         while not self._is_ending:
@@ -189,7 +208,7 @@ class TransactionWorkload:
             calls = rng.choice((3, 20, math.inf)) if options.keyed_reads else math.inf
             async with await connect(self._world, ordered=rng.random() < 0.3) as log:
                 self._draw_row_reader(log)
-                recorded = self._recorded(log)
+                recorded = self._history.recorder(log)
                 versions = _VersionWriter(log, rng, options.first_offset)
                 while not self._is_ending and (calls := calls - 1) >= 0:
                     with suppress(AppendError, UnavailableError):
@@ -263,7 +282,7 @@ class TransactionWorkload:
             self._world.count("transactions cancelled")
 
     def _new_name(self) -> bytes:
-        return b"r%d" % next(self._numbers)
+        return b"r%d" % next(self._history.numbers)
 
     async def _append_input(self, log: LogClient, key: str) -> None:
         own = None if self._rng.random() < 0.2 else key
@@ -323,7 +342,7 @@ class TransactionWorkload:
 
         async def process() -> None:
             async with log.group(GROUP, streams=[INPUTS], on_lost="skip") as member:
-                await member.process(self._recorded(log).handler(handle))
+                await member.process(self._history.recorder(log).handler(handle))
 
         while not await self._member_canceller.run(until_available(process), 0.001, 2.0):
             self._world.note("member", "is cancelled and joins again")
