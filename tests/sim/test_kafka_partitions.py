@@ -518,3 +518,26 @@ async def test_isolated_gateway_redirects_its_consumers(scenario):
     scenario.network.rejoin(host.address)
     await asyncio.sleep(5)
     assert len((await line.ask(about_t)).brokers) == 2
+
+
+@scenario_test(2)
+async def test_series_of_list_offsets_sees_the_first_native_record(scenario, monkeypatch):
+    await scenario.create("wide", 100)
+    await scenario.create("t")
+    host, log, kind = await scenario.leader("t"), await scenario.log(), m.ListOffsetsRequest
+    line, broker = host.connect(), host.gateway.broker
+    await log.directory.stream_ids(["t"], scenario.loop.now + 5, create=True)
+
+    async def end_of(name, number):
+        request = kind(topics=[kind.Topic(name, [kind.Partition(number, timestamp=-1)])])
+        return (await line.ask(request)).topics[0].partitions[0].offset
+
+    async def apply_late(values, apply=broker._replayer._apply_all):
+        await asyncio.sleep(0.05)
+        return await apply(values)
+
+    monkeypatch.setattr(broker._replayer, "_apply_all", apply_late)
+    for number in range(100):
+        await end_of("wide", number)
+    await log.stream("t").append(b"native")
+    assert await end_of("t", 0) == 1

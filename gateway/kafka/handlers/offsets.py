@@ -1,14 +1,12 @@
 """The handler for queries about partition offsets: start, end and lookup by timestamp.
 
-Every response reflects all appends and trims that completed before the request arrived, with
-the one exception that `offset_scans.py` describes.
+Every response reflects all appends and trims that completed before the request arrived.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from weakref import WeakKeyDictionary
 
 from corfu.errors import UnavailableError
 from corfu.formats.batch_search import TIME_MAX, find_time
@@ -17,7 +15,6 @@ from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
-    ClientSession,
     DeleteRecordsRequest,
     DeleteRecordsResponse,
     DescribeProducersRequest,
@@ -31,8 +28,6 @@ from corfu.gateway.kafka.messages import (
 from corfu.gateway.kafka.state.commands import DeleteRecords
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.partitions import NO_TIME, Extent, IndexPage, LeafExtent
-
-from .offset_scans import OffsetScan
 
 READ_COMMITTED = 1
 
@@ -56,18 +51,12 @@ class OffsetHandler:
     def __init__(self, broker: Broker, cache: ReadCache) -> None:
         self._broker = broker
         self._cache = cache
-        self._scans = WeakKeyDictionary[ClientSession, OffsetScan]()
 
     async def list_offsets(
         self, request: ListOffsetsRequest, context: RequestContext
     ) -> ListOffsetsResponse:
         """Handle ListOffsets: find the start, the end, a timestamp, or the maximum timestamp."""
-        if (scan := self._scans.get(context.session)) is None:
-            scan = self._scans[context.session] = OffsetScan(self._broker)
-        if scan.needs_catch_up(request):
-            began = self._broker.now()
-            await self._catch_up(each.name for each in request.topics)
-            scan.confirmed_at = began
+        await self._catch_up(each.name for each in request.topics)
         budget, topics = context.budget, []
         answered: dict[tuple[str, int], ListOffsetsResponse.Partition] = {}
         for topic in request.topics:
