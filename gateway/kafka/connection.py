@@ -91,6 +91,8 @@ _DIRECT_HEADER = wire.RequestHeader(ProduceRequest.api_key, 0, 0, "", 0)
 _DIRECT_REQUEST = ProduceRequest(acks=-1)
 _BARE_SASL = wire.RequestHeader(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
 
+_StartFetch = Callable[["ClientConnection", wire.RequestHeader, FetchRequest], bool]
+
 
 class CloseConnectionError(Exception):
     """A client's behavior requires its connection to be closed."""
@@ -105,6 +107,7 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
         handle: Callable[[Request, RequestContext], Awaitable[Response]],
         scheduler: SliceScheduler,
         start_direct: Callable[[ClientConnection, memoryview, int], bool] = lambda *_: False,
+        start_empty_fetch: _StartFetch = lambda *_: False,
     ) -> None:
         super().__init__(CloseConnectionError, wire.MalformedError)
         self.scheduler = scheduler
@@ -112,6 +115,8 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
         self.handle = handle
         self.start_direct = start_direct
         """Starts the received bytes as a direct Produce, or returns False."""
+        self.start_empty_fetch = start_empty_fetch
+        """Lets a Fetch wait without being dispatched, or returns False."""
         self.accepted = 0
         self.fetch_codec = wire.fetch_codec() if FetchRequest in self.offered.values() else None
         self.produce_codec = (
@@ -169,6 +174,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             _DIRECT_HEADER, _DIRECT_REQUEST, self._loop.create_future(), 0
         )
         """The placeholder of a direct Produce in `_in_flight`. Its future is never done."""
+        self._empty_fetch: asyncio.Future[Response] = self._loop.create_future()
+        """The response of an empty Fetch in `_in_flight`. Only a lost connection completes it."""
         self._throttled_by: TokenBucket | None = None
         self._reserved_bytes = 0
         self._unsent_bytes = 0
@@ -419,7 +426,15 @@ class ClientConnection(asyncio.BufferedProtocol):
             if codec is not None and not is_bare and (decoded := codec.read_request(frame)):
                 header, decoded_request, items = decoded
                 if self._budget.try_spend(_REQUEST_US + items):
-                    self._handle(header, decoded_request, reserved)
+                    if (
+                        type(decoded_request) is FetchRequest
+                        and not reserved
+                        and manager.start_empty_fetch(self, header, decoded_request)
+                    ):
+                        waiting = _InFlightRequest(header, decoded_request, self._empty_fetch, 0)
+                        self._in_flight.append(waiting)
+                    else:
+                        self._handle(header, decoded_request, reserved)
                     return
             header = _BARE_SASL if is_bare else wire.read_header(frame)
             request = self._budget.start(self._read(header, frame))
@@ -450,8 +465,9 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def _handle(self, header: wire.RequestHeader, request: Request, reserved: int) -> None:
         response = self._dispatch(request, header)
-        if not self._in_flight:
+        if not self._in_flight and (self._unread or not response.done()):
             # Responses are sent in order, so only the first request in flight has a callback.
+            # `_advance` itself sends one that is complete.
             response.add_done_callback(self.advance)
         self._in_flight.append(_InFlightRequest(header, request, response, reserved))
 
@@ -511,6 +527,28 @@ class ClientConnection(asyncio.BufferedProtocol):
         failed.set_result(response)
         self._in_flight[0] = _InFlightRequest(header, _DIRECT_REQUEST, failed, 0)
         self.advance_soon()
+
+    def send_empty_fetch(self, header: wire.RequestHeader, response: FetchResponse) -> None:
+        """Send the response to an empty Fetch. Later requests continue in the next turn."""
+        codec, waiting = self._manager.fetch_codec, self._in_flight.popleft()
+        assert waiting.response is self._empty_fetch
+        buffers = codec and codec.write_response(header.version, header.correlation_id, response)
+        assert buffers is not None
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.writelines(buffers)
+        if self._unread or self._closing:
+            self.advance_soon()
+
+    def dispatch_fetch(self, header: wire.RequestHeader, request: FetchRequest) -> None:
+        """Pass a request that has waited as an empty Fetch to its handler."""
+        waiting = self._in_flight.popleft()
+        assert waiting.response is self._empty_fetch
+        self._budget.refill()
+        try:
+            self._handle(header, request, 0)
+        except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
+            self._close_with_error(error)
+        self._advance()
 
     def _send_responses(self) -> None:
         buffers: list[Buffer] = []

@@ -38,11 +38,12 @@ from .authorization import serve_checked
 from .connection import ClientConnection, CloseConnectionError, ConnectionManager
 from .messages import Request, RequestContext, Response
 from .required_rights import REQUIRED_RIGHTS
-from .wire import error_response
+from .wire import RequestHeader, error_response
 
 Handler = Callable[[Any, RequestContext], Awaitable[Response]]
 """Called in the order in which requests arrive. It may return a future, which saves a task."""
 
+_READER_ROLES = tuple(role for role in Role if role >= Role.READER)
 _WRITER_ROLES = tuple(role for role in Role if role >= Role.WRITER)
 
 
@@ -69,7 +70,11 @@ class RequestRouter:
         self._add_logins(sasl)
         self._add_rights()
         self.connections = ConnectionManager(
-            self._routes, self._dispatch, broker.scheduler, self._start_direct
+            self._routes,
+            self._dispatch,
+            broker.scheduler,
+            self._start_direct,
+            self._start_empty_fetch,
         )
         broker.on_slots.append(self._on_slots_changed)
         # Requests in progress have already caught up, and would report existing topics as unknown.
@@ -96,6 +101,7 @@ class RequestRouter:
     def _add_records(self, cache: ReadCache) -> None:
         produce, offsets = ProduceHandler(self.broker, cache), OffsetHandler(self.broker, cache)
         fetch = FetchHandler(self.broker, cache, produce.coalescer)
+        self._empty_fetches = fetch.empty
         self._direct = DirectProduceHandler(self.broker, cache, produce)
         self._background_tasks += [cache.run, produce.run, self._direct.run]
         self._routes |= {
@@ -245,6 +251,18 @@ class RequestRouter:
             return False
         session.transactional_id = session.transactional_id or ""
         return True
+
+    def _start_empty_fetch(
+        self, connection: ClientConnection, header: RequestHeader, request: m.FetchRequest
+    ) -> bool:
+        """Start an empty Fetch, unless the client has rules, a quota or a login that expires."""
+        session = connection.session
+        return (
+            session.role in _READER_ROLES
+            and session.external_login is None
+            and (session.principal is None or not session.principal.is_metered)
+            and self._empty_fetches.start(connection, header, request)
+        )
 
     def _dispatch(self, request: Request, context: RequestContext) -> Awaitable[Response]:
         if self.broker.is_rolled_back:

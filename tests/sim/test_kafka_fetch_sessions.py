@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from corfu.fastpath import native
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers import fetch_sessions
 from corfu.gateway.kafka.state.errors import Code
@@ -70,7 +71,9 @@ async def test_request_that_does_not_continue_a_session_gets_kafkas_error(scenar
         (session.connection, session.id, -1, 18, Code.NONE),
         (session.connection, session.id, 1, 18, Code.FETCH_SESSION_ID_NOT_FOUND),
     ]:
-        response = await asker.ask(m.FetchRequest(session_id=id_, session_epoch=epoch), version)
+        response = await asker.ask(
+            m.FetchRequest(500, 1, session_id=id_, session_epoch=epoch), version
+        )
         assert (response.error_code, response.session_id) == (code, 0)
 
 
@@ -119,3 +122,45 @@ async def test_large_min_bytes_does_not_delay_a_backlog(scenario):
         room = 2 * len(batch(0)) + spare
         fetched = fetch(scenario, offset, room=room, min_bytes=1 << 20, max_wait_ms=FOREVER_MS)
         assert len(batches_in(await asyncio.wait_for(fetched, 1))) == 2
+
+
+@pytest.mark.parametrize("has_fast_path", [False, True] if native() else [False])
+@scenario_test()
+async def test_empty_fetch_is_dispatched_only_after_a_change(scenario, has_fast_path):
+    await scenario.create("t", 2)
+    session, manager, dispatched = (
+        new_session(scenario),
+        scenario.gateways[0].gateway.connections,
+        [],
+    )
+    await session.fetch({0: 0, 1: 0})
+    handle, now = manager.handle, broker_of(scenario).now
+    manager.handle = lambda *given: dispatched.append(type(given[0])) or handle(*given)
+    manager.fetch_codec = manager.fetch_codec if has_fast_path else None
+    for end, wait_ms in enumerate((40, 500, 777)):
+        for _ in range(2):
+            began = now()
+            assert await session.fetch({0: end, 1: 0}, max_wait_ms=wait_ms) == {}
+            assert 0.8 * wait_ms <= 1000 * (now() - began) <= wait_ms + 5
+        waiting = asyncio.ensure_future(session.fetch({0: end, 1: 0}, max_wait_ms=FOREVER_MS))
+        await asyncio.sleep(0.1)
+        await produce(scenario, batch(end))
+        assert len(batches_in((await asyncio.wait_for(waiting, 0.01))[0])) == 1
+    assert dispatched.count(m.FetchRequest) == (3 if has_fast_path else 9)
+    for offset, count in (2, 1), (0, 3):
+        listed = await session.fetch({0: offset, 1: 0}, max_wait_ms=500)
+        assert len(batches_in(listed[0])) == count
+
+
+@scenario_test()
+async def test_empty_fetch_keeps_its_deadline_and_its_place_among_requests(scenario):
+    await scenario.create("t")
+    session, now = new_session(scenario), broker_of(scenario).now
+    await session.fetch({0: 0})
+    for epoch, records in (1, 0), (2, 1):
+        began, request = now(), m.FetchRequest(1000, 9999, 9999, 0, session.id, epoch)
+        both = asyncio.gather(*map(session.connection.ask, (request, m.ApiVersionsRequest())))
+        await asyncio.sleep(0.5)
+        await produce(scenario, *[batch(0)] * records)
+        assert len((await both)[0].responses) == records
+        assert 0.9 <= now() - began <= 1.01

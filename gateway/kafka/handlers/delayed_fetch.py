@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
+from typing import Protocol
 
 from corfu.gateway.kafka.broker.scheduler import SliceScheduler, WorkBudget
 from corfu.gateway.kafka.messages import FetchResponse
@@ -20,12 +21,24 @@ _TICK_MS, _ROUNDED_WAIT_MS_MIN = 25, 250
 """Waits of at least this length end at the previous tick, so that idle consumers share timers."""
 
 
-class DelayedFetch:
-    """The execution of one Fetch request. Its steps set the result of `response`.
+class WaitingFetch(Protocol):
+    """A request in progress, as its session and its timer see it.
 
     Attributes:
         is_expired: Whether the time that was passed to `FetchTimers.start` has come.
     """
+
+    is_expired: bool
+
+    def wake(self) -> None:
+        """Stop waiting, because a partition has changed or the time has come."""
+
+    def cancel(self) -> None:
+        """End the request without a response."""
+
+
+class DelayedFetch:
+    """The execution of one Fetch request, a `WaitingFetch`. Its steps complete `response`."""
 
     __slots__ = (
         "_is_waiting",
@@ -108,21 +121,21 @@ class FetchTimers:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, now: Callable[[], float]) -> None:
         self._loop, self._now = loop, now
-        self._timers: dict[float, tuple[asyncio.TimerHandle, dict[DelayedFetch, None]]] = {}
+        self._timers: dict[float, tuple[asyncio.TimerHandle, dict[WaitingFetch, None]]] = {}
 
     def deadline(self, wait_ms: int) -> float:
         """Return the end of a wait of at most this length."""
         end_ms = self._now() * 1000 + wait_ms
         return (end_ms if wait_ms < _ROUNDED_WAIT_MS_MIN else end_ms // _TICK_MS * _TICK_MS) / 1000
 
-    def start(self, fetch: DelayedFetch, deadline: float) -> None:
+    def start(self, fetch: WaitingFetch, deadline: float) -> None:
         """Set `fetch.is_expired` and wake it at the deadline."""
         if (timer := self._timers.get(deadline)) is None:
             handle = self._loop.call_later(deadline - self._now(), self._expire, deadline)
             timer = self._timers[deadline] = handle, {}
         timer[1][fetch] = None
 
-    def stop(self, fetch: DelayedFetch, deadline: float) -> None:
+    def stop(self, fetch: WaitingFetch, deadline: float) -> None:
         """Undo `start`, if it was called and the timer has not expired."""
         if (timer := self._timers.get(deadline)) is not None:
             handle, waiting = timer

@@ -48,6 +48,7 @@ from corfu.steps import Steps
 
 from .coalescing import Coalescer
 from .delayed_fetch import DelayedFetch, FetchSteps, FetchTimers
+from .empty_fetch import EmptyFetchHandler
 from .fetch_sessions import INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
 from .idle_partitions import IdlePartitions
 from .offsets import READ_COMMITTED
@@ -178,6 +179,7 @@ class FetchHandler:
         self._loop = asyncio.get_running_loop()
         self._sessions = FetchSessionCache(broker)
         self._timers = FetchTimers(self._loop, broker.now)
+        self.empty = EmptyFetchHandler(broker, self._sessions, self._timers, self._offsets)
 
     def fetch(
         self, request: FetchRequest, context: RequestContext

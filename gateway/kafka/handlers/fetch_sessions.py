@@ -24,7 +24,7 @@ from corfu.gateway.kafka.state.commands import AppliedEntry
 from corfu.gateway.kafka.state.errors import Code
 from corfu.steps import Steps
 
-from .delayed_fetch import DelayedFetch
+from .delayed_fetch import WaitingFetch
 from .idle_partitions import IdlePartitions
 
 SESSIONS_BYTES_MAX = 128 << 20
@@ -76,10 +76,14 @@ class FetchSession:
         self.changed: dict[CachedPartition, None] = {}
         self.conditions: object = None
         self.idle: IdlePartitions | None = None
-        self.fetch: DelayedFetch | None = None
+        self.fetch: WaitingFetch | None = None
         self._cache, self._client = cache, context.session
         self._bytes = self._reserved_bytes = 0
         self._client.on_closed.append(self.close)
+
+    def advance_epoch(self) -> None:
+        """Expect the next incremental request."""
+        self.epoch = self.epoch % _EPOCH_MAX + 1
 
     def mark_changed(self, cached: CachedPartition) -> None:
         """Have the waiting request, or else the next one, visit a partition."""
@@ -193,7 +197,7 @@ class FetchSessionCache:
                 return Code.INVALID_FETCH_SESSION_EPOCH
             if (context.version < FETCH_BY_ID_SINCE) != (session.version < FETCH_BY_ID_SINCE):
                 return Code.FETCH_SESSION_TOPIC_ID_ERROR
-            session.epoch = epoch % _EPOCH_MAX + 1
+            session.advance_epoch()
             return session
         if session is not None:
             if epoch == FINAL_EPOCH and not session.id and session.version == context.version:
