@@ -72,6 +72,8 @@ class ActiveKafkaGroup:
         self.name, self.slot = name, slot_of_name(name)
         self.requests = 0
         self.closed = False
+        self.next_tick_at = -math.inf
+        """Until this time or its next request, it needs no tick while the gateway is connected."""
         self._broker = broker
         self._queued = _PendingUpdate()
         self._in_flight: _PendingUpdate | None = None
@@ -129,11 +131,14 @@ class ActiveKafkaGroup:
 
     def tick(self, elapsed_s: float) -> None:
         """Advance the timers. If writing the result fails, the next coordinator repeats it."""
+        self.next_tick_at = -math.inf
         if self.stalled:
             self._paused_s += elapsed_s
         elif not self._is_changing:
             self.rebalancer.protocol.tick(self.now())
             self._start_writer()
+            if not (self.requests or self.busy):
+                self.next_tick_at = self.rebalancer.protocol.next_tick_at + self._paused_s
 
     def expire_members(self) -> None:
         """Remove the members whose deadlines have passed, unless a change is in progress."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -93,7 +94,8 @@ class KafkaGroupHandler:
             self._has_groups.clear()
 
     def _tick(self, elapsed_s: float) -> Steps[None]:
-        for name in list(self._open):
+        now = math.inf if self._broker.is_disconnected else self._broker.now()
+        for name in [name for name, group in self._open.items() if group.next_tick_at <= now]:
             yield ITEM_US
             if name in self._open:
                 group = self._group(name)
@@ -133,6 +135,7 @@ class KafkaGroupHandler:
         group = self._group(name)
         group.expire_members()
         group.requests += 1
+        group.next_tick_at = -math.inf
         try:
             yield group
         except RefusedError:

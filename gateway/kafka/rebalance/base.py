@@ -6,6 +6,7 @@ Methods reject a request by raising RefusedError.
 from __future__ import annotations
 
 import abc
+import math
 from collections.abc import Callable
 
 from msgspec import Struct
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from corfu.gateway.kafka.messages import JoinGroupResponse, SyncGroupRequest, SyncGroupResponse
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.gateway.kafka.state.groups import KafkaMember, Roster
+from corfu.gateway.kafka.state.groups import GroupPhase, KafkaMember, Roster
 
 from .deadlines import Deadlines
 from .members import IndexedRoster
@@ -67,6 +68,13 @@ class GroupProtocol(abc.ABC):
     def is_empty(self) -> bool:
         """Whether the group has no members and expects none."""
         return not self.roster.members and not self._pending_members
+
+    @property
+    def next_tick_at(self) -> float:
+        """A time before which `tick` changes nothing, unless another method is called."""
+        if self.roster.phase is GroupPhase.JOINING:
+            return -math.inf
+        return min(self._session_deadlines.earliest, self._rebalance_deadlines.earliest)
 
     def tick(self, now: float) -> None:
         """Remove the members whose deadlines have passed."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Iterable, Iterator
 
 _STALE_MIN = 16
@@ -28,6 +29,11 @@ class Deadlines:
         heapq.heappush(self._heap, (deadline, member_id))
         if len(self._heap) > 2 * len(self._by_member) + _STALE_MIN:
             self._rebuild_heap()
+
+    @property
+    def earliest(self) -> float:
+        """A time before which no deadline passes."""
+        return self._heap[0][0] if self._heap else math.inf
 
     def discard(self, member_id: str) -> None:
         """Remove a member's deadline, if it has one."""
