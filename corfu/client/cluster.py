@@ -20,7 +20,7 @@ from msgspec import Struct
 from corfu.addresses import UDP_HINT, format_tried
 from corfu.client.server_features import ResolvingEndpoint, ServerFeatures
 from corfu.client.settings import ClientSettings
-from corfu.codec import Encoded
+from corfu.codec import Encoded, encode
 from corfu.config import LAYOUT_POLL_S
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.formats.compression import EntryCodec
@@ -47,6 +47,9 @@ Spawn = Callable[[Coroutine[object, object, None]], object]
 
 T = TypeVar("T")
 
+_NEAR_S = 0.01
+"""While the leader replies well within this time, a tail request is repeated only after it."""
+
 _SECOND_ASK_S = 0.05
 """Time to wait for one replica's layout before also asking a second replica."""
 
@@ -72,10 +75,13 @@ _LATENCY_REPORT_S = 5.0
 class Endpoint(ResolvingEndpoint, Protocol):
     """The network and the clock: everything that a client needs from its environment."""
 
-    def ask_once(self, to: Address, wire: Encoded) -> asyncio.Future[object]:
+    def ask_once(
+        self, to: Address, wire: Encoded, *, is_delayed: bool = False
+    ) -> asyncio.Future[object]:
         """Send a short request once, and return a future of its first reply or an error notice.
 
         This costs far less than `ask`, but has no timeout. The caller must call `abandon`.
+        With `is_delayed`, the request may wait for the next datagram that this process sends.
         """
         ...
 
@@ -214,7 +220,7 @@ class Cluster:
         self._background: list[asyncio.Task[None]] = []
         self._polling: asyncio.Task[None] | None = None
         self._tails = SharedRound(self._ask_tail)
-        self._has_own_tail_request = False
+        self._has_own_tail_request = self._is_leader_near = False
 
     @property
     def layout(self) -> Layout:
@@ -481,9 +487,30 @@ class Cluster:
             return None
         self._has_own_tail_request = True
         try:
-            return await self._ask_tail()
+            if self._is_leader_near and (reply := await self._ask_tail_once(self._leader)):
+                return reply
+            asked_at = self.endpoint.now()
+            reply = await self._ask_tail()
+            self._is_leader_near = self.endpoint.now() - asked_at < _NEAR_S / 2
+            return reply
         finally:
             self._has_own_tail_request = False
+
+    async def _ask_tail_once(self, leader: Address) -> TailIs | None:
+        """Like `_ask_tail`, but without retransmissions, which cost more than the request."""
+        endpoint = self.endpoint
+        request = endpoint.new_request()
+        future = endpoint.ask_once(leader, encode(GetTail(request, True)))
+        timer = future.get_loop().call_later(_NEAR_S, _give_up, future)
+        try:
+            reply = await future
+        finally:
+            timer.cancel()
+            endpoint.abandon(request)
+        if type(reply) is not TailIs or reply.epoch != self.layout.epoch:
+            return None
+        self.learn_tail(reply)
+        return reply
 
     async def unconfirmed_tail(self, deadline: float) -> TailIs:
         """Return a tail that was correct at some moment in the replying leader's term."""
@@ -738,6 +765,11 @@ class Cluster:
         self._learn_closed_until(reply.closed_until, reply.epoch)
         self.trim_mark = max(self.trim_mark, reply.trim_mark)
         self.learn_write_times(reply.write_p99_us, reply.lost_permille)
+
+
+def _give_up(reply: asyncio.Future[object]) -> None:
+    if not reply.done():
+        reply.set_result(None)
 
 
 def _reply_sources(layout: Layout, *, middle: bool) -> tuple[Address, ...]:

@@ -99,7 +99,11 @@ ColumnBuilder: type[PythonColumnBuilder]
 
 def json_objects(records: Iterable[Record | StreamRecord], separator: bytes) -> bytes | None: ...
 def decode_values(
-    entries: tuple[Entry, ...], start: int, end: int, accepts_partial: bool = False
+    entries: tuple[Entry, ...],
+    start: int,
+    end: int,
+    accepts_partial: bool = False,
+    accepts_heads: bool = False,
 ) -> tuple[dict[Offset, Value], int] | None: ...
 def decompress(codec: int, packed: bytes) -> bytes | None: ...
 def partial_value(offset: int, entry: bytes) -> Value | None: ...
@@ -792,6 +796,14 @@ class ProduceCodec(Generic[_Header, _Request]):
     ) -> bytes | None: ...
 
 def decode_batches(headers: bytes, count: int, label: type) -> tuple[int, list[object]] | None: ...
+def accept_entries(
+    state: object,
+    values: list[Value],
+    start: int,
+    own: tuple[object, object],
+    bounds: tuple[int, int, int],
+    limits: tuple[int, int, int],
+) -> tuple[int, int]: ...
 def accept_batches(
     state: object,
     labels: Sequence[object],

@@ -521,14 +521,17 @@ class Driver:
             raise OtherClusterError(to, reply.cluster)
         raise DeniedError(reply.text, certain=reply.certain)
 
-    def ask_once(self, to: Address, wire: Encoded) -> asyncio.Future[object]:
+    def ask_once(
+        self, to: Address, wire: Encoded, *, is_delayed: bool = False
+    ) -> asyncio.Future[object]:
         """Send a short request once, and return a future of its reply. Call `abandon` later."""
         future = self._loop.create_future()
         at = self._names.numeric.get(to) or self.addresses.destination(to)
         if at is not None and not self._stopped:
             self._asks[wire.request] = future
             if self._fast_path is not None and self._fast_path.send_request(at, wire):
-                self._flush_fast_path()
+                if not is_delayed:
+                    self._flush_fast_path()
             else:
                 self.link.send_request(at, wire, self._loop.time())
                 self._schedule_flush()

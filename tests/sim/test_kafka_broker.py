@@ -309,17 +309,17 @@ async def test_idle_gateway_appends_only_what_keeps_it_ahead_of_retention(world,
 
 @simulated
 async def test_append_with_unknown_outcome_is_applied_exactly_once(world, log, a):
-    append, held = a.log.append_entry, []
+    begin, held = a.log.begin_entry, []
 
     def fail_once(lands):
-        async def unknown(entry, **more):
-            a.log.append_entry = append
+        async def unknown(entry, deadline):
+            a.log.begin_entry = begin
             held.append(entry)
             if lands:
-                await append(entry, **more)
+                await begin(entry, deadline)
             raise AppendUnknownError("no answer")
 
-        a.log.append_entry = unknown
+        a.log.begin_entry = lambda *given: asyncio.create_task(unknown(*given))
 
     generation = a.broker.state.topic("t").generation
     for offset, lands in enumerate((True, False), 7):

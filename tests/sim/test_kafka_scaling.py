@@ -76,6 +76,25 @@ async def test_busy_gateway_reads_once_for_each_own_append(scenario, monkeypatch
     assert len({host.gateway.broker.state.pack() for host in scenario.gateways}) == 1
 
 
+@pytest.mark.more
+@scenario_test(3)
+async def test_burst_of_appends_stops_prefetching(scenario, monkeypatch):
+    line, _ = await pause_replay(scenario)
+    prefetches = record_calls(monkeypatch, HeadPoller, "prefetch")
+    for offset in range(10, 30):
+        assert await produce(line, batch("x")) == [offset]
+    assert 0 < len(prefetches) < 10
+
+
+@scenario_test()
+async def test_own_deferred_batch_does_not_prevent_polls(scenario):
+    await scenario.create("t")
+    await hold_offset(scenario, "killed", "t")
+    for offset in range(2):
+        assert await produce(scenario, batch("x")) == [offset]
+    assert broker_of(scenario)._may_poll()
+
+
 async def pause_replay(scenario):
     """Return a connection to the leader of partition 0, and its broker, which is between polls."""
     await scenario.create("t", 3)
@@ -114,7 +133,7 @@ async def test_result_reflects_prefetched_entries(scenario, monkeypatch, change)
 @scenario_test(3)
 async def test_lost_prefetch_is_read_again(scenario, monkeypatch):
     _, broker = await pause_replay(scenario)
-    monkeypatch.setattr(broker.log.endpoint, "ask_once", lambda *_: asyncio.Future())
+    monkeypatch.setattr(broker.log.endpoint, "ask_once", lambda *_, **__: asyncio.Future())
     await produce_in_turn(scenario, range(10, 20))
 
 

@@ -30,7 +30,7 @@ from corfu.formats.stop_entry import stop_mark
 from corfu.formats.token_streams import (
     decode_streams,
 )
-from corfu.formats.value import Decode, Value, data_value, stored_value, total_size
+from corfu.formats.value import Decode, Value, data_value, head_value, stored_value, total_size
 from corfu.layout import Unit
 from corfu.messages import (
     FEATURE_PARTIAL,
@@ -170,6 +170,7 @@ class ChainReader:
         self._settings = cluster.settings
         self._value_of = partial(decode, codec=cluster.codec)
         self._native = None if decode is stored_value else cluster.codec.native
+        self._accepts_heads = decode is head_value
         self._partial_value_of = partial(partial_value, codec=cluster.codec)
         self._dictionaries = DictionarySender(cluster)
         self._spawn = spawn
@@ -403,7 +404,9 @@ class ChainReader:
             return None
         # A stop entry is not decoded, because it has no valid format.
         decoded: tuple[dict[Offset, Value], int] | None
-        if decoded := native.decode_values(reply.entries, start, reply.end, accepts_partial):
+        if decoded := native.decode_values(
+            reply.entries, start, reply.end, accepts_partial, self._accepts_heads
+        ):
             cluster.saw(max(decoded[0]))
         return decoded
 
@@ -414,7 +417,9 @@ class ChainReader:
         decoded = (
             native
             and reply.entries
-            and native.decode_values(reply.entries, reply.offset, end, accepts_partial)
+            and native.decode_values(
+                reply.entries, reply.offset, end, accepts_partial, self._accepts_heads
+            )
         )
         if decoded and found.size + decoded[1] <= _UNCOMPRESSED_BYTES_MAX:
             found.values.update(decoded[0])

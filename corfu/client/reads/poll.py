@@ -27,6 +27,9 @@ from corfu.types import OFFSET_MAX, Epoch, Offset, RequestId, State, StreamId
 _NEAR_S = 0.01
 """While units reply well within this time, retransmissions are set up only after it."""
 
+_MISSES_MAX, _UNDELAYED_PREFETCHES = 3, 256
+"""After this many unanswered prefetches in a row, that many are sent at once."""
+
 _ChainResult = tuple[dict[Offset, Value], Offset]
 """A chain's entries in offset order, and its first offset that has not been scanned."""
 
@@ -54,6 +57,7 @@ class HeadPoller:
         """Later Reads reuse these bodies, because they differ only in their frame headers."""
         self._prefetched: list[_SentRead] = []
         self._prefetched_from = Offset(0)
+        self._misses = self._undelayed_left = 0
 
     async def poll(self, start: Offset, whole: StreamId) -> list[Value]:
         """Return the first values that a scan from `start` would yield, as far as all are DATA.
@@ -69,13 +73,21 @@ class HeadPoller:
         return _merge(start, [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads))
 
     def prefetch(self, start: Offset, whole: StreamId) -> bool:
-        """Send the Reads of a poll, unless some are pending. Return False if that is impossible."""
+        """Send the Reads of a poll, unless some are pending. Return False if that is impossible.
+
+        Call this just after a token request. The Reads then leave with the Write, so they find the
+        entries of earlier tokens, and their replies wake this process together with that of the
+        Write. A relayed append has no Write, which shows in unanswered prefetches.
+        """
         if self._cluster.layout is not self._layout or not self._can_read(start):
             return False
         if not self._prefetched:
             self._prefetched_from = start
+            self._undelayed_left -= 1
+            is_delayed = self._undelayed_left < 0
             for span in self._spans:
-                self._prefetched.append(self._send(span, span.first_from(start), whole))
+                read = self._send(span, span.first_from(start), whole, is_delayed=is_delayed)
+                self._prefetched.append(read)
         return True
 
     @property
@@ -86,6 +98,9 @@ class HeadPoller:
     def take_prefetched(self) -> list[Value]:
         """End the prefetch, and return its values as `poll` does, as far as they have arrived."""
         chains = []
+        self._misses = 0 if self._prefetched[0].reply.done() else self._misses + 1
+        if self._misses >= _MISSES_MAX:
+            self._undelayed_left = _UNDELAYED_PREFETCHES
         for read in self._prefetched:
             reply = read.reply.result() if read.reply.done() else None
             chains.append(self._decode(read.span, read.start, reply))
@@ -140,16 +155,21 @@ class HeadPoller:
         self._is_near = endpoint.now() - asked_at < _NEAR_S / 2
         return reply
 
-    def _send(self, span: ChainSpan, start: Offset, whole: StreamId) -> _SentRead:
+    def _send(
+        self, span: ChainSpan, start: Offset, whole: StreamId, *, is_delayed: bool = False
+    ) -> _SentRead:
         endpoint = self._cluster.endpoint
         request, epoch = endpoint.new_request(), span.layout.epoch
         if (first := self._first_reads.get(whole)) is None:
             first = self._first_reads[whole] = encode(_read_heads(request, epoch, start, whole))
         wire = Encoded(first.kind, request, epoch, start, first.parts, first.size)
-        return _SentRead(span, start, request, endpoint.ask_once(span.tail_unit.address, wire))
+        reply = endpoint.ask_once(span.tail_unit.address, wire, is_delayed=is_delayed)
+        return _SentRead(span, start, request, reply)
 
     def _decode(self, span: ChainSpan, start: Offset, reply: object) -> _ChainResult:
         if type(reply) is not Entries or reply.epoch != span.layout.epoch or reply.offset != start:
+            return {}, start
+        if not reply.entries and reply.end == start and reply.trim_mark <= self._cluster.trim_mark:
             return {}, start
         if decoded := self._chains.decode_intact(reply, accepts_partial=False):
             return decoded[0], span.first_from(reply.end)

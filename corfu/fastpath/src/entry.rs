@@ -9,6 +9,7 @@ pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Size of the fixed fields before the headers.
 pub const HEAD_BYTES: usize = 20;
 const LENGTH_BYTES: usize = 4;
+const CODEC_HEAD_ONLY: u8 = 0xff;
 
 /// Returns an entry's timestamp and its record boundaries: the start of each record, then the end
 /// of the last. Returns None unless the bytes are exactly one uncompressed entry of this version.
@@ -35,6 +36,19 @@ pub fn records(entry: &[u8]) -> Option<(u64, Vec<u32>)> {
         places.push(at as u32);
     }
     (at == entry.len()).then_some((timestamp_us, places))
+}
+
+/// Returns the timestamp, the record count and the uncompressed size of an entry whose records a
+/// unit has stripped. Returns None unless the bytes are a plausible result of `head_of`.
+pub fn stripped(entry: &[u8]) -> Option<(u64, usize, usize)> {
+    let (head, rest) = entry.split_at_checked(HEAD_BYTES)?;
+    let mut head = Fields(head);
+    let (version, codec, _, headers) = (head.u8(), head.u8(), head.u16(), head.u16());
+    let (_, count, timestamp_us) = (head.u16(), head.u32() as usize, head.u64());
+    let size = u32::from_be_bytes(rest.get(headers.into()..)?.try_into().ok()?) as usize;
+    let is_plausible = count > 0 && (count * LENGTH_BYTES..ENTRY_BYTES_MAX).contains(&size);
+    let fields = (timestamp_us, count, HEAD_BYTES + usize::from(headers) + size);
+    ((version, codec) == (1, CODEC_HEAD_ONLY) && is_plausible).then_some(fields)
 }
 
 /// Returns the headers of a valid entry.

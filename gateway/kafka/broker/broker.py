@@ -317,7 +317,8 @@ class Broker:
         if applied.grown and len(self._leading) < SLOTS:
             topics, leading = self._replayer.state.topics, self._leading
             applied.grown = [key for key in applied.grown if topics[key[0]].slot(key[1]) in leading]
-        if not self.writer.on_applied(applied) and applied.grown:
+        # The writer no longer tracks an own entry whose batches were deferred.
+        if not self.writer.on_applied(applied) and applied.grown and not applied.is_deferred_batch:
             self._follows_until = self.now() + _FOLLOW_S
         self._applied_us = applied.value.timestamp_us
         if applied.commands and any(
@@ -477,6 +478,7 @@ class Broker:
 
     def _set_leading(self, leading: dict[int, int]) -> None:
         before, self._leading = frozenset(self._leading), leading
+        self._replayer.own = self._replayer.own._replace(slots=leading)
         gained, lost = frozenset(leading) - before, before.difference(leading)
         if not (gained or lost):
             return

@@ -175,6 +175,9 @@ class LoadingReplayer(RecoveringReplayer):
             self._stop(parsed.value.offset, skipped.divergence.value)
         return True
 
+    def _apply_foreign(self, values: list[Value], start: int) -> bool:
+        return self._skipped is None and super()._apply_foreign(values, start)
+
     async def _wait_to_apply(self, parsed: ParsedEntry) -> None:
         if self._skipped is not None and (needed := self._skipped.needed_by(parsed)):
             await self._wait_until_loaded(needed)

@@ -42,6 +42,7 @@ from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.model import (
     GatewayState,
     InternalStreams,
+    OwnEntries,
     ParsedEntry,
     StateSnapshot,
 )
@@ -121,6 +122,8 @@ class RecoveringReplayer(StateReplayer):
     ) -> None:
         super().__init__(log)
         self.dictionaries = tuple(map(dictionary_id, log.settings.compression.dictionaries))
+        self.own = OwnEntries()
+        """Identifies the entries that the callbacks of `on_applied` must get one by one."""
         self._member = member
         self._wall_ms = wall_ms
         self._settings = settings
@@ -179,6 +182,19 @@ class RecoveringReplayer(StateReplayer):
         if not self.apply_if_next(value, batches):
             await self.wait_for_entry(value.offset)
 
+    def _apply_foreign(self, values: list[Value], start: int) -> bool:
+        state, pointer = self.state, self.checkpoints.pointer
+        if not self.is_replaying or self.deferred.by_offset or pointer.era != state.era:
+            return False
+        # Beyond this offset, `_is_below_floor` has the floor raised.
+        offset_max = pointer.floor - self._settings.floor_step // 2
+        entries, batches = state.accept_entries(values, start, self.own, offset_max)
+        if batches > entries:
+            self._add_extents(batches - entries)
+        if entries:
+            self._announce(AppliedEntry(values[start + entries - 1]))
+        return entries > 0
+
     # The offset floor.
 
     def _is_below_floor(self, parsed: ParsedEntry) -> bool:
@@ -232,10 +248,13 @@ class RecoveringReplayer(StateReplayer):
 
     def _count_extents(self, applied: AppliedEntry) -> None:
         if len(applied.grown) > 1:
-            if self._extents_since != self.checkpoints.pointer.at:
-                self._extents_since = self.checkpoints.pointer.at
-                self._extents = 0
-            self._extents += len(applied.grown) - 1
+            self._add_extents(len(applied.grown) - 1)
+
+    def _add_extents(self, count: int) -> None:
+        if self._extents_since != self.checkpoints.pointer.at:
+            self._extents_since = self.checkpoints.pointer.at
+            self._extents = 0
+        self._extents += count
 
     async def checkpoint_is_due(self) -> bool:
         """Return True if enough has changed, or retention is halfway to the newest checkpoint."""

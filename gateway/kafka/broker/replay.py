@@ -53,6 +53,9 @@ _POLL_S_MAX = 1.0
 _BUSY_READS, _BUSY_S = 8, 0.06
 """Replay polls instead of following the log after this many reads within this time."""
 
+_EMPTY_POLLS_MAX = 3
+"""Limit on the polls for an entry that is being written. They cost far less than a scan."""
+
 _BACKLOG_ENTRIES = 64
 """A poll with this many entries may have left others, so the next one follows at once."""
 
@@ -68,7 +71,8 @@ class StateReplayer:
         on_replaying_changed: Called when `is_replaying` changes.
         on_rollback: Callbacks that run when the state has been replaced by an older one.
         on_applied: Callbacks that run after each entry that belongs to a stream, and again after
-            each of its deferred operations.
+            each of its deferred operations. Of consecutive entries that `_apply_foreign` applies,
+            they get only the last, without results.
         may_poll: Returns True if replay may pause briefly while nobody waits for it.
     """
 
@@ -175,9 +179,11 @@ class StateReplayer:
         if pause is None or pause.done() or not self._poller.has_prefetch:
             return
         try:
-            for value in self._poller.take_prefetched()[:_YIELD_EVERY_ENTRIES]:
+            values = self._poller.take_prefetched()[:_YIELD_EVERY_ENTRIES]
+            for index, value in enumerate(values):
                 if value.offset >= state.at and not (
-                    self.is_replaying and self._apply(state.parse_entry(value, self._codec))
+                    self._apply_foreign(values, index)
+                    or (self.is_replaying and self._apply(state.parse_entry(value, self._codec)))
                 ):
                     break
         except Exception as error:  # noqa: BLE001 - `run` raises it, as after a poll
@@ -290,7 +296,7 @@ class StateReplayer:
         """Read only when entries are needed, or after a pause, until that makes no progress."""
         state, now = self.state, self.log.endpoint.now
         values: list[Value] = []
-        is_needed = False
+        is_needed, empty_polls = False, 0
         self._current_at = now()
         while self.is_replaying and self.may_poll():
             if len(values) < _BACKLOG_ENTRIES:
@@ -303,9 +309,11 @@ class StateReplayer:
             is_awaited = bool(self._waiting)
             values = await self._poller.poll(start, state.streams.notes)
             await self._apply_all(values)
+            empty_polls = empty_polls + 1 if is_awaited and state.at == start else 0
+            is_idle = not (is_awaited or is_needed) and now() - self._current_at > _POLL_S / 2
             if state.at > start:
                 self._current_at = now()
-            elif is_awaited or (not is_needed and now() - self._current_at > _POLL_S / 2):
+            elif is_idle or empty_polls >= _EMPTY_POLLS_MAX:
                 # The log is idle, or has an open offset, or a unit has failed.
                 return
 
@@ -339,6 +347,8 @@ class StateReplayer:
                     await self._stop_at_unreadable(value)
                     return False
             while self.is_replaying and value.offset >= state.at:
+                if self._apply_foreign(values, index):
+                    break
                 parsed = state.parse_entry(value, self._codec)
                 if self._apply(parsed):
                     break
@@ -441,6 +451,10 @@ class StateReplayer:
             return False
         self._announce(deferred.apply(parsed))
         return True
+
+    def _apply_foreign(self, values: list[Value], start: int) -> bool:
+        """Apply other gateways' entries from an index on, or return False if `_apply` must."""
+        return False
 
     def _announce(self, applied: AppliedEntry) -> None:
         if applied.problem:

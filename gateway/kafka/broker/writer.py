@@ -76,6 +76,12 @@ _COMMANDS_PER_ENTRY_MAX = 4096
 
 _LEASE_POLL_S = 0.02
 
+_BURST_GAP_S = 0.0025
+"""An append continues a burst if it begins this soon after the previous one was applied."""
+
+_UNINTERRUPTED_MIN = 6
+"""After this many such appends without other writers' entries, the next one expects none."""
+
 _OTHER_WRITERS_S = 0.1
 """For this long after another writer's entry, further ones are expected."""
 
@@ -145,10 +151,15 @@ class LogWriter:
         self._replayer, self._membership, self._settings = replayer, membership, settings
         self._member, self._fence, self._wall_ms = member, fence, wall_ms
         self._log, self._now = replayer.log, replayer.log.endpoint.now
-        self._others_at = 0.0
+        self._own_at = self._others_at = 0.0
+        """When an entry of this gateway, and one of another writer, was last applied."""
+        self._is_in_burst = False
+        self._uninterrupted = 0
+        """The number of appends within bursts since one of them had to wait for other entries."""
         self._full_disk = FullDiskDetector()
         self._queue: deque[_QueuedCommand] = deque()
         self._in_flight: dict[int, _InFlightEntry] = {}
+        replayer.own = replayer.own._replace(times_us=self._in_flight)
         self._large_append = asyncio.Lock()
         self._surely_fits_bytes = min(self._settings.large_batch_bytes, BATCH_BYTES_MAX)
         self._time_us = 0
@@ -222,8 +233,6 @@ class LogWriter:
             or partition.validate(label) is not None
         ):
             return None
-        if now - self._others_at < _OTHER_WRITERS_S:
-            self._replayer.prefetch()
         labels = [label]
         sent = self._track([batch], encode_batch_headers(labels), labels)
         assert sent.entry is not None
@@ -232,6 +241,8 @@ class LogWriter:
         except BaseException:
             self._untrack(sent)
             raise
+        if now - self._others_at < _OTHER_WRITERS_S:
+            self._prefetch(now)
         return DirectAppend(sent, appended, self._replayer.state, self.applied_count, partition.end)
 
     def is_accepted(self, sent: DirectAppend) -> bool:
@@ -265,7 +276,7 @@ class LogWriter:
         """Continue as `append` would, with retries; return the first offset or an error code."""
         entry = sent.entry
         results = await self._attempt(
-            entry, self._wait_for_replay(entry, _offset_of(sent), sent.state)
+            entry, self._wait_for_replay(entry, self._offset_of(sent.appended), sent.state)
         )
         if results is None:
             return (await self.append([(entry.batches[0], entry.value.records[0])]))[0]
@@ -413,19 +424,32 @@ class LogWriter:
         sent = self._in_flight[time_us] = _InFlightEntry(value, entry, batches)
         return sent
 
-    def _send(self, sent: _InFlightEntry, timeout_s: float) -> Awaitable[None]:
+    async def _send(self, sent: _InFlightEntry, timeout_s: float) -> None:
         """Append an entry, and wait for its results; see `_wait_for_replay`."""
-        if self._now() - self._others_at < _OTHER_WRITERS_S:
-            # The result depends on all earlier entries, so read them during the append.
-            self._replayer.prefetch()
+        now = self._now()
         if sent.entry is None:
             value = sent.value
             appending = self._log.append_large(
                 value.records, value.headers, value.timestamp_us, timeout=timeout_s
             )
         else:
-            appending = self._log.append_entry(sent.entry, timeout=timeout_s)
-        return self._wait_for_replay(sent, appending, self._replayer.state)
+            appending = self._offset_of(self._log.begin_entry(sent.entry, now + timeout_s))
+        if now - self._others_at < _OTHER_WRITERS_S:
+            self._prefetch(now)
+        await self._wait_for_replay(sent, appending, self._replayer.state)
+
+    async def _offset_of(self, appended: asyncio.Future[Position]) -> Offset:
+        return (await self._log.internals.backend.appender.wait(appended)).offset
+
+    def _prefetch(self, now: float) -> None:
+        """Read the earlier entries, on which a result depends, during its append.
+
+        Within a burst of appends there are usually none, unless there were some recently.
+        """
+        self._is_in_burst = now - self._own_at < _BURST_GAP_S
+        self._uninterrupted += self._is_in_burst
+        if not self._is_in_burst or self._uninterrupted <= _UNINTERRUPTED_MIN:
+            self._replayer.prefetch()
 
     async def _wait_for_replay(
         self, sent: _InFlightEntry, appending: Awaitable[Offset], state: GatewayState
@@ -471,7 +495,10 @@ class LogWriter:
         sent = self._in_flight.get(value.timestamp_us)
         if sent is None or sent.value.headers != value.headers:
             self._others_at = self._now()
+            if self._is_in_burst and self._in_flight:
+                self._uninterrupted = 0
             return False
+        self._own_at = self._now()
         if value.records is not sent.value.records:
             applied.value = replace(sent.value, offset=value.offset)
         sent.results = sent.results or applied.results
@@ -499,10 +526,6 @@ async def _final_result(result: BatchResult) -> int | Code:
     future: asyncio.Future[int | Code] = asyncio.get_running_loop().create_future()
     on_batch_result(result, future.set_result)
     return await shielded(future)
-
-
-async def _offset_of(sent: DirectAppend) -> Offset:
-    return (await sent.appended).offset
 
 
 def _resolve(queued: _QueuedCommand, result: object) -> None:

@@ -165,6 +165,7 @@ class AppliedEntry(Struct):
         grown: The keys of the partitions that changed.
         commands: The commands that were applied, excluding fenced and malformed ones.
         problem: Why part of the entry could not be read, or "".
+        is_deferred_batch: Whether it is one batch of an entry that was reported before.
     """
 
     value: Value
@@ -172,6 +173,7 @@ class AppliedEntry(Struct):
     grown: list[tuple[int, int]] = []
     commands: list[GatewayCommand[object]] = []
     problem: str = ""
+    is_deferred_batch: bool = False
 
 
 class NativeRecords(Struct, frozen=True):

@@ -230,7 +230,9 @@ class DeferredEntries:
             del self.by_offset[deferred.offset]
             self._bytes -= _memory_bytes(deferred.parsed)
         self._replace(deferred, [])
-        applied = AppliedEntry(deferred.parsed.value)
+        applied = AppliedEntry(
+            deferred.parsed.value, is_deferred_batch=bool(deferred.parsed.batches)
+        )
         applied.grown, state.grown = state.grown, []
         if isinstance(operation, GatewayCommand):
             applied.commands.append(operation)

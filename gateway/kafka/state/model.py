@@ -10,7 +10,7 @@ not rename them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import NamedTuple, TypeVar
 
@@ -64,6 +64,8 @@ K = TypeVar("K", bound=int)
 NO_NODE = -1
 
 _WORK_BYTES = 32 << 10
+
+_BATCHES_AT_ONCE = 512
 
 _UNPACK_US, _UNPACKED_BYTES_PER_US = 5, 40
 """The estimated cost of deserializing a partition."""
@@ -124,6 +126,13 @@ class ParsedEntry(NamedTuple):
         """Return the topic generations that the entry has records for; stream ids if native."""
         runs = () if self.columns is None else self.columns.runs
         return [label.generation for label in self.batches] + [stream for stream, _ in runs]
+
+
+class OwnEntries(NamedTuple):
+    """The slots that a gateway leads, and the timestamps of the entries that it is appending."""
+
+    slots: Container[int] = ()
+    times_us: Container[int] = ()
 
 
 class GatewayState(Struct, kw_only=True, dict=True):
@@ -309,6 +318,20 @@ class GatewayState(Struct, kw_only=True, dict=True):
             return ParsedEntry(value, count, columns=decode_columns(summary, columns, count))
         except WireError as error:
             return ParsedEntry(value, problem=str(error))
+
+    def accept_entries(
+        self, values: list[Value], start: int, own: OwnEntries, offset_max: int
+    ) -> tuple[int, int]:
+        """Apply some entries from an index on, on the fast path. Count them and their batches.
+
+        It stops before an entry that concerns `own`, has anything but batches that are simply
+        accepted, or may take a partition beyond `offset_max`. `grown` does not change.
+        """
+        counts = 0, 0
+        if module := native():
+            bounds = offset_max, _BATCHES_AT_ONCE, _WORK_BYTES
+            counts = module.accept_entries(self, values, start, own, bounds, producer_limits())
+        return counts
 
     def apply_batches(self, labels: Sequence[BatchLabel], at: Offset, time_ms: int) -> list[object]:
         """Apply the batches of the entry at a log offset, and return their results."""

@@ -13,8 +13,8 @@ from xxhash import xxh3_64_intdigest
 from corfu import codec
 from corfu.errors import WireError
 from corfu.formats.compression import Compression, EntryCodec
-from corfu.formats.entry import encode_entry
-from corfu.formats.value import data_value
+from corfu.formats.entry import encode_entry, head_of
+from corfu.formats.value import data_value, head_value
 from corfu.messages import Entries, Entry, Message
 from corfu.types import (
     OFFSET_MAX,
@@ -117,6 +117,19 @@ def test_consecutive_parts_of_one_reply_are_joined(fast_path):
     found = []
     endpoint.process(0.0, lambda message, *_: found.append(message) or True)
     assert found == [part(0, 3), part(4, 6), part(6, 8, 8, 60_000), *sent[-2:]]
+
+
+def test_heads_are_decoded_like_the_fallback_or_left_to_it(fast_path):
+    def decode(data, accepts_heads=True):
+        listed = Entry(3, State.DATA, bytes(16), xxh3_64_intdigest(data), data)
+        return fast_path.decode_values((listed,), 3, 4, False, accepts_heads)
+
+    head, codec = head_of(encode_entry([b"a", b"bc"], 5, b"headers")), EntryCodec(Compression())
+    assert decode(head)
+    assert decode(head, accepts_heads=False) is None
+    for at in range(len(head) + 1):
+        for data in (head[:at], *(head[:at] + bytes([n]) + head[at + 1 :] for n in (0, 2, 255))):
+            assert decode(data) in (None, ({3: head_value(3, data, codec)}, len(data)))
 
 
 def test_values_are_decoded_like_the_fallback_or_left_to_it(fast_path):

@@ -16,7 +16,7 @@ const BATCH_RECORDS_MAX: u64 = 1 << 20;
 const FIELD_BYTES: [usize; 14] = [4, 2, 4, 8, 2, 8, 4, 4, 8, 8, 2, 4, 1, 8];
 const ROW_BYTES: usize = 67;
 const SLOT_FIELD: usize = 1;
-const COUNT_FIELD: usize = 6;
+pub const COUNT_FIELD: usize = 6;
 const SIGNED_FIELDS: std::ops::Range<usize> = 8..12;
 
 fn number(bytes: &[u8]) -> u64 {
@@ -44,6 +44,28 @@ fn rows_of(headers: &[u8]) -> Option<&[u8]> {
     }
 }
 
+/// Returns the fields of each label, with signed ones extended to 64 bits.
+///
+/// Returns None unless the headers are the usual ones of an entry with `count` valid batches.
+pub fn label_fields(headers: &[u8], count: usize) -> Option<Vec<[u64; 14]>> {
+    let rows = rows_of(headers).filter(|rows| count > 0 && rows.len() == count * ROW_BYTES)?;
+    let decode = |mut row: &[u8]| {
+        let mut numbers = FIELD_BYTES.map(|size| {
+            let (field, rest) = row.split_at(size);
+            row = rest;
+            number(field)
+        });
+        for index in SIGNED_FIELDS {
+            let unused_bits = 64 - 8 * FIELD_BYTES[index];
+            numbers[index] = (((numbers[index] << unused_bits) as i64) >> unused_bits) as u64;
+        }
+        let is_valid = numbers[SLOT_FIELD] < u64::from(SLOTS)
+            && (1..=BATCH_RECORDS_MAX).contains(&numbers[COUNT_FIELD]);
+        is_valid.then_some(numbers)
+    };
+    rows.chunks_exact(ROW_BYTES).map(decode).collect()
+}
+
 /// Returns the total records and the labels of an entry with `count` batches.
 ///
 /// Returns None for other entries, and for malformed or unusual headers.
@@ -53,30 +75,16 @@ pub fn decode_batches<'py>(
     count: usize,
     label: &Bound<'py, PyAny>,
 ) -> PyResult<Option<(u64, Bound<'py, PyList>)>> {
-    let Some(rows) = rows_of(headers).filter(|rows| count > 0 && rows.len() == count * ROW_BYTES)
-    else {
-        return Ok(None);
-    };
+    let Some(rows) = label_fields(headers, count) else { return Ok(None) };
     let py = label.py();
     let labels = PyList::empty(py);
     let mut records = 0;
-    for mut row in rows.chunks_exact(ROW_BYTES) {
-        let numbers = FIELD_BYTES.map(|size| {
-            let (field, rest) = row.split_at(size);
-            row = rest;
-            number(field)
-        });
-        if numbers[SLOT_FIELD] >= u64::from(SLOTS)
-            || !(1..=BATCH_RECORDS_MAX).contains(&numbers[COUNT_FIELD])
-        {
-            return Ok(None);
-        }
+    for numbers in rows {
         records += numbers[COUNT_FIELD];
         let mut fields = Vec::with_capacity(numbers.len());
         for (index, number) in numbers.into_iter().enumerate() {
-            let unused_bits = 64 - 8 * FIELD_BYTES[index];
             fields.push(if SIGNED_FIELDS.contains(&index) {
-                (((number << unused_bits) as i64) >> unused_bits).into_bound_py_any(py)?
+                (number as i64).into_bound_py_any(py)?
             } else {
                 number.into_bound_py_any(py)?
             });

@@ -139,6 +139,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<unit::Unit>()?;
     module.add_function(wrap_pyfunction!(batch_labels::decode_batches, module)?)?;
     module.add_function(wrap_pyfunction!(partitions::accept_batches, module)?)?;
+    module.add_function(wrap_pyfunction!(partitions::accept_entries, module)?)?;
     module.add_class::<fetch::FetchCodec>()?;
     module.add_class::<produce::ProduceCodec>()?;
     module.add_class::<selection::Selection>()?;

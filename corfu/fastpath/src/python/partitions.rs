@@ -8,6 +8,8 @@ use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList, PyTuple};
 
+use super::batch_labels::{COUNT_FIELD, label_fields};
+
 const BATCH_TRANSACTIONAL: u8 = 1;
 const BATCH_COPY: u8 = 2;
 
@@ -51,6 +53,9 @@ struct Batch {
     offset: i64,
     count: i64,
     newest_ms: i64,
+    size: i64,
+    /// The producer's id, its epoch and the batch's sequence number.
+    producer: (i64, i64, i64),
 }
 
 /// Appends a number in its shortest MessagePack form.
@@ -157,10 +162,10 @@ fn joined<'py>(py: Python<'py>, parts: [&[u8]; 3]) -> PyResult<Bound<'py, PyByte
 /// Returns the `ProducerTable` after a batch, if it has the expected sequence and nobody expires.
 fn producers_after<'py>(
     table: &Object<'py>,
-    (id, epoch, sequence): (i64, i64, i64),
     batch: &Batch,
     limits: &Limits,
 ) -> PyResult<Option<Object<'py>>> {
+    let (id, epoch, sequence) = batch.producer;
     let fields = (get!(table, "ids"), get!(table, "sizes"), get!(table, "rows"));
     let (ids, sizes, rows): (&[u8], &[u8], &[u8]) =
         (fields.0.extract()?, fields.1.extract()?, fields.2.extract()?);
@@ -197,8 +202,8 @@ fn producers_after<'py>(
     table.get_type().call1(fields).map(Some)
 }
 
-/// Returns an `ExtentList` that also has the extent of a batch of `size` bytes.
-fn extents_after<'py>(list: &Object<'py>, batch: &Batch, size: i64) -> PyResult<Object<'py>> {
+/// Returns an `ExtentList` that also has the extent of a batch.
+fn extents_after<'py>(list: &Object<'py>, batch: &Batch) -> PyResult<Object<'py>> {
     let py = list.py();
     let (count, mut full, last) =
         (get!(list, "count", usize), get!(list, "full"), get!(list, "last"));
@@ -209,7 +214,7 @@ fn extents_after<'py>(list: &Object<'py>, batch: &Batch, size: i64) -> PyResult<
     } else if count > 0 {
         full = full.add((&last,))?;
     }
-    let Batch { at, index, offset, newest_ms, .. } = *batch;
+    let Batch { at, index, offset, newest_ms, size, .. } = *batch;
     let end = offset + batch.count;
     let mut new = Vec::with_capacity(96);
     new.extend_from_slice(&end.to_le_bytes());
@@ -220,12 +225,12 @@ fn extents_after<'py>(list: &Object<'py>, batch: &Batch, size: i64) -> PyResult<
     list.get_type().call1((count + 1, full, joined(py, [head, earlier, extent])?))
 }
 
-/// Returns the partition of a batch, unless it does not exist or the batch is fenced.
+/// Returns the partition of a batch and its slot, unless it does not exist or the batch is fenced.
 fn partition_of<'py>(
     state: &Object<'py>,
     (generation, number): (u64, usize),
-    fence: &Object<'py>,
-) -> PyResult<Option<Object<'py>>> {
+    fence: u64,
+) -> PyResult<Option<(Object<'py>, usize)>> {
     let Some(topic) = get!(state, "topics", Bound<PyDict>).get_item(generation)? else {
         return Ok(None);
     };
@@ -239,33 +244,27 @@ fn partition_of<'py>(
         if earlier.is_empty()? { count } else { earlier.get_item(0)?.get_item(1)?.extract()? };
     let apart = if number < first { (number * SLOTS).div_ceil(first) } else { SLOT_STEP * number };
     let slot = (SLOT_STEP * (generation as usize % SLOTS) + apart) % SLOTS;
-    if fence.lt(get!(state, "fences").get_item(slot)?)? {
+    if get!(state, "fences").get_item(slot)?.gt(fence)? {
         return Ok(None);
     }
-    partitions.get_item(number).map(Some)
+    Ok(Some((partitions.get_item(number)?, slot)))
 }
 
 /// Appends a batch to its partition, or changes nothing and returns false.
-fn append_batch(
-    partition: &Object,
-    label: &Object,
-    batch: &Batch,
-    limits: &Limits,
-) -> PyResult<bool> {
+fn append_batch(partition: &Object, batch: &Batch, limits: &Limits) -> PyResult<bool> {
     let py = partition.py();
-    let id = get!(label, "producer", i64);
+    let id = batch.producer.0;
     if id >= 0 {
         if get!(partition, "open").contains(id)? {
             return Ok(false);
         }
-        let by = (id, get!(label, "epoch", i64), get!(label, "sequence", i64));
-        match producers_after(&get!(partition, "producers"), by, batch, limits)? {
+        match producers_after(&get!(partition, "producers"), batch, limits)? {
             Some(producers) => partition.setattr(intern!(py, "producers"), producers)?,
             None => return Ok(false),
         }
     }
     let mut levels: Vec<Object> = get!(partition, "levels", Bound<PyTuple>).iter().collect();
-    levels[0] = extents_after(&levels[0], batch, get!(label, "size", i64))?;
+    levels[0] = extents_after(&levels[0], batch)?;
     partition.setattr(intern!(py, "levels"), PyTuple::new(py, levels)?)?;
     partition.setattr(intern!(py, "end"), batch.offset + batch.count)?;
     Ok(true)
@@ -290,7 +289,9 @@ pub fn accept_batches<'py>(
             break;
         }
         let key = (get!(label, "generation", u64), get!(label, "partition", usize));
-        let Some(partition) = partition_of(state, key, &get!(label, "fence"))? else { break };
+        let Some((partition, _)) = partition_of(state, key, get!(label, "fence", u64))? else {
+            break;
+        };
         let batch = Batch {
             at,
             index: index as i64,
@@ -298,8 +299,14 @@ pub fn accept_batches<'py>(
             offset: get!(partition, "end", i64),
             count: get!(label, "count", i64),
             newest_ms: get!(label, "newest_ms", i64),
+            size: get!(label, "size", i64),
+            producer: (
+                get!(label, "producer", i64),
+                get!(label, "epoch", i64),
+                get!(label, "sequence", i64),
+            ),
         };
-        if !append_batch(&partition, &label, &batch, &limits)? {
+        if !append_batch(&partition, &batch, &limits)? {
             break;
         }
         highest = highest.max(batch.offset + batch.count);
@@ -307,4 +314,80 @@ pub fn accept_batches<'py>(
         results.append(batch.offset)?;
     }
     state.setattr(intern!(state.py(), "highest"), highest)
+}
+
+/// Appends all batches of an entry and returns their highest end offset, or changes nothing.
+fn append_entry(
+    state: &Object,
+    labels: &[[u64; 14]],
+    (at, time_ms): (i64, i64),
+    led_slots: &Object,
+    limits: &Limits,
+) -> PyResult<Option<i64>> {
+    let (py, mut highest, mut before) = (state.py(), 0, Vec::new());
+    for (index, label) in labels.iter().enumerate() {
+        let [_, _, _, generation, number, fence, .., flags, _] = *label;
+        let [.., count, size, newest_ms, id, epoch, sequence, _, _] = label.map(|each| each as i64);
+        let key = (generation, number as usize);
+        let Some((partition, slot)) = partition_of(state, key, fence)? else { break };
+        if flags as u8 & (BATCH_TRANSACTIONAL | BATCH_COPY) != 0 || led_slots.contains(slot)? {
+            break;
+        }
+        let (offset, producer) = (get!(partition, "end", i64), (id, epoch, sequence));
+        let batch =
+            Batch { at, index: index as i64, time_ms, offset, count, newest_ms, size, producer };
+        let fields = (get!(partition, "producers"), get!(partition, "levels"), offset);
+        if !append_batch(&partition, &batch, limits)? {
+            break;
+        }
+        highest = highest.max(offset + count);
+        before.push((partition, fields));
+    }
+    if before.len() == labels.len() {
+        return Ok(Some(highest));
+    }
+    for (partition, (producers, levels, end)) in before.into_iter().rev() {
+        partition.setattr(intern!(py, "producers"), producers)?;
+        partition.setattr(intern!(py, "levels"), levels)?;
+        partition.setattr(intern!(py, "end"), end)?;
+    }
+    Ok(None)
+}
+
+/// Implements `GatewayState.accept_entries`. The Python fallback is `apply_entry`.
+#[pyfunction]
+pub fn accept_entries<'py>(
+    state: &Object<'py>,
+    values: &Bound<'py, PyList>,
+    start: usize,
+    own: (Object<'py>, Object<'py>),
+    bounds: (i64, usize, usize),
+    limits: (i64, usize, usize),
+) -> PyResult<(usize, usize)> {
+    let limits = Limits { idle_ms: limits.0, producers_max: limits.1, batches_max: limits.2 };
+    let ((led_slots, own_times), (offset_max, batches_max, work_bytes)) = (own, bounds);
+    let (mut next, mut highest) = (get!(state, "at", i64), get!(state, "highest", i64));
+    let (mut entries, mut batches, mut work) = (0, 0, get!(state, "work", usize));
+    while start + entries < values.len() && batches < batches_max {
+        let value = values.get_item(start + entries)?;
+        let (count, bytes) = match get!(value, "omitted", Option<(usize, usize)>) {
+            Some(omitted) => omitted,
+            None => (get!(value, "records").len()?, get!(value, "size", usize)),
+        };
+        let Some(labels) = label_fields(get!(value, "headers").extract()?, count) else { break };
+        let (at, time_us) = (get!(value, "offset", i64), get!(value, "timestamp_us", u64));
+        let records: u64 = labels.iter().map(|label| label[COUNT_FIELD]).sum();
+        if at < next || highest + records as i64 > offset_max || own_times.contains(time_us)? {
+            break;
+        }
+        let place = (at, (time_us / 1000) as i64);
+        let Some(end) = append_entry(state, &labels, place, &led_slots, &limits)? else { break };
+        (next, highest) = (at + 1, highest.max(end));
+        (entries, batches, work) = (entries + 1, batches + count, work + 1 + bytes / work_bytes);
+    }
+    let py = state.py();
+    state.setattr(intern!(py, "at"), next)?;
+    state.setattr(intern!(py, "highest"), highest)?;
+    state.setattr(intern!(py, "work"), work)?;
+    Ok((entries, batches))
 }

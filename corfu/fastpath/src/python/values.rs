@@ -46,13 +46,15 @@ fn sized_partial_value<'py>(
 
 /// Returns the `Value` of each `Entry` by offset, and their total size. Returns None unless all are
 /// valid entries in `[start, end)` that match their digests, and are uncompressed or partial.
+/// With `accepts_heads` they may also lack their records, as in `head_value`.
 #[pyfunction]
-#[pyo3(signature = (entries, start, end, accepts_partial = false))]
+#[pyo3(signature = (entries, start, end, accepts_partial = false, accepts_heads = false))]
 pub fn decode_values<'py>(
     entries: &Bound<'py, PyAny>,
     start: u64,
     end: u64,
     accepts_partial: bool,
+    accepts_heads: bool,
 ) -> PyResult<Option<(Bound<'py, PyDict>, usize)>> {
     let py = entries.py();
     let entries = match entries.cast_exact::<EntryList>() {
@@ -67,9 +69,20 @@ pub fn decode_values<'py>(
         let is_wanted = u64::from(listed.state) == DATA && (start..end).contains(&listed.offset);
         let whole = entry::records(bytes);
         let is_partial = accepts_partial && bytes.first() == Some(&partial::MARKER);
-        let is_decodable = (whole.is_some() || is_partial) && total <= DECODED_REPLY_BYTES_MAX;
+        let head = if accepts_heads { entry::stripped(bytes) } else { None };
+        let is_decodable =
+            (whole.is_some() || head.is_some() || is_partial) && total <= DECODED_REPLY_BYTES_MAX;
         if !(is_wanted && is_decodable) || XxHash3_64::oneshot(bytes) != listed.digest {
             return Ok(None);
+        }
+        if let Some((time_us, count, size)) = head {
+            let (offset, records, headers) =
+                (listed.offset, PyTuple::empty(py), entry::headers(bytes));
+            let fields =
+                (offset, state, records, bytes.len(), time_us, &missing, headers, (count, size));
+            total += bytes.len();
+            values.set_item(offset, class.call1(fields)?)?;
+            continue;
         }
         let Some((time_us, places)) = whole else {
             let Some((value, size)) = sized_partial_value(py, listed.offset, bytes)? else {

@@ -105,6 +105,40 @@ def random_label(state, rng):
 
 @needs_fast_path
 @pytest.mark.sized
+@pytest.mark.parametrize("seed", range(sized(1, 10, 1000)))
+def test_fast_path_applies_whole_entries_of_other_gateways_or_nothing(seed, monkeypatch):
+    rng, fast = random.Random(seed), first_state()
+    assert write(fast, c.CreatePartitions(TOPIC, 6))
+    fast.fences = [rng.randrange(3) for _ in fast.fences]
+    slow, accepted = GatewayState.unpack(fast.pack()), 0
+    own = model.OwnEntries({fast.topics[TOPIC].slot(5)}, {7000})
+
+    def random_value(offset):
+        labels = [random_label(fast, rng) for _ in range(rng.choice((1, 1, 2, 3)))]
+        whole = {"records": [b""] * len(labels), "size": 40_000}
+        fields = rng.choice((whole, {"omitted": (len(labels), 70_000)}))
+        headers, time_us = encode_batch_headers(labels), 1000 * rng.randrange(20)
+        return Value(offset, State.DATA, timestamp_us=time_us, headers=headers, **fields)
+
+    for _ in range(300):
+        values = [random_value(fast.at + n) for n in (-1, 0, 2, 3)]
+        offset_max = fast.highest + 1000
+        assert fast.accept_entries(values, 0, own, offset_max) == (0, 0)
+        entries, batches = fast.accept_entries(values, 1, own, offset_max)
+        with monkeypatch.context() as patch:
+            patch.setattr(model, "native", lambda: None)
+            applied = [
+                c.apply_entry(slow, slow.parse_entry(e, CODEC)) for e in values[1:][:entries]
+            ]
+        assert (fast, batches) == (slow, sum(len(each.grown) for each in applied))
+        assert fast.highest <= offset_max
+        assert not any((TOPIC, 5) in e.grown or e.value.timestamp_us == 7000 for e in applied)
+        accepted += entries
+    assert accepted > 30
+
+
+@needs_fast_path
+@pytest.mark.sized
 @pytest.mark.parametrize("seed", range(sized(2, 30, 1000)))
 def test_fast_path_applies_batches_like_the_fallback(seed, monkeypatch):
     monkeypatch.setattr(partitions, "PRODUCERS_MAX", 3)
