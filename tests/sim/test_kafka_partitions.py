@@ -273,6 +273,21 @@ async def test_old_records_are_found_from_any_offset(scenario, cache_bytes, monk
         assert await numbers(scenario, offset, room=300) == list(range(offset, 80))
 
 
+@pytest.mark.parametrize("load_bytes", [500, 1 << 20])
+@scenario_test(settings=PAGED)
+async def test_read_ahead_does_not_starve_the_next_record(scenario, monkeypatch, load_bytes):
+    """The later extents use up the budget of each load, or evict the first from the cache."""
+    monkeypatch.setattr(cache, "CACHE_BYTES", 5000)
+    monkeypatch.setattr(cache, "_LOAD_BYTES_MAX", load_bytes)
+    monkeypatch.setattr(cache, "_READS_IN_FLIGHT_MAX", 1)
+    await scenario.create("t")
+    await (await scenario.log()).stream("t").append(b"0")
+    await produce(scenario, *map(batch, range(1, 40)))
+    await restart(scenario)
+    async with asyncio.timeout(2):
+        assert await numbers(scenario) == list(range(40))
+
+
 @scenario_test()
 async def test_records_behind_a_fetch_are_read_ahead(scenario):
     await scenario.create("t")

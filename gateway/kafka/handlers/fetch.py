@@ -89,6 +89,7 @@ class _PartitionFetch(Struct, eq=False):
         bytes_left: The number of bytes that may still be added to `records`.
         is_full: Whether the next batch did not fit.
         pending_read: The read that this partition is waiting for.
+        missed: The extent and pages at `offset` that were not cached when they were needed.
     """
 
     cached: CachedPartition
@@ -100,6 +101,7 @@ class _PartitionFetch(Struct, eq=False):
     has_transactions: bool = False
     aborted: Sequence[FetchResponse.Aborted] = ()
     pending_read: PendingRead | None = None
+    missed: tuple[Extent, ...] = ()
 
 
 class _Fetch(Struct, eq=False):
@@ -385,8 +387,18 @@ class FetchHandler:
                 ):
                     missing[part] = extent
         if missing:
+            yield from self._read_missing(fetch, missing)
+
+    def _read_missing(self, fetch: _Fetch, missing: dict[_PartitionFetch, Extent]) -> Steps[None]:
+        """Start reading each partition's next extent, and mark it as changed when that ends."""
+        if any(extent in part.missed for part, extent in missing.items()):
+            # The read-ahead has evicted an extent or used up its budget, and would do so again.
+            self._cache.load([(part.led, extent) for part, extent in missing.items()])
+        else:
             yield from self._read_ahead(missing, len(missing) + len(fetch.full))
         for part, extent in missing.items():
+            if extent not in part.missed:
+                part.missed = (*(each for each in part.missed if each.end > part.offset), extent)
             if pending_read := self._cache.pending_read(part.led, extent):
                 self._await_read(fetch, part, pending_read)
             else:
