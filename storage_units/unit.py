@@ -30,6 +30,7 @@ from corfu.messages import (
     FEATURE_PUSH,
     FEATURE_SLOTS,
     FEATURE_SPARSE,
+    FEATURE_SPARSE_SCANS,
     FEATURE_TOTALS,
     ArchiveUsed,
     Copy,
@@ -591,6 +592,7 @@ class StorageUnit:
             | FEATURE_SLOTS
             | FEATURE_CLOSED_READS
             | FEATURE_SPARSE
+            | FEATURE_SPARSE_SCANS
             | FEATURE_PARTIAL
         )
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]

@@ -9,12 +9,20 @@ from collections.abc import Collection
 
 from corfu.errors import WireError
 from corfu.formats import record_keys
-from corfu.formats.archived_entry import ReducedDetails, Row, encode_joined
+from corfu.formats.archived_entry import ReducedDetails, Row, decode_rows, encode_joined
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.labels import encode_headers, key_column, key_indexes, labels_at, summary_of
+from corfu.formats.value import Value
+from corfu.types import Offset
 
 WHOLE_BYTES_MAX = 8 << 10
 """An entry up to this size is sent whole, which is faster than reducing it."""
+
+_SCAN_FACTOR = 6
+"""A unit's scans use the fast path, for which that size is this many times as large."""
+
+ROW_MARKER = b"\xfc"
+"""Precedes a row among the entries of a unit's reply. No format version has this number."""
 
 _RECORDS_MAX = 16
 """An entry with more matching records is sent whole, since each costs a pass over the labels."""
@@ -68,3 +76,16 @@ def with_only_keys(
         indexes = [value.indexes[each] for each in indexes]
     details = ReducedDetails(is_joined=True, indexes=tuple(indexes), whole_bytes=value.size)
     return Row(row.offset, details, entry)
+
+
+def is_reduced_in_scan(entry_bytes: int) -> bool:
+    """Return True if a unit should reduce an entry of this size for a `ReadKeyed`."""
+    return entry_bytes > _SCAN_FACTOR * WHOLE_BYTES_MAX
+
+
+def marked_row_value(offset: Offset, data: bytes, codec: EntryCodec) -> Value:
+    """Decode the row that follows `ROW_MARKER`. May raise WireError."""
+    row = next(decode_rows(data[len(ROW_MARKER) :]), None)
+    if row is None or row.offset != offset or not row.entry:
+        raise WireError(f"a sparse row without the entry of offset {offset}")
+    return row.value(codec)

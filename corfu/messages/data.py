@@ -350,9 +350,10 @@ UNSETTLED_MAX = 32
 """The most EMPTY, DAMAGED and LOST offsets in the reply to a `ReadLast`."""
 
 READ_SPARSE = 32
-"""A `ReadLast` flag: the unit may omit the records of other keys from the entry.
+"""A flag of `ReadLast` and `ReadKeyed`: the unit may omit the records of other keys.
 
-It sends a `corfu.formats.archived_entry.Row` in place of the entry, with the digest of that.
+It sends a `corfu.formats.archived_entry.Row` in place of the entry, with the digest of that. For a
+`ReadKeyed`, it replaces only some entries: those get `JUNK_ID` and begin with `sparse.ROW_MARKER`.
 """
 
 

@@ -403,7 +403,10 @@ FEATURE_SLOTS = 1 << 15
 """A `FeaturesAre` bit: the unit supports the flag `READ_SLOTS`."""
 
 FEATURE_SPARSE = 1 << 16
-"""A `FeaturesAre` bit: the unit supports the flag `READ_SPARSE`."""
+"""A `FeaturesAre` bit: the unit supports the flag `READ_SPARSE` in a `ReadLast`."""
+
+FEATURE_SPARSE_SCANS = 1 << 17
+"""A `FeaturesAre` bit: the unit supports that flag in a `ReadKeyed` too."""
 
 FEATURE_INSPECT_HEADERS = 1 << 20
 """A `FeaturesAre` bit: the unit accepts `InspectHeaders`."""

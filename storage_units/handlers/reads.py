@@ -23,6 +23,7 @@ from corfu.messages import (
     READ_OPEN,
     READ_PUSH,
     READ_SLOTS,
+    READ_SPARSE,
     TOKEN_STREAMS_MAX,
     Copy,
     DictionaryLoaded,
@@ -345,7 +346,8 @@ class FilteredReadHandler(BaseReadHandler):
         return self._context.scheduler.submit(kind, message, sender, job, now)
 
     def _read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
-        if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN | READ_PUSH | READ_SLOTS):
+        sparse = READ_SPARSE if isinstance(message, ReadKeyed) else 0
+        if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN | READ_PUSH | READ_SLOTS | sparse):
             return self._context.refuse(message, Reason.MALFORMED, sender)
         if isinstance(message, ReadPartial):
             choice = RecordChoice.decode(message.choice)
@@ -427,6 +429,8 @@ class FilteredReadHandler(BaseReadHandler):
             if search.missing:
                 again = partial(self._serve, parked, only, fast, search=search)
                 return self._context.loads.read_pages(search, again)
+            if indexed and self._selector.is_sparse(message, indexed[0]):
+                fast = None
         selection = fast and fast.select(
             message, *(indexed or self._fast_candidates(position, message, only)), only
         )

@@ -11,12 +11,23 @@ from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.effects import Effect, Send, SendEncoded
+from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.filters import Filter
 from corfu.formats.partial import NO_RECORDS
 from corfu.formats.reducer import PartialReader
+from corfu.formats.sparse import ROW_MARKER, is_reduced_in_scan, with_only_keys
 from corfu.formats.stop_entry import stop_entry
 from corfu.journal.format import RECORD_HEADER_BYTES, Location, journal_name
-from corfu.messages import READ_BURST, Copy, Entries, Entry, Read, ReadFiltered
+from corfu.messages import (
+    READ_BURST,
+    READ_SPARSE,
+    Copy,
+    Entries,
+    Entry,
+    Read,
+    ReadFiltered,
+    ReadKeyed,
+)
 from corfu.scheduler import Job
 from corfu.storage_units.storage.index import JUNK_NAME, EntryName, StoredEntry, cell_location
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
@@ -44,6 +55,9 @@ _BLOCK_OFFSETS_MIN = 4
 
 _PARTIAL_BLOCK_BYTES = 48 << 10
 """A block of partial entries ends once it has this many bytes, so that it fits in one part."""
+
+_SPARSE_OFFSETS_MAX = 4
+"""The entries of a longer reply are not reduced to their keys, which bounds the work."""
 
 _HOLE_ROWS_MAX = 16
 """A reply that lists this many offsets ends at the next hole (rule `holes-in-first-fragment`)."""
@@ -101,6 +115,11 @@ def _overestimate(previous: Location | None, following: Location) -> int:
         return 0
     distance = following.position - previous.position
     return max(0, previous.length - distance) if distance > 0 else 0
+
+
+def _allows_sparse(message: Read | Copy, offset_count: int) -> bool:
+    is_asked = isinstance(message, ReadKeyed) and bool(message.flags & READ_SPARSE)
+    return is_asked and offset_count <= _SPARSE_OFFSETS_MAX
 
 
 def _asks_for_burst(message: Read | Copy) -> bool:
@@ -244,6 +263,22 @@ class Selector:
             tuple(listed), total, end, cached, tuple(uncached), durable, tentative, only
         )
 
+    def is_sparse(self, message: Read | Copy, offsets: Sequence[Offset]) -> bool:
+        """Return True if a reply with these offsets should omit the records of other keys."""
+        lengths = map(self._context.store.length_bound, offsets)
+        return _allows_sparse(message, len(offsets)) and any(map(is_reduced_in_scan, lengths))
+
+    def _with_only_keys(self, entry: Entry, only: Filter) -> Entry:
+        """Return a reply's item for `READ_SPARSE`."""
+        if not is_reduced_in_scan(len(entry.entry)):
+            return entry
+        whole = Row(entry.offset, NO_DETAILS, entry.entry)
+        row = with_only_keys(whole, only.keys, self._context.stream_index.codec)
+        # Rule `verify-before-reducing`.
+        if row is whole or xxhash.xxh3_64_intdigest(entry.entry) != entry.digest:
+            return entry
+        return _with_bytes(entry._replace(entry_id=JUNK_ID), ROW_MARKER + row.encode())
+
     def reduce(self, message: Read | Copy, found: Selection) -> Selection:
         """Apply a filter that has a choice to the loaded entries, which may end the reply earlier.
 
@@ -345,6 +380,8 @@ class Selector:
                 for each in listed
                 if self._matches(each, found.only)
             ]
+            if _allows_sparse(message, len(listed)):
+                listed = [self._with_only_keys(each, found.only) for each in listed]
         if found.open_offsets:
             listed = sorted([*listed, *found.open_offsets])
         listed = self._with_blocks(listed, found.for_blocks) if found.for_blocks else listed

@@ -303,3 +303,23 @@ async def test_scan_by_key_reads_the_units_while_it_reads_the_archive(scenario):
     first = await anext(scan)
     await scenario.run_archive(log)
     assert [first, *await listed(scan)] == records
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_scan_by_key_receives_only_its_records_of_a_large_entry(monkeypatch, is_old):
+    if is_old:
+        monkeypatch.setattr(unit, "FEATURE_SPARSE_SCANS", 0)
+
+    async def steps(_world, writer, reader):
+        stream, counters = writer.stream("s"), reader.endpoint.link.counters
+        for count_ in (200, 10):
+            await stream.append_many(
+                [stream.record(bytes([n]) * 500, key=f"k{n % 100}") for n in range(count_)]
+            )
+        wanted = [each for each in await listed(stream.scan()) if each.key == b"k7"]
+        before = counters.bytes_in
+        assert await listed(reader.stream("s").scan(key="k7")) == wanted
+        assert (counters.bytes_in - before > 20_000) == is_old
+        assert await listed(reader.stream("s").scan(wanted[1].position, key="k7")) == wanted[1:]
+
+    run(steps)

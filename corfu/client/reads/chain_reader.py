@@ -26,6 +26,7 @@ from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError, WireError
 from corfu.formats.filters import Filter, OpenOffset
 from corfu.formats.partial import BLOCK_MARKER, block_values, partial_value
+from corfu.formats.sparse import ROW_MARKER, marked_row_value
 from corfu.formats.stop_entry import stop_mark
 from corfu.formats.token_streams import (
     decode_streams,
@@ -280,14 +281,20 @@ class ChainReader:
             raise self.timed_out(span, span.tail_unit)
 
     async def read_filtered(
-        self, span: ChainSpan, wanted: Range, only: Filter, bytes_max: int, wait_s: float
+        self,
+        span: ChainSpan,
+        wanted: Range,
+        only: Filter,
+        bytes_max: int,
+        wait_s: float,
+        flags: int = 0,
     ) -> tuple[ReadResult, Offset]:
         """Like `read`, but the unit applies a filter.
 
         Offsets that are below the returned offset and absent from the result did not match.
         """
         request = self._endpoint.new_request()
-        message = filtered_request(request, span, wanted, only, bytes_max, wait_s)
+        message = filtered_request(request, span, wanted, only, bytes_max, wait_s, flags)
         follows = wanted.end == OFFSET_MAX
         if self.router.timeouts and (
             result := await self._read_closed(span, message, follows=follows)
@@ -444,6 +451,8 @@ class ChainReader:
                 is_block = entry.state is State.DATA and entry.entry.startswith(BLOCK_MARKER)
                 if is_block and found.partial_from is not None:
                     self._add_block(found, entry, reply.end)
+                elif entry.entry_id == JUNK_ID and entry.entry.startswith(ROW_MARKER):
+                    _add_entry(found, entry, partial(marked_row_value, codec=self._cluster.codec))
                 else:
                     _add_entry(found, entry, value_of)
                 self._cluster.has_seen_loss |= entry.state is State.LOST

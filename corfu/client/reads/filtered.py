@@ -38,7 +38,10 @@ from corfu.messages import (
     FEATURE_PARTIAL,
     FEATURE_PUSH,
     FEATURE_SLOTS,
+    FEATURE_SPARSE_SCANS,
+    FILTER_KEYS_MAX,
     FILTER_STREAMS_MAX,
+    READ_SPARSE,
 )
 from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State
 
@@ -567,7 +570,13 @@ class _SegmentScan:
     ) -> Reply:
         """Send one ReadFiltered."""
         chains, only = self._reader.chains, self._filter_for_unit(chain, asked.start)
-        found, reached = await chains.read_filtered(chain.span, asked, only, bytes_max, wait_s)
+        span, flags = chain.span, 0
+        # Later Reads belong to a long history, whose pipeline needs the sizes of whole entries.
+        is_short = 0 < len(only.keys) <= FILTER_KEYS_MAX and asked.start < self._first_stripe_end
+        # After a timeout, the Read may go to another unit than the one with these features.
+        if is_short and chain.features & FEATURE_SPARSE_SCANS and not chains.router.timeouts:
+            flags = READ_SPARSE
+        found, reached = await chains.read_filtered(span, asked, only, bytes_max, wait_s, flags)
         if self._passes_here:
             reached = self._stop_at_own_token(chain, found, reached)
         return found, reached

@@ -19,6 +19,8 @@ from corfu.messages import (
     FEATURE_PUSH,
     FEATURE_SLOTS,
     FEATURE_SPARSE,
+    FEATURE_SPARSE_SCANS,
+    FEATURE_TOTALS,
     AlreadyWritten,
     Copy,
     Deliver,
@@ -140,7 +142,9 @@ def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
         | FEATURE_SLOTS
         | FEATURE_PARTIAL
         | FEATURE_CLOSED_READS
-        | FEATURE_SPARSE,
+        | FEATURE_SPARSE
+        | FEATURE_TOTALS
+        | FEATURE_SPARSE_SCANS,
     )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)
