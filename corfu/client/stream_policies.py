@@ -80,10 +80,10 @@ async def delete_below(
 
     Units cannot delete by stream, so this returns once they have evicted those offsets.
     """
-    while True:
+    new = None
+    while new is None:
         try:
             new = await store_deletion(archive, stream, start, deadline, hides=hides)
-            break
         except PolicyChangedError as error:
             # A trim keeps the policy, so its order among concurrent changes does not matter.
             if hides:
