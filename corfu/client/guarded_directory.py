@@ -135,6 +135,7 @@ class GuardedDirectory:
                 directory.start_id_expiry()
             directory.guarded[each.name] = each
             directory.known[each.name], directory.names[each.id] = each.id, each.name
+            directory.on_cached(each.name)
         ids = {each.id for each in found}
         for each in cached:
             if each.id not in ids and (is_droppable(each) or is_removable(each)):

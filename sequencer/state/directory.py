@@ -24,6 +24,7 @@ from corfu.messages import (
     GROUPS_MAX,
     GUARDED_MAX,
     HIDDEN_STREAMS_MAX,
+    INTERNAL_STREAMS,
     SLOT_RANGES_MAX,
     STREAMS_MAX,
     guarded_refusal,
@@ -154,6 +155,9 @@ class Directory:
         if kind is Kind.STREAM:
             count -= self.number(Kind.OWN, EXEMPT_STREAMS) + self.number(Kind.OWN, RESTORED_STREAMS)
             count -= min(HIDDEN_STREAMS_MAX, self.number(Kind.ARCHIVE, HIDDEN_STREAMS))
+            # Older replicas count the gateways' own streams too, and all must refuse alike.
+            if self.is_enabled(ClusterFeature.CHAINS):
+                count -= sum([self.stream_id(name) is not None for name in INTERNAL_STREAMS])
         elif kind is Kind.GUARDED:
             count -= min(HIDDEN_STREAMS_MAX, len(self.entries(Kind.HIDDEN_GUARDED)))
         return count

@@ -124,7 +124,8 @@ class Coordinator:
             self.group.protocol._session_deadlines[event.name.split()[-1]] = 0
             self.group.protocol.tick(0)
         if self.group.has_change:
-            self.noted = self.group.take_change().apply_to(self.noted)
+            before = replace(self.noted, members=dict(self.noted.members))
+            self.noted = self.group.take_change().apply_to(before)
         sends, self.sends = tuple(self.sends), []
         return Outcome(sends)
 

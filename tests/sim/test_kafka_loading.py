@@ -196,8 +196,8 @@ async def test_no_request_is_answered_from_a_state_that_was_rolled_back(scenario
         metadata.discover_topics,
     )
 
-    async def discover_and_roll_back(broker):
-        await discover(broker)
+    async def discover_and_roll_back(*given):
+        await discover(*given)
         monkeypatch.setattr(replayer, "_load", lambda: asyncio.sleep(3))
         replayer._stop(0, "LOST")
         replayer._needs_all.set()

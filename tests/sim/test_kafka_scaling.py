@@ -11,6 +11,7 @@ from corfu.archiver import cutter
 from corfu.client.reads.poll import HeadPoller
 from corfu.client.reads.subscription import ChainSubscription
 from corfu.formats.labels import BatchLabel
+from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import checkpoints, replay
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.state.commands import ClaimSlots, DeleteTopic
@@ -183,6 +184,21 @@ async def test_stopping_gateway_finishes_a_slow_checkpoint(scenario, monkeypatch
     assert (await store.refresh()).at < end
     await asyncio.sleep(6)
     assert (await store.refresh()).at >= end
+
+
+@scenario_test()
+async def test_request_for_one_topic_looks_up_no_other_table(scenario, monkeypatch):
+    log, broker = await scenario.log(), broker_of(scenario)
+    for name in "abc":
+        await log.table(name).put("k", b"v")
+    assert len((await scenario.ask(m.MetadataRequest(None))).topics) == 3
+    for name in "ab":
+        await log.table(name).drop()
+    lookups = record_calls(monkeypatch, broker.log.guarded, "refresh")
+    await scenario.create("a")
+    assert {name for names, _ in lookups for name in names if ":" not in name} == {"a"}
+    await asyncio.sleep(0.2)
+    assert {e.name for e in (await scenario.ask(m.MetadataRequest(None))).topics} == {"a", "c"}
 
 
 async def test_checkpoint_is_serialized_in_slices():

@@ -105,8 +105,8 @@ async def test_fifty_thousand_topics_are_created_and_deleted(scenario):
 
 @scenario_test()
 async def test_full_directory_gives_up_a_deleted_topic_for_a_new_one(scenario, monkeypatch):
-    monkeypatch.setitem(directory_module._LIMITS, Kind.STREAM, ("streams", 5))
-    monkeypatch.setattr("corfu.refusals.STREAMS_MAX", 5)
+    monkeypatch.setitem(directory_module._LIMITS, Kind.STREAM, ("streams", 2))
+    monkeypatch.setattr("corfu.refusals.STREAMS_MAX", 2)
     await scenario.create("live")
     for number in range(3):
         await create_and_delete(scenario, [f"t{number}"])
@@ -223,8 +223,8 @@ def test_cluster_that_used_up_its_names_at_level_1_creates_topics_after_the_upgr
         await asyncio.sleep(REMOVED_S)
         assert streams(scenario) == ["a", "b"]
 
-    monkeypatch.setitem(directory_module._LIMITS, Kind.STREAM, ("streams", 5))
-    monkeypatch.setattr("corfu.refusals.STREAMS_MAX", 5)
+    monkeypatch.setitem(directory_module._LIMITS, Kind.STREAM, ("streams", 2))
+    monkeypatch.setattr("corfu.refusals.STREAMS_MAX", 2)
     Scenario(settings=FROM_LEVEL_1).play(run)
 
 

@@ -328,8 +328,9 @@ class Broker:
             for each in applied.commands
         ):
             self._slots_changed()
-        if applied.commands and CreateReadOnlyTopic in map(type, applied.commands):
-            self.discovery.reset()
+        for command in applied.commands:
+            if type(command) is CreateReadOnlyTopic:
+                self.discovery.add_read_only(command.stream)
         if applied.grown or applied.commands:
             for callback in self.on_applied:
                 callback(applied)

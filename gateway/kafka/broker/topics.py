@@ -32,7 +32,7 @@ from corfu.gateway.kafka.state.commands import (
 from corfu.gateway.kafka.state.conflicts import UNNAMED_TOPICS, Resource
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
-from corfu.messages import KeyHash, Shape, StreamPolicy, is_droppable, is_internal
+from corfu.messages import KeyHash, Shape, StreamPolicy, is_droppable
 from corfu.refusals import GuardedStreamError, RetentionSetError
 from corfu.types import StreamId
 
@@ -83,11 +83,14 @@ class StateWriter(StreamRemover, Protocol):
         """Wait until the state has the records that replay has skipped in these streams."""
 
 
-async def discover_topics(broker: StateWriter) -> None:
-    """Catch up, and create a topic for each native stream that does not have one yet."""
+async def discover_topics(broker: StateWriter, names: Iterable[str] | None = None) -> None:
+    """Catch up, and create a topic for each native stream that does not have one yet.
+
+    It also deletes the topics of dropped tables: those with these names, or by default all.
+    """
     directory = broker.log.directory
     await asyncio.gather(_learn_streams(broker), broker.catch_up_on(resources=[UNNAMED_TOPICS]))
-    await _delete_dropped_tables(broker)
+    await _delete_dropped_tables(broker, names)
     await _name_guarded_streams(broker)
     # A stream with a shape needs a name only if it has native records. Otherwise the gateway that
     # created it will write its command. The cached name may be that of a removed stream.
@@ -96,8 +99,7 @@ async def discover_topics(broker: StateWriter) -> None:
         for name in broker.discovery.streams_without_topics(broker.state)
         if name in directory.shapes
     )
-    names = (directory.names.get(stream, "") for stream in broker.state.unnamed)
-    if shaped := [name for name in names if name in directory.shapes]:
+    if shaped := [e for e in broker.discovery.unnamed(broker.state) if e in directory.shapes]:
         await directory.refresh_shapes(request_deadline(broker.log), shaped)
     if _commands_for_new_streams(broker, ()):
         commands = _commands_for_new_streams(broker, await _removable_streams(broker))
@@ -110,13 +112,13 @@ def _commands_for_new_streams(
     state, directory = broker.state, broker.log.directory
     known = broker.discovery.streams_without_topics(state).items()
     streams = {name: id_ for name, id_ in known if name not in state.names and id_ not in deleted}
-    streams |= {directory.names[id_]: id_ for id_ in state.unnamed if id_ in directory.names}
+    streams |= broker.discovery.unnamed(state)
     return [
         CreateTopic(name, stream, NATIVE_PARTITIONS)
         for name, stream in streams.items()
         if stream not in state.generations
         and (name not in directory.shapes or stream in state.unnamed)
-        and not (is_internal(name) or name in RESERVED_TOPICS or name in directory.guarded)
+        and not (name in RESERVED_TOPICS or name in directory.guarded)
     ]
 
 
@@ -134,11 +136,16 @@ async def _learn_streams(broker: StateWriter) -> None:
     await log.guarded.learn_new(request_deadline(log))
 
 
-async def _delete_dropped_tables(broker: StateWriter) -> None:
+async def _delete_dropped_tables(broker: StateWriter, wanted: Iterable[str] | None) -> None:
     """Delete the topics of dropped tables, and of deleted streams whose names tables have."""
     log, guarded = broker.log, broker.log.directory.guarded
-    topics = broker.discovery.read_only_topics(broker.state)
-    names = [name for name, each in guarded.items() if is_droppable(each) and ":" not in name]
+    state, discovery = broker.state, broker.discovery
+    # A new table may be dropped already, and a new stream may have a dropped table's name.
+    examined = dict.fromkeys(discovery.streams_without_topics(state))
+    examined |= dict.fromkeys(discovery.read_only_names(state) if wanted is None else wanted)
+    existing = map(state.topic, filter(state.names.__contains__, examined))
+    topics = [each for each in existing if each is not None and each.is_read_only]
+    names = [name for name in filter(guarded.get, examined) if is_droppable(guarded[name])]
     names += [each.name for each in topics if each.name not in guarded]
     await log.guarded.refresh(names, request_deadline(log))
     dropped = [e for e in topics if e.name not in guarded or guarded[e.name].id > e.stream]
@@ -152,10 +159,9 @@ async def _name_guarded_streams(broker: StateWriter) -> None:
     log = broker.log
     if broker.state.level >= COMMAND_LEVELS[CreateReadOnlyTopic]:
         commands = [
-            CreateReadOnlyTopic(name, each.id)
-            for name, each in log.directory.guarded.items()
-            if each.id not in broker.state.generations
-            and not (":" in name or name in RESERVED_TOPICS)
+            CreateReadOnlyTopic(name, stream)
+            for name, stream in broker.discovery.streams_without_topics(broker.state).items()
+            if name in log.directory.guarded and name not in RESERVED_TOPICS
         ]
         await asyncio.gather(*map(broker.write, commands))
 
@@ -182,7 +188,7 @@ async def create_topic(
         raise RefusedError(Code.INVALID_PARTITIONS, f"A topic has 1 to {SLOTS} partitions.")
     while True:
         async with broker.shape_requests:
-            await discover_topics(broker)
+            await discover_topics(broker, [name])
         if name in broker.state.names:
             raise RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
         _check_partition_limit(broker, partitions)

@@ -76,7 +76,7 @@ class ConfigHandler:
     ) -> DescribeConfigsResponse:
         """Handle DescribeConfigs: return the effective configs."""
         with report_errors():
-            await discover_topics(self._broker)
+            await discover_topics(self._broker, (each.resource_name for each in request.resources))
             retention = await get_retention(self._broker)
         results = []
         distinct = {
@@ -273,7 +273,7 @@ class ConfigHandler:
         replace: bool,
     ) -> list[AlterConfigsResponse.Result]:
         with report_errors():
-            await discover_topics(self._broker)
+            await discover_topics(self._broker, (each.resource_name for each in resources))
             retention = await get_retention(self._broker)
         named = await budget.count((e.resource_type, e.resource_name) for e in resources)
         results = []

@@ -178,7 +178,7 @@ class MetadataHandler:
         errors: dict[str | bytes, Code] = {}
         if missing:
             try:
-                await discover_topics(self._broker)
+                await discover_topics(self._broker, ())
             except UnavailableError:
                 errors = dict.fromkeys(missing, Code.LEADER_NOT_AVAILABLE)
             else:
@@ -365,7 +365,7 @@ class MetadataHandler:
         """Handle CreateTopics. A topic that it fails to create is not auto-created afterwards."""
         broker = self._broker
         with report_controller_errors():
-            await discover_topics(broker)
+            await discover_topics(broker, (each.name for each in request.topics))
         if request.validate_only:
             return await self._create_requested(request, context)
         names = [
@@ -469,7 +469,7 @@ class MetadataHandler:
     ) -> DeleteTopicsResponse:
         """Handle DeleteTopics, by name or by id."""
         with report_controller_errors():
-            await discover_topics(self._broker)
+            await discover_topics(self._broker, (each.name or "" for each in request.topics))
         named = await context.budget.count((each.name, each.topic_id) for each in request.topics)
         reply = await context.budget.collect(starmap(DeleteTopicsResponse.Topic, named), 1)
 
@@ -501,7 +501,7 @@ class MetadataHandler:
     ) -> CreatePartitionsResponse:
         """Handle CreatePartitions. As in Kafka, keys may map to other partitions afterwards."""
         with report_controller_errors():
-            await discover_topics(self._broker)
+            await discover_topics(self._broker, (each.name for each in request.topics))
         named = await context.budget.count(each.name for each in request.topics)
         distinct = {each.name: each async for each in context.budget.paced(request.topics, 1)}
         budget, results = context.budget, []
@@ -522,7 +522,9 @@ class MetadataHandler:
     ) -> ElectLeadersResponse:
         """Handle ElectLeaders. No election is ever needed: gateways balance slots themselves."""
         with report_errors():
-            await discover_topics(self._broker)
+            await discover_topics(
+                self._broker, (each.topic for each in request.topic_partitions or ())
+            )
         results = []
         async for requested in context.budget.paced(request.topic_partitions or (), _PARTITION_US):
             topic = self._find(requested.topic)

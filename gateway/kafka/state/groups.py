@@ -88,7 +88,7 @@ class KafkaMember(Struct, frozen=True, array_like=True):
 
 
 class Roster(Struct, frozen=True, array_like=True):
-    """A group's members, assignments, epoch and phase. Immutable, including its members."""
+    """A group's members, assignments, epoch and phase. Only `RosterChange` modifies `members`."""
 
     phase: GroupPhase = GroupPhase.EMPTY
     epoch: _Int32 = 0
@@ -271,8 +271,9 @@ class RosterChange(Struct, frozen=True, array_like=True, tag=1):
     left: tuple[str, ...]
 
     def apply_to(self, old: Roster) -> Roster:
-        """Return the roster that results from applying this change to `old`."""
-        members = old.members | {each.id: each for each in self.roster.members.values()}
+        """Return the roster after this change. It takes over and modifies `old.members`."""
+        members = old.members
+        members.update({each.id: each for each in self.roster.members.values()})
         for key in self.left:
             members.pop(key, None)
         return replace(self.roster, members=members)
