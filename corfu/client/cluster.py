@@ -20,7 +20,7 @@ from msgspec import Struct
 from corfu.addresses import UDP_HINT, format_tried
 from corfu.client.server_features import ResolvingEndpoint, ServerFeatures
 from corfu.client.settings import ClientSettings
-from corfu.codec import Encoded, encode
+from corfu.codec import Encoded
 from corfu.config import LAYOUT_POLL_S
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.formats.compression import EntryCodec
@@ -46,9 +46,6 @@ Spawn = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task."""
 
 T = TypeVar("T")
-
-_NEAR_S = 0.01
-"""While the leader replies well within this time, a tail request is repeated only after it."""
 
 _SECOND_ASK_S = 0.05
 """Time to wait for one replica's layout before also asking a second replica."""
@@ -220,7 +217,7 @@ class Cluster:
         self._background: list[asyncio.Task[None]] = []
         self._polling: asyncio.Task[None] | None = None
         self._tails = SharedRound(self._ask_tail)
-        self._has_own_tail_request = self._is_leader_near = False
+        self._has_own_tail_request = False
 
     @property
     def layout(self) -> Layout:
@@ -487,30 +484,9 @@ class Cluster:
             return None
         self._has_own_tail_request = True
         try:
-            if self._is_leader_near and (reply := await self._ask_tail_once(self._leader)):
-                return reply
-            asked_at = self.endpoint.now()
-            reply = await self._ask_tail()
-            self._is_leader_near = self.endpoint.now() - asked_at < _NEAR_S / 2
-            return reply
+            return await self._ask_tail()
         finally:
             self._has_own_tail_request = False
-
-    async def _ask_tail_once(self, leader: Address) -> TailIs | None:
-        """Like `_ask_tail`, but without retransmissions, which cost more than the request."""
-        endpoint = self.endpoint
-        request = endpoint.new_request()
-        future = endpoint.ask_once(leader, encode(GetTail(request, True)))
-        timer = future.get_loop().call_later(_NEAR_S, _give_up, future)
-        try:
-            reply = await future
-        finally:
-            timer.cancel()
-            endpoint.abandon(request)
-        if type(reply) is not TailIs or reply.epoch != self.layout.epoch:
-            return None
-        self.learn_tail(reply)
-        return reply
 
     async def unconfirmed_tail(self, deadline: float) -> TailIs:
         """Return a tail that was correct at some moment in the replying leader's term."""
@@ -765,11 +741,6 @@ class Cluster:
         self._learn_closed_until(reply.closed_until, reply.epoch)
         self.trim_mark = max(self.trim_mark, reply.trim_mark)
         self.learn_write_times(reply.write_p99_us, reply.lost_permille)
-
-
-def _give_up(reply: asyncio.Future[object]) -> None:
-    if not reply.done():
-        reply.set_result(None)
 
 
 def _reply_sources(layout: Layout, *, middle: bool) -> tuple[Address, ...]:

@@ -232,6 +232,7 @@ class Driver:
         self._log = log
         self._on_event = on_event
         self._asks: dict[RequestId, asyncio.Future[Message | ForeignPeer | Denial | None]] = {}
+        self._asked_once: RequestId | None = None
         self._multipart_replies: dict[RequestId, _MultipartReply] = {}
         self._started = self._stopped = False
         self._started_at = loop.time()
@@ -528,7 +529,7 @@ class Driver:
         future = self._loop.create_future()
         at = self._names.numeric.get(to) or self.addresses.destination(to)
         if at is not None and not self._stopped:
-            self._asks[wire.request] = future
+            self._asks[wire.request], self._asked_once = future, wire.request
             if self._fast_path is not None and self._fast_path.send_request(at, wire):
                 if not is_delayed:
                     self._flush_fast_path()
@@ -725,11 +726,16 @@ class Driver:
                 # A reply alone needs no flush, because it can only move deadlines later.
                 self._needs_flush = self._needs_flush or self.link.has_outgoing
                 return not self._stopped
-            self._needs_flush = True
+            needed_flush, frames = self._needs_flush, self.link.counters.frames_in
+            was_asking, self._needs_flush = self._asked_once in self._asks, True
             # No datagram is this long, so the fast path has reassembled a burst.
             self._handles_long_burst = len(declined) > BURST_BYTES_MAX
             self._handle_datagram(declined, sender, now)
             self._handles_long_burst = False
+            is_answered = was_asking and self._asked_once not in self._asks
+            if is_answered and self.link.counters.frames_in == frames + 1:
+                # The link keeps nothing for `ask_once`, so its reply alone needs no flush.
+                self._needs_flush = needed_flush or self.link.has_outgoing
             if self._cluster_unknown and self.link.cluster is not None:
                 assert self._fast_path is not None
                 self._fast_path.cluster = self.link.cluster

@@ -35,6 +35,7 @@ from .messages import (
     ClientSession,
     FetchRequest,
     FetchResponse,
+    ListOffsetsRequest,
     ProduceRequest,
     ProduceResponse,
     Request,
@@ -89,8 +90,10 @@ _THROTTLED_MAX = 1000
 _TLS_HELLO = b"\x16\x03"
 _DIRECT_HEADER = wire.RequestHeader(ProduceRequest.api_key, 0, 0, "", 0)
 _DIRECT_REQUEST = ProduceRequest(acks=-1)
+_DIRECT_REQUESTS = (_DIRECT_REQUEST, ListOffsetsRequest())
 _BARE_SASL = wire.RequestHeader(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
 
+_StartDirect = Callable[["ClientConnection", int, memoryview, int], bool]
 _StartFetch = Callable[["ClientConnection", wire.RequestHeader, FetchRequest], bool]
 
 
@@ -106,7 +109,7 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
         offered: Iterable[type[Request]],
         handle: Callable[[Request, RequestContext], Awaitable[Response]],
         scheduler: SliceScheduler,
-        start_direct: Callable[[ClientConnection, memoryview, int], bool] = lambda *_: False,
+        start_direct: _StartDirect = lambda *_: False,
         start_empty_fetch: _StartFetch = lambda *_: False,
     ) -> None:
         super().__init__(CloseConnectionError, wire.MalformedError)
@@ -114,7 +117,7 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
         self.offered = {kind.api_key: kind for kind in offered}
         self.handle = handle
         self.start_direct = start_direct
-        """Starts the received bytes as a direct Produce, or returns False."""
+        """Starts the received bytes as a direct request with an API key, or returns False."""
         self.start_empty_fetch = start_empty_fetch
         """Lets a Fetch wait without being dispatched, or returns False."""
         self.accepted = 0
@@ -170,10 +173,12 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._budget = WorkBudget(manager.scheduler)
         self._decoding: _DecodingRequest | None = None
         self._in_flight: deque[_InFlightRequest] = deque()
-        self._direct = _InFlightRequest(
-            _DIRECT_HEADER, _DIRECT_REQUEST, self._loop.create_future(), 0
-        )
-        """The placeholder of a direct Produce in `_in_flight`. Its future is never done."""
+        self._direct: asyncio.Future[Response] = self._loop.create_future()
+        """The response of a direct Produce or ListOffsets in `_in_flight`. It is never done."""
+        self._placeholders = {
+            each.api_key: _InFlightRequest(_DIRECT_HEADER, each, self._direct, 0)
+            for each in _DIRECT_REQUESTS
+        }
         self._empty_fetch: asyncio.Future[Response] = self._loop.create_future()
         """The response of an empty Fetch in `_in_flight`. Only a lost connection completes it."""
         self._throttled_by: TokenBucket | None = None
@@ -235,11 +240,11 @@ class ClientConnection(asyncio.BufferedProtocol):
         manager = self._manager
         if (
             not (self._in_flight or self._unread or self._large or self._decoding)
-            and manager.scratch[_API_KEY_INDEX] == ProduceRequest.api_key
+            and (api_key := manager.scratch[_API_KEY_INDEX]) in self._placeholders
             and not (self._closing or self._unsent_bytes or self.session.sends_bare_sasl)
-            and manager.start_direct(self, manager.scratch, nbytes)
+            and manager.start_direct(self, api_key, manager.scratch, nbytes)
         ):
-            self._in_flight.append(self._direct)
+            self._in_flight.append(self._placeholders[api_key])
             return
         self._budget.refill()
         if self._missing_bytes:
@@ -510,8 +515,8 @@ class ClientConnection(asyncio.BufferedProtocol):
     # Responses
 
     def send_direct(self, frame: bytes) -> None:
-        """Send the response to a direct Produce. Later requests continue in the next turn."""
-        assert self._in_flight[0] is self._direct
+        """Send the response to a direct request. Later requests continue in the next turn."""
+        assert self._in_flight[0].response is self._direct
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(frame)
         self._in_flight.popleft()
@@ -522,7 +527,7 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def fail_direct(self, header: wire.RequestHeader, response: ProduceResponse) -> None:
         """Answer a direct Produce with a response that has an error."""
-        assert self._in_flight[0] is self._direct
+        assert self._in_flight[0].response is self._direct
         failed = self._loop.create_future()
         failed.set_result(response)
         self._in_flight[0] = _InFlightRequest(header, _DIRECT_REQUEST, failed, 0)
@@ -539,10 +544,10 @@ class ClientConnection(asyncio.BufferedProtocol):
         if self._unread or self._closing:
             self.advance_soon()
 
-    def dispatch_fetch(self, header: wire.RequestHeader, request: FetchRequest) -> None:
-        """Pass a request that has waited as an empty Fetch to its handler."""
+    def dispatch_waiting(self, header: wire.RequestHeader, request: Request) -> None:
+        """Pass an empty Fetch or a direct ListOffsets to its ordinary handler."""
         waiting = self._in_flight.popleft()
-        assert waiting.response is self._empty_fetch
+        assert waiting.response in (self._empty_fetch, self._direct)
         self._budget.refill()
         try:
             self._handle(header, request, 0)

@@ -19,6 +19,7 @@ from corfu.gateway.kafka.handlers.client_quotas import ClientQuotaHandler
 from corfu.gateway.kafka.handlers.commit_expiry import CommitExpiry
 from corfu.gateway.kafka.handlers.config_defs import TopicDefaults
 from corfu.gateway.kafka.handlers.configs import ConfigHandler
+from corfu.gateway.kafka.handlers.direct_offsets import DirectOffsetHandler
 from corfu.gateway.kafka.handlers.direct_produce import DirectProduceHandler
 from corfu.gateway.kafka.handlers.fetch import FetchHandler
 from corfu.gateway.kafka.handlers.group_admin import GroupAdminHandler
@@ -102,6 +103,7 @@ class RequestRouter:
         produce, offsets = ProduceHandler(self.broker, cache), OffsetHandler(self.broker, cache)
         fetch = FetchHandler(self.broker, cache, produce.coalescer)
         self._empty_fetches = fetch.empty
+        self._direct_offsets = DirectOffsetHandler(self.broker, cache)
         self._direct = DirectProduceHandler(self.broker, cache, produce)
         self._background_tasks += [cache.run, produce.run, self._direct.run]
         self._routes |= {
@@ -239,14 +241,17 @@ class RequestRouter:
         await self.broker.ready.wait()
         await work()
 
-    def _start_direct(self, connection: ClientConnection, buffer: memoryview, size: int) -> bool:
-        """Start a direct Produce, unless the client has rules, a quota or a login that expires."""
+    def _start_direct(
+        self, connection: ClientConnection, api_key: int, buffer: memoryview, size: int
+    ) -> bool:
+        """Start a direct Produce or ListOffsets, or return False."""
         session = connection.session
-        if (
-            session.role not in _WRITER_ROLES
-            or session.external_login is not None
-            or (session.principal is not None and session.principal.is_metered)
-            or not self._direct.start(connection, buffer, size)
+        if api_key == m.ListOffsetsRequest.api_key:
+            start = self._direct_offsets.start
+            return _needs_no_checks(session, _READER_ROLES) and start(connection, buffer, size)
+        if not (
+            _needs_no_checks(session, _WRITER_ROLES)
+            and self._direct.start(connection, buffer, size)
         ):
             return False
         session.transactional_id = session.transactional_id or ""
@@ -255,14 +260,8 @@ class RequestRouter:
     def _start_empty_fetch(
         self, connection: ClientConnection, header: RequestHeader, request: m.FetchRequest
     ) -> bool:
-        """Start an empty Fetch, unless the client has rules, a quota or a login that expires."""
-        session = connection.session
-        return (
-            session.role in _READER_ROLES
-            and session.external_login is None
-            and (session.principal is None or not session.principal.is_metered)
-            and self._empty_fetches.start(connection, header, request)
-        )
+        is_allowed = _needs_no_checks(connection.session, _READER_ROLES)
+        return is_allowed and self._empty_fetches.start(connection, header, request)
 
     def _dispatch(self, request: Request, context: RequestContext) -> Awaitable[Response]:
         if self.broker.is_rolled_back:
@@ -334,6 +333,12 @@ class RequestRouter:
                 for key, kind in sorted(self.connections.offered.items())
             ]
         )
+
+
+def _needs_no_checks(session: m.ClientSession, roles: tuple[Role, ...]) -> bool:
+    """Return True if a client has one of these roles, and no rules, quota or login that expires."""
+    is_metered = session.principal is not None and session.principal.is_metered
+    return session.role in roles and session.external_login is None and not is_metered
 
 
 def _authorization_error(request: Request) -> Code:

@@ -545,7 +545,7 @@ async def test_series_of_list_offsets_sees_the_first_native_record(scenario, mon
 
     async def end_of(name, number):
         request = kind(topics=[kind.Topic(name, [kind.Partition(number, timestamp=-1)])])
-        return (await line.ask(request)).topics[0].partitions[0].offset
+        return (await line.ask(request, 1)).topics[0].partitions[0].offset
 
     async def apply_late(values, apply=broker._replayer._apply_all):
         await asyncio.sleep(0.05)
@@ -556,3 +556,28 @@ async def test_series_of_list_offsets_sees_the_first_native_record(scenario, mon
         await end_of("wide", number)
     await log.stream("t").append(b"native")
     assert await end_of("t", 0) == 1
+
+
+@scenario_test()
+async def test_direct_list_offsets_answers_like_its_fallback(scenario, monkeypatch):
+    await scenario.create("t")
+    await produce(scenario, batch(0), batch(1))
+    manager, kind, dispatched = scenario.gateways[0].gateway.connections, m.ListOffsetsRequest, []
+    line, handle = scenario.gateways[0].connect(), manager.handle
+    manager.handle = lambda *given: dispatched.append(given) or handle(*given)
+
+    async def ask_all():
+        dispatched.clear()
+        return [
+            await line.ask(
+                kind(topics=[kind.Topic("t", [kind.Partition(n, timestamp=at)])]), version
+            )
+            for version in range(1, 7)
+            for n, at in ((0, -1), (0, -2), (1, -1))
+        ]
+
+    direct = await ask_all()
+    assert 8 <= len(dispatched) < 14
+    monkeypatch.setattr(broker_of(scenario).log.endpoint, "ask_once", lambda *_: asyncio.Future())
+    assert await asyncio.wait_for(ask_all(), 0.5) == direct
+    assert len(dispatched) == 18

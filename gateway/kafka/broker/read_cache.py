@@ -277,6 +277,11 @@ class ReadCache:
             return max(led.partition.start, self.archived.known_start(led.key))
         return self._find_start(led)[0]
 
+    def exact_start(self, led: LedPartition) -> int | None:
+        """Return the result of `read_start`, or None if that may need a read."""
+        start, page = self._find_start(led)
+        return start if page is None and not self._broker.has_evicted else None
+
     async def read_start(self, led: LedPartition) -> int:
         """Return the first offset that is neither deleted nor trimmed. May raise RefusedError."""
         units_start = await self.read_units_start(led)

@@ -32,7 +32,7 @@ class FetchConnection(Protocol):
     def send_empty_fetch(self, header: RequestHeader, response: FetchResponse) -> None:
         """Send a response without topics."""
 
-    def dispatch_fetch(self, header: RequestHeader, request: FetchRequest) -> None:
+    def dispatch_waiting(self, header: RequestHeader, request: FetchRequest) -> None:
         """Handle the request as if it had just arrived."""
 
 
@@ -141,7 +141,7 @@ class _EmptyFetch:
         session.fetch = None
         if session.changed or broker.is_disconnected:
             request.max_wait_ms = max(0, int(self._end_ms - broker.now() * 1000))
-            self._connection.dispatch_fetch(self._header, request)
+            self._connection.dispatch_waiting(self._header, request)
         else:
             session.advance_epoch()
             self._connection.send_empty_fetch(self._header, FetchResponse(Code.NONE, session.id))
