@@ -1,8 +1,10 @@
 """The totals of entries, from the fast path and from its Python fallback."""
 
 import random
+import struct
 
 import pytest
+from xxhash import xxh3_64_intdigest
 
 from corfu.fastpath import native
 from corfu.formats.compression import Compression, EntryCodec
@@ -12,6 +14,7 @@ from corfu.formats.large import PART_HEADERS, LargeAppend
 from corfu.formats.stream_totals import ESTIMATED, SIZE_ESTIMATED, decode_totals, total_from
 from corfu.messages import UNKNOWN_STREAM
 from corfu.storage_units.storage import memory
+from corfu.storage_units.storage.posting_file import PostingFileEncoder
 from corfu.types import State
 from tests.unit.corfu.batching import RECORDS, entry_of
 
@@ -77,3 +80,12 @@ def test_part_of_a_total_is_empty_only_above_its_last_record():
     assert total_from(total, 10) == total
     assert total_from(total, 1000) == (1, ESTIMATED, 1, 10, 1000, 1000)
     assert total_from(total, 1001) is None
+
+
+def test_posting_file_with_totals_has_its_documented_bytes():
+    encoded = totals(memory, [(7, labelled([1, 1]))])
+    assert encoded == struct.pack("<IIQQQQ", 1, 0, 2, 200, 7, 7)
+    footer = struct.pack("<QQ8sHxxI", 40, xxh3_64_intdigest(encoded), b"CORFUPST", 2, 1)
+    footer += b"i" * 16 + struct.pack("<4Q", 7, 8, 0, xxh3_64_intdigest(b""))
+    _, data = PostingFileEncoder(range(7, 8), b"i" * 16).finish(b"", encoded)
+    assert data == encoded + footer + struct.pack("<Q", xxh3_64_intdigest(footer))

@@ -60,6 +60,7 @@ from .retirement import RETIREMENT_FAULTS_S, RetirementOperator
 from .shared_stream import SharedStreamWorkload
 from .stalled_writers import StalledWriters
 from .stream_changes import StreamChangeWorkload
+from .totals_check import check_totals
 from .transactions import TransactionWorkload, transaction_constants
 from .world import Host, World
 
@@ -252,6 +253,7 @@ async def _run(
     large.check(final)
     if gateways is not None:
         gateways.check(final if archive is None else archive.for_topics(final))
+    await check_totals(world)
     return await _finish_backups(world, backups, archive, history)
 
 
