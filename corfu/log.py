@@ -364,9 +364,9 @@ class Log(abc.ABC):
                 committed if it is in a transaction, is yielded once as `Record`.
             on_lost: What to do at an offset with no intact copy: "raise" or "skip".
             raw: Yield the whole log as it is stored: with the internal records of queues, groups,
-                mirrors and gateways, the remaining rows of dropped tables, Kafka
-                batches undecoded, also those of open and aborted transactions, and each large
-                append as empty records followed by its parts.
+                mirrors and gateways, the remaining rows of dropped tables, Kafka batches undecoded,
+                also those of open and aborted transactions, and each large append as empty records
+                followed by its parts.
             timeout: The maximum time to wait for the next records, in seconds.
 
         Raises:

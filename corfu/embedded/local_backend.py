@@ -56,7 +56,7 @@ from corfu.messages import GuardedInfo, GuardedKind, LetterHold, StreamPolicy
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import SPARE_RETRY_S, Committer
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded, wait_until_done
-from corfu.scans.internal_rows import streams_of, without_streams
+from corfu.scans.internal_rows import label_streams, streams_of, without_streams
 from corfu.stats import AppendStats, ThroughputCounter
 from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Offset, Position, State, StreamId
@@ -530,8 +530,12 @@ class LocalBackend(Backend):
         internal = self._names.internal
         async with aclosing(lists):
             async for values in lists:
+                streams = label_streams(values, self.codec) if internal else ()
+                if streams is not None and internal.isdisjoint(streams):
+                    yield values
+                    continue
                 kept = (without_streams(e, streams_of(e, self.codec), internal) for e in values)
-                yield list(filter(None, kept)) if internal else values
+                yield list(filter(None, kept))
 
     async def hidden_streams(self, deadline: float) -> set[StreamId]:
         """See `Backend`."""

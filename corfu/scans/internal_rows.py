@@ -6,13 +6,14 @@ An entry with only such records is dropped. One that also has others, such as th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Set
+from collections.abc import Collection, Iterator, Sequence, Set
 
 from msgspec.structs import asdict
 
 from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.labels import only_stream_of, summary_of, unlisted_runs, unlisted_streams
+from corfu.formats.large import is_part
 from corfu.formats.value import Value
 from corfu.types import State, StreamId
 
@@ -51,6 +52,28 @@ def streams_of(value: Value, codec: EntryCodec) -> Set[StreamId]:
     except WireError:
         # The records of an entry stay readable even if its labels are from a later version.
         return frozenset()
+
+
+def label_streams(values: Sequence[Value], codec: EntryCodec) -> Collection[StreamId] | None:
+    """Return the streams of all these entries, or None if each must be examined.
+
+    The result is None for a part of a large append, and with the fast path for unusual labels too.
+    """
+    if codec.native is not None:
+        labels = [bytes(each.headers) for each in values if each.headers]
+        found: list[StreamId] | None = codec.native.label_streams(labels)
+        return found
+    streams: set[StreamId] = set()
+    for value in values:
+        if not (headers := value.headers):
+            continue
+        if stream := only_stream_of(headers):
+            streams.add(stream)
+        elif is_part(headers):
+            return None
+        else:
+            streams.update(streams_of(value, codec))
+    return streams
 
 
 def without_streams(value: Value, streams: Set[StreamId], internal: Set[StreamId]) -> Value | None:

@@ -11,7 +11,7 @@ from corfu.client.directory import DirectoryClient
 from corfu.client.guarded_directory import GuardedDirectory
 from corfu.cluster_features import ClusterFeature
 from corfu.errors import UnavailableError, WireError
-from corfu.formats.labels import NO_STREAM, Label, counted_headers, encode_headers, only_stream_of
+from corfu.formats.labels import NO_STREAM, Label, counted_headers, encode_headers
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
 from corfu.messages import (
@@ -21,7 +21,7 @@ from corfu.messages import (
     ListInternalStreams,
     StreamsAre,
 )
-from corfu.scans.internal_rows import streams_of, without_streams
+from corfu.scans.internal_rows import label_streams, streams_of, without_streams
 from corfu.types import StreamId
 
 _LOOKUP_S = 3.0
@@ -78,18 +78,9 @@ class InternalEntryFilter:
 
     def _are_ordinary(self, values: list[Value]) -> bool:
         """Return True if no entry must be removed or looked up, which is the common case."""
-        classified, internal = self._classified, self._internal
-        for value in values:
-            if not (headers := value.headers):
-                continue
-            if stream := only_stream_of(headers):
-                if stream not in classified or stream in internal:
-                    return False
-            else:
-                streams = streams_of(value, self._codec)
-                if is_part(headers) or not (streams <= classified and internal.isdisjoint(streams)):
-                    return False
-        return True
+        if (streams := label_streams(values, self._codec)) is None:
+            return False
+        return self._classified.issuperset(streams) and self._internal.isdisjoint(streams)
 
     def _visible_part(self, value: Value, streams: Set[StreamId]) -> Value | None:
         is_unknown = len(streams) == 1 and not streams <= self._classified

@@ -12,7 +12,9 @@ from corfu.formats.entry import decode_entry, encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.large import PART_HEADERS, LargeAppend
 from corfu.formats.stream_totals import ESTIMATED, SIZE_ESTIMATED, decode_totals, total_from
+from corfu.formats.value import data_value
 from corfu.messages import UNKNOWN_STREAM
+from corfu.scans.internal_rows import label_streams
 from corfu.storage_units.storage import memory
 from corfu.storage_units.storage.posting_file import PostingFileEncoder
 from corfu.types import State
@@ -89,3 +91,13 @@ def test_posting_file_with_totals_has_its_documented_bytes():
     footer += b"i" * 16 + struct.pack("<4Q", 7, 8, 0, xxh3_64_intdigest(b""))
     _, data = PostingFileEncoder(range(7, 8), b"i" * 16).finish(b"", encoded)
     assert data == encoded + footer + struct.pack("<Q", xxh3_64_intdigest(footer))
+
+
+@pytest.mark.parametrize("module", [None, native()])
+def test_streams_of_labels_are_found_unless_there_is_a_part(module):
+    codec = EntryCodec(Compression(), module)
+    entries = labelled([1, 257]), labelled([2, 3] * 40), labelled([4, 6] * 40, "zstd"), KAFKA
+    values = [data_value(0, each, codec) for each in (*entries, encode_entry([b""], 0))]
+    assert set(label_streams(values, codec)) == {1, 2, 3, 4, 5, 6, 257}
+    part = data_value(0, encode_entry([b"part"], 0, PART_HEADERS), codec)
+    assert label_streams([*values, part], codec) is None

@@ -132,6 +132,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<postings::PostingBuffer>()?;
     module.add_function(wrap_pyfunction!(postings::merge_postings, module)?)?;
     module.add_function(wrap_pyfunction!(postings::merge_totals, module)?)?;
+    module.add_function(wrap_pyfunction!(postings::label_streams, module)?)?;
     module.add_function(wrap_pyfunction!(postings::has_term, module)?)?;
     module.add_function(wrap_pyfunction!(labels::key_indexes, module)?)?;
     module.add_class::<tail::JournalTail>()?;

@@ -64,6 +64,12 @@ pub fn merge_totals(data: &[u8]) -> Vec<u8> {
     totals::merge_totals(data)
 }
 
+/// Native version of `label_streams` in `corfu/scans/internal_rows.py`.
+#[pyfunction]
+pub fn label_streams(labels: Vec<PyBackedBytes>) -> Option<Vec<u32>> {
+    totals::label_streams(&labels)
+}
+
 /// Native version of `has_term` in `storage_units/storage/terms.py`.
 #[pyfunction]
 pub fn has_term(entry: &[u8], terms: Vec<u64>) -> bool {

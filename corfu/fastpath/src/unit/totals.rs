@@ -100,6 +100,29 @@ fn count_runs(entry: &[u8], mut add: impl FnMut(u32, u32, u64, u64)) -> Option<(
     Some(())
 }
 
+/// Returns the streams in some entries' labels, possibly repeated or without stream 0. `None` if one
+/// belongs to a large append, or cannot be decoded without a dictionary.
+pub fn label_streams(labels: &[impl AsRef<[u8]>]) -> Option<Vec<u32>> {
+    let (mut streams, mut seen) = (Vec::new(), [0; 256]);
+    for headers in labels.iter().map(AsRef::as_ref).filter(|headers| !headers.is_empty()) {
+        let (mut runs, codec, packed) =
+            split_headers(headers).filter(|each| each.1 != CODEC_LARGE)?;
+        let expanded;
+        if runs.is_empty() {
+            expanded = decompress(codec, packed, None)?;
+            runs = Columns::decode(&expanded)?.runs;
+        }
+        for &[a, b, c, d, ..] in runs.as_chunks::<RUN_BYTES>().0 {
+            let (stream, last) = (u32::from_be_bytes([a, b, c, d]), &mut seen[usize::from(d)]);
+            if *last != stream {
+                *last = stream;
+                streams.push(stream);
+            }
+        }
+    }
+    Some(streams)
+}
+
 /// Returns the runs in the summary, the codec of the columns, and the columns.
 fn split_headers(headers: &[u8]) -> Option<(&[u8], u8, &[u8])> {
     let mut fields = Fields(headers.get(..SUMMARY_BYTES)?);
