@@ -86,7 +86,10 @@ class SharedStreamWorkload:
                 await until_available(create)
         if options.starvation_check:
             with without_stalls(self._world):
-                await self._check_starvation()
+                try:
+                    await asyncio.wait_for(self._check_starvation(), options.settle_s)
+                except TimeoutError:
+                    raise RuleBroken("starvation: no writer succeeds without faults") from None
 
     def begin(self) -> None:
         """Start the writers."""
