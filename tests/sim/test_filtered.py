@@ -17,12 +17,16 @@ from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage import store
 from corfu.storage_units.storage.index import cell_location
 from corfu.tools.lab.sim.bit_rot import _store
+from corfu.tools.lab.sim.first_offset import start_log_at
 from corfu.tools.lab.sim.nemesis import Nemesis
 from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.tools.lab.sim.operator import Operator
+from corfu.tools.lab.sim.options import Options
+from corfu.tools.lab.sim.world import World
 from corfu.types import State
 from tests.filtering import Seen, entry_of, following, only, put, token
 from tests.sim.filtered_reads import run
+from tests.sim.harness import play
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
@@ -109,6 +113,22 @@ def test_filtered_out_entries_can_be_read_afterwards():
         assert [len(record.data) async for record in reader.scan()] == [1000, 1, 1000]
 
     run(steps)
+
+
+@EITHER_VERSION
+def test_scan_of_heads_skips_the_trimmed_offsets(older_share):
+    world, first = World(0, Options(replicas=1, older_share=older_share)), 1 << 40
+    start_log_at(world, first)
+
+    async def steps():
+        log, found = await world.client()[0].open(), []
+        offset = await put(log, MINE)
+        async for values in log.heads(0, offset + 1):
+            found += [(each.offset, each.state) for each in values]
+            assert len(found) < 20_000
+        assert (found[0], found[-1]) == ((0, State.TRIMMED), (offset, State.DATA))
+
+    play(world, steps())
 
 
 @EITHER_VERSION

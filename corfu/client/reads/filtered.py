@@ -612,7 +612,9 @@ class _SegmentScan:
         listed = {*found.values, *(entry.offset for entry in found.damaged)}
         found.written_ahead = max(listed, default=None)
         empty = (offset for offset in span.offsets(start, reached) if offset not in listed)
-        return found, Offset(next(empty, reached))
+        # Otherwise a scan from the start of an old log would list every trimmed offset.
+        trimmed_until = min(end, self._trimmed_until(found.values.values()))
+        return found, Offset(max(next(empty, reached), trimmed_until))
 
     def _buffer_other_values(
         self, chain: _ChainScan, values: dict[Offset, Value], reached: Offset
