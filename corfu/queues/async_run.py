@@ -16,16 +16,19 @@ from corfu.errors import UsageError
 from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.handler_calls import is_async_function, start_in_context
 from corfu.log_context import OTHER_LOOP
-from corfu.queues.call_slots import ABORT_WAIT_S, CallSlot, new_slots
+from corfu.queues.call_slots import ABORT_WAIT_S, REPORT_AFTER_S, CallSlot, new_slots
 from corfu.queues.jobs import Job
 from corfu.queues.runner import JobRunner
-from corfu.runtime.interrupts import CallInterrupted
+from corfu.runtime.interrupts import CallInterrupted, DeferredExit
 from corfu.runtime.loggers import warn_always
 
 T = TypeVar("T")
 
 YIELD_INTERVAL_S = 0.002
 """The longest time that a loop which never awaits can keep the worker's tasks from running."""
+
+_WAIT_S_MAX = 1.0
+"""The limit of each wait for a second Ctrl-C, since a signal does not always wake the loop."""
 
 _AWAITABLE_RESULTS_MIN = 100
 """An ordinary function whose first calls all return awaitables counts as `async` after so many."""
@@ -60,11 +63,12 @@ class AsyncRun:
         self._awaitables_left: float = _AWAITABLE_RESULTS_MIN
         self._threads = ThreadPoolExecutor(runner.parallel, "corfu-job")
         self._yield_at = 0.0
+        self._exit = DeferredExit(self._schedule_exit)
 
     async def run(self) -> None:
         """See `WorkQueue.run`."""
         runner = self._runner
-        with nullcontext() if self._is_simulated else runner.observing_signals():
+        with nullcontext() if self._is_simulated else runner.observing_signals(self._exit):
             tasks = [asyncio.create_task(self._work(slot)) for slot in self._slots]
             ended = asyncio.gather(*tasks, return_exceptions=True)
             ended.add_done_callback(lambda _: self._threads.shutdown(wait=False))
@@ -83,14 +87,31 @@ class AsyncRun:
             if not task.cancelling():
                 task.cancel()
         try:
-            if (await asyncio.wait(tasks, timeout=1))[1]:
+            if (await asyncio.wait(tasks, timeout=REPORT_AFTER_S))[1]:
                 self._runner.report_waiting()
-                await asyncio.wait(tasks)
-        except asyncio.CancelledError:
-            for slot, task in zip(self._slots, tasks, strict=True):
-                slot.abort()
+            while not all(task.done() for task in tasks):
+                await asyncio.wait(tasks, timeout=_WAIT_S_MAX)
+        except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+            self._abort()
+            for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks, timeout=ABORT_WAIT_S)
+            raise
+
+    def _abort(self) -> None:
+        self._runner.cancel()
+        for slot in self._slots:
+            slot.abort()
+
+    def _schedule_exit(self) -> bool:
+        """Have a callback of the loop raise the error of a signal handler. See `DeferredExit`."""
+        if not self._loop.is_running():
+            return False
+        # A second cancellation may not follow, or may reach `run` together with the first.
+        if self._runner.stop_signals > 1 or self._runner.is_cancelled:
+            self._loop.call_soon_threadsafe(self._abort)
+        self._loop.call_soon_threadsafe(self._exit.raise_pending)
+        return True
 
     async def _work(self, slot: CallSlot) -> None:
         runner, event = self._runner, ThreadSafeEvent()

@@ -18,6 +18,9 @@ from corfu.runtime.interrupts import InterruptibleCaller
 from corfu.runtime.loggers import warn_always
 from corfu.stream_records import StreamRecord
 
+REPORT_AFTER_S = 1.0
+"""How long an interrupted `run` waits for its calls before it reports them."""
+
 ABORT_WAIT_S = 2.0
 """How long `run` waits for its calls after a second Ctrl-C or cancellation."""
 
@@ -79,7 +82,7 @@ class ThreadSlot(CallSlot):
 
     def abort(self) -> None:
         """See `CallSlot`."""
-        self._caller.interrupt_if_due(math.inf)
+        self._caller.abort()
 
 
 class _CallReport(NamedTuple):
@@ -141,6 +144,7 @@ class ProcessSlot(CallSlot):
 
     def abort(self) -> None:
         """See `CallSlot`."""
+        self._is_interrupted = True
         if self._process is not None:
             self._process.must_kill = True
 

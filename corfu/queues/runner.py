@@ -15,7 +15,12 @@ from corfu.places import checked_integer
 from corfu.policy_arguments import Duration, checked_delay
 from corfu.queues.context import WorkerContext
 from corfu.queues.jobs import Job, error_text
-from corfu.runtime.interrupts import CallInterrupted, is_from_stop_signal, observe_stop_signals
+from corfu.runtime.interrupts import (
+    CallInterrupted,
+    DeferredExit,
+    is_from_stop_signal,
+    observe_stop_signals,
+)
 from corfu.runtime.loggers import warn_always
 from corfu.types import Position
 
@@ -54,6 +59,7 @@ class JobRunner:
     Attributes:
         running: The jobs whose calls have not ended, each with its deadline by the lease clock.
         active_at: When a call last ended.
+        stop_signals: How often SIGINT or SIGTERM has arrived.
         timeout_s: The time limit of a call, which may be infinite.
     """
 
@@ -78,6 +84,7 @@ class JobRunner:
         self.stop, self.is_stopped = source.stop, source.is_stopped
         self.running: dict[Job, float] = {}
         self.active_at = 0.0
+        self.stop_signals = 0
         self._source = source
         self._buffer, self._outcomes = source.context.buffer, source.context.outcomes
         self._backoff = backoff if callable(backoff) else checked_delay(backoff, "backoff")
@@ -165,13 +172,14 @@ class JobRunner:
         return job.position in self._signalled
 
     @contextmanager
-    def observing_signals(self) -> Iterator[None]:
+    def observing_signals(self, deferred: DeferredExit) -> Iterator[None]:
         """Let the calls that are in progress at a SIGINT or SIGTERM fail without using up a try."""
 
         def on_signal() -> None:
+            self.stop_signals += 1
             self._interrupted = self.running.copy()
 
-        with observe_stop_signals(on_signal) as self._observes_signals:
+        with observe_stop_signals(on_signal, deferred) as self._observes_signals:
             yield
 
     def cancel(self) -> None:

@@ -11,9 +11,10 @@ from contextvars import copy_context
 from functools import partial
 
 from corfu.handler_calls import refuse_coroutine
-from corfu.queues.call_slots import ABORT_WAIT_S, CallSlot, new_slots
+from corfu.queues.call_slots import ABORT_WAIT_S, REPORT_AFTER_S, CallSlot, new_slots
 from corfu.queues.jobs import Job
 from corfu.queues.runner import JobRunner
+from corfu.runtime.interrupts import DeferredExit
 from corfu.runtime.threads import Mailbox, new_mailbox
 from corfu.sync.member import BlockingEvent
 from corfu.sync.thread import LogThread
@@ -34,17 +35,23 @@ class BlockingRun:
         """The slots whose loops have not ended. `Thread.join` is unreliable after Ctrl-C."""
         self._requests: Mailbox[Mailbox[None] | None] = new_mailbox()
         """Wakes the supervisor, which replies to each mailbox."""
+        self._exit = DeferredExit(self._schedule_exit)
 
     def run(self) -> None:
         """See `SyncWorkQueue.run`."""
-        with self._runner.observing_signals():
+        with self._runner.observing_signals(self._exit):
             if self._is_inline:
                 self._active.add(self._slots[0])
                 if self._runner.timeout_s < math.inf:
                     _start_thread(self._supervise)
                 self._work(self._slots[0])
             else:
-                self._run_threads()
+                try:
+                    self._run_threads()
+                finally:
+                    # Calls remain only after a second Ctrl-C, wherever that was raised.
+                    if self._active:
+                        self._abort()
         self._runner.raise_failure()
 
     def _run_threads(self) -> None:
@@ -69,24 +76,31 @@ class BlockingRun:
         started.get()
 
     def _interrupt(self) -> None:
-        try:
-            self._runner.cancel()
-            for slot in self._slots:
-                slot.interrupt()
-            self._supervise(1)
-            self._runner.report_waiting()
-            self._supervise()
-        except BaseException:
-            for slot in self._slots:
-                slot.abort()
-            self._supervise(ABORT_WAIT_S)
-            raise
+        self._runner.cancel()
+        for slot in self._slots:
+            slot.interrupt()
+        self._supervise(REPORT_AFTER_S)
+        self._runner.report_waiting()
+        self._supervise()
+
+    def _abort(self) -> None:
+        self._runner.cancel()
+        for slot in self._slots:
+            slot.abort()
+        self._supervise(ABORT_WAIT_S)
+
+    def _schedule_exit(self) -> bool:
+        """Have the supervisor raise the error of a second Ctrl-C. See `DeferredExit`."""
+        if self._runner.is_cancelled:
+            self._requests.put(None)
+        return self._runner.is_cancelled
 
     def _supervise(self, seconds: float = math.inf) -> None:
         """Enforce the timeouts until all loops have ended, for at most `seconds`."""
         check_at = self._runner.now()
         until = check_at + seconds
         while self._active and (now := self._runner.now()) < until:
+            self._exit.raise_pending()
             if now >= check_at:
                 check_at = now + min(slot.enforce_timeout() for slot in self._slots)
             with suppress(queue.Empty):

@@ -15,8 +15,12 @@ import time
 
 import corfu
 import corfu.sync
+from corfu.queues import work_queue
 
 OPTIONS = {"streams": ["jobs"], "tries": 1, "dead": "dead", "idle_timeout": 0.3}
+
+CLAIM_WAIT_S = 60
+"""With this extension, the idle timeout does not end a worker whose claim is slow."""
 
 
 def handle(job):
@@ -60,6 +64,7 @@ def run_in_thread(queue, options):
 
 
 def main(folder, api, options):
+    work_queue._CLAIM_WAIT_S = CLAIM_WAIT_S
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if api == "async":
         asyncio.run(run_async(folder, options))
