@@ -3,7 +3,7 @@
 Counters are updated once per entry, never per record, so that they cost almost nothing. The fast
 path counts its own appends (`corfu/fastpath/src/client/stats.rs`), and the two are merged when the
 statistics are read. That can happen on any thread, so collections that may grow meanwhile are
-copied first.
+copied first, with `copy`, which is atomic even without the GIL.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class ThroughputCounter:
     def rates(self, now: float, opened: float) -> tuple[float, float]:
         """Return the recent records/s and bytes/s of a log that was opened at `opened`."""
         first = int(now // INTERVAL_S) - 1
-        intervals = [interval for interval in list(self._intervals) if interval.number >= first]
+        intervals = [interval for interval in self._intervals.copy() if interval.number >= first]
         seconds = now - max(first * INTERVAL_S, opened)
         if seconds <= 0:
             return 0.0, 0.0
@@ -85,9 +85,9 @@ class ThroughputCounter:
     def times(self, now: float) -> Histogram:
         """Return the append latencies of the last minute, in microseconds."""
         first, times = int(now // INTERVAL_S) - _INTERVALS + 1, dict[int, int]()
-        for interval in list(self._intervals):
+        for interval in self._intervals.copy():
             if interval.number >= first:
-                for took_us, count in list(interval.times.items()):
+                for took_us, count in interval.times.copy().items():
                     times[took_us] = times.get(took_us, 0) + count
         found = Histogram()
         for took_us, count in times.items():
@@ -102,7 +102,7 @@ class ThroughputCounter:
         both.entries, both.records = self.entries + entries, self.records + records
         both.bytes = self.bytes + size
         others = [Interval(each[0], each[1], each[2], dict(each[3])) for each in intervals]
-        both._intervals = deque([*self._intervals, *others])
+        both._intervals = deque([*self._intervals.copy(), *others])
         return both
 
 

@@ -10,6 +10,8 @@ import os
 from functools import cache
 from types import ModuleType
 
+from corfu.runtime.portability import is_free_threaded
+
 
 def is_disabled() -> bool:
     """Return True if `CORFU_FAST_PATH` is `off`.
@@ -22,7 +24,8 @@ def is_disabled() -> bool:
 @cache
 def native() -> ModuleType | None:
     """Return the extension module, or None if it was not built or is disabled."""
-    if is_disabled():
+    # Free-threaded Python would crash on a module that another build has left in a checkout.
+    if is_disabled() or is_free_threaded():
         return None
     try:
         from corfu.fastpath import _native

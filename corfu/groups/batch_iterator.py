@@ -6,7 +6,9 @@ This is the Python fallback of the fast path's `batch_iterator.rs`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Self
 
 from msgspec.structs import replace
@@ -38,13 +40,13 @@ class BatchIterator:
         self._fences = fences
         self._wait = wait
         self._records: RecordSequence = ()
-        self._indexes: Iterator[int] = iter(())
+        self._indexes: deque[int] = deque()
         self._deadline = -math.inf
 
     def start(self, records: RecordSequence, first: int, deadline: float) -> None:
         """Begin a batch at the index `first`."""
         self._records, self._deadline = records, deadline
-        self._indexes = iter(range(first, len(records)))
+        self._indexes = deque(range(first, len(records)))
 
     def expire(self) -> None:
         """Deliver no more records of this batch. This is safe in a signal handler."""
@@ -52,14 +54,20 @@ class BatchIterator:
 
     def stop(self) -> int:
         """End the batch, and return the index of its first record that was not delivered."""
-        # The interpreter lock makes this atomic: each index goes either here or to the worker.
-        remaining = list(self._indexes)
         self.expire()
+        # Each pop is atomic, even without the GIL, and the worker takes from the other end.
+        remaining: list[int] = []
+        with suppress(IndexError):
+            remaining.extend(iter(self._indexes.pop, None))
         return len(self._records) - len(remaining)
 
     def poll(self) -> StreamRecord | None:
         """Return the next record with its fence, or None if the batch has ended or expired."""
-        if self._now() >= self._deadline or (index := next(self._indexes, None)) is None:
+        if self._now() >= self._deadline:
+            return None
+        try:
+            index = self._indexes.popleft()
+        except IndexError:
             return None
         return with_fence(self._records[index], self._fences)
 

@@ -9,6 +9,7 @@ from functools import partial
 
 from corfu.journal.execute import execute
 from corfu.ports import DirectDisk, Disk, DiskOperation, WriteAt
+from corfu.runtime.portability import is_free_threaded
 from corfu.runtime.threads import BackgroundThread, unpatched
 
 _INLINE_BYTES_MAX = 1 << 20
@@ -16,6 +17,13 @@ _INLINE_BYTES_MAX = 1 << 20
 
 _INLINE_READ_BYTES_MAX = 2 << 20
 """Largest read from the page cache in the caller's thread; it takes about as long."""
+
+_IDLE_S_MAX = 1.0 if is_free_threaded() else None
+"""The limit of a thread's wait for work.
+
+Free-threaded Python frees an object only when the thread that created it runs. An idle thread would
+keep the files that it has opened, and so the disk space of those that were deleted.
+"""
 
 CallSoon = Callable[[Callable[[], None]], object]
 """An event loop's `call_soon_threadsafe`."""
@@ -173,5 +181,11 @@ def _can_run_inline(operations: Sequence[DiskOperation]) -> bool:
 
 
 def _run_jobs(jobs: queue.SimpleQueue[Callable[[], None] | None]) -> None:
-    while (job := jobs.get()) is not None:
+    while True:
+        try:
+            job = jobs.get(timeout=_IDLE_S_MAX)
+        except queue.Empty:
+            continue
+        if job is None:
+            return
         job()

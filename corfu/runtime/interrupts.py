@@ -15,7 +15,7 @@ from subprocess import CalledProcessError
 from types import FrameType
 from typing import TypeVar
 
-from corfu.runtime.threads import new_lock, uses_gevent
+from corfu.runtime.threads import new_reentrant_lock, uses_gevent
 
 T = TypeVar("T")
 
@@ -132,7 +132,7 @@ class InterruptibleCaller:
     def __init__(self) -> None:
         self.deadline: float | None = None
         self._is_aborted = False
-        self._lock = new_lock()
+        self._lock = new_reentrant_lock()
         self._caller: object = None
         self._current: Callable[[], object] = _thread.get_ident
         if uses_gevent():
@@ -151,8 +151,16 @@ class InterruptibleCaller:
                 raise CallInterrupted
             return context.run(function, argument)
         finally:
-            with self._lock:
+            try:
+                with self._lock:
+                    self.deadline = None
+            except BaseException:
+                # Python 3.14 can raise it after acquiring the lock, but before entering the block.
+                # A reentrant lock refuses the release if this thread does not hold it.
                 self.deadline = None
+                with suppress(RuntimeError):
+                    self._lock.__exit__(None, None, None)
+                raise
             _raise_pending_exception()
 
     def abort(self) -> None:

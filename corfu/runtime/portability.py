@@ -1,4 +1,4 @@
-"""System calls that differ between Linux and macOS."""
+"""System calls that differ between Linux and macOS, and the kind of Python build."""
 
 from __future__ import annotations
 
@@ -22,6 +22,11 @@ _UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.E
 def is_linux() -> bool:
     """Return True on Linux, whose socket option numbers mean something else on other systems."""
     return sys.platform == "linux"
+
+
+def is_free_threaded() -> bool:
+    """Return True in a free-threaded build of Python, even if its GIL has been enabled."""
+    return "t" in sys.abiflags
 
 
 def sync_folder(folder: os.PathLike[str]) -> None:

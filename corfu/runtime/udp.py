@@ -12,6 +12,7 @@ import ipaddress
 import select
 import socket
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from types import ModuleType
 
 import asyncio_dgram
@@ -250,6 +251,11 @@ class UdpDatagrams:
         while (receive := self._receive) is not None:
             try:
                 data, sender = await self._stream.recv()
+            except RuntimeError:
+                # A queue cannot cancel its wait if the task is destroyed after its loop has closed.
+                if self._loop.is_closed():
+                    return
+                raise
             except asyncio_dgram.TransportClosed:
                 return
             except OSError:
@@ -306,8 +312,18 @@ async def bind_udp(
         sock.close()
         raise
     assert isinstance(stream, DatagramServer)
+    stream.__class__ = _QuietDatagramServer
     _limit_reads(stream)
     return UdpDatagrams(stream, sock, address, loop)
+
+
+class _QuietDatagramServer(DatagramServer):
+    """A stream whose finalizer prints no traceback if the program has closed the event loop."""
+
+    def __del__(self) -> None:
+        # The transport's own finalizer then closes the socket.
+        with suppress(RuntimeError):
+            self.close()
 
 
 def _keep_freed_memory() -> None:

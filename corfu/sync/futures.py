@@ -201,6 +201,8 @@ class SubmittedBatch:
                 failed: Future[Position] = Future()
                 self._fail(failed)
                 state = vars(failed)
+                # Without the GIL, a reader must not see the state before the exception.
+                state["_state"] = state.pop("_state")
             # One step, because other threads read the attributes without this lock.
             attributes |= state
 

@@ -6,11 +6,13 @@ of its current iterator, so all Python code runs in one: the `_ChunkFetcher` bet
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Generator, Iterable
 from itertools import chain
 from typing import Any, Generic, NoReturn, Self, TypeVar, cast
 
+from corfu.runtime.portability import is_free_threaded
 from corfu.scans.iterators import IdleTimeoutError, ResumableIterator, resumable
 from corfu.sync.thread import LogThread
 
@@ -22,9 +24,13 @@ def blocking(thread: LogThread, items: AsyncGenerator[T, None]) -> Generator[T, 
     source = items if isinstance(items, ResumableIterator) else resumable(items)
     fetcher = _ChunkFetcher(thread, source)
     kind = _Iterator if source.idle_timeout is None else _IdleTimeoutIterator
+    if is_free_threaded():
+        kind = _LockedIterator
     chunks = chain((fetcher,), iter(fetcher.queue.popleft, None))
     iterator = cast("_Iterator[T]", kind.from_iterable(chunks))
     iterator.fetcher = fetcher
+    if isinstance(iterator, _LockedIterator):
+        iterator.lock = threading.RLock()
     return iterator
 
 
@@ -86,3 +92,13 @@ class _IdleTimeoutIterator(_Iterator[T]):
             return super().__next__()
         except IdleTimeoutError:
             raise StopIteration from None
+
+
+class _LockedIterator(_IdleTimeoutIterator[T]):
+    """The iterator of free-threaded Python, whose `chain` and `zip` are not thread-safe."""
+
+    lock: threading.RLock
+
+    def __next__(self) -> T:
+        with self.lock:
+            return super().__next__()

@@ -47,7 +47,8 @@ def _count(running: Dev) -> int:
 def _program(text: str, cluster: str, fast_path: str = "on") -> tuple[int, str]:
     """Run a program to its end; return its status and what it said on stderr."""
     done = subprocess.run(
-        [sys.executable, "-c", text],
+        # From Python 3.12, a fork in a program with threads prints a warning.
+        [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", text],
         env={**environment(cluster), "CORFU_FAST_PATH": fast_path},
         capture_output=True,
         timeout=DEADLINE_S,
@@ -149,11 +150,14 @@ log = asyncio.run_coroutine_threadsafe(main(9), loop).result()
     assert _count(running) - before == 10
 
 
+@pytest.mark.parametrize("fast_path", ["on", "off"])
 @pytest.mark.parametrize("end", ["", "\ndel log"])
-def test_records_of_a_log_whose_loop_is_closed_are_reported_as_lost(running: Dev, end: str) -> None:
+def test_records_of_a_log_whose_loop_is_closed_are_reported_as_lost(
+    running: Dev, end: str, fast_path: str
+) -> None:
     text = LOOP_OF_ITS_OWN + "log = loop.run_until_complete(main({}))\nloop.close()" + end
-    assert _program(text.format(0), running.cluster) == (0, "")
-    status, said = _program(text.format(9), running.cluster)
+    assert _program(text.format(0), running.cluster, fast_path) == (0, "")
+    status, said = _program(text.format(9), running.cluster, fast_path)
     (line,) = said.splitlines()
     assert status == 0
     assert line.startswith("corfu: a log was not closed, and records that were still in flight")

@@ -162,7 +162,7 @@ def test_interrupt_that_races_with_the_end_of_a_call_stays_inside_it():
             sent.extend([None] * caller.interrupt_if_due(0))
             time.sleep(0)
 
-    (thread := threading.Thread(target=interrupt)).start()
+    (thread := threading.Thread(target=interrupt, daemon=True)).start()
     while thread.is_alive():
         try:
             caller.call(context, abs, 0, 0)
