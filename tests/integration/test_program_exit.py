@@ -157,7 +157,9 @@ def test_records_of_a_log_whose_loop_is_closed_are_reported_as_lost(
 ) -> None:
     text = LOOP_OF_ITS_OWN + "log = loop.run_until_complete(main({}))\nloop.close()" + end
     assert _program(text.format(0), running.cluster, fast_path) == (0, "")
-    status, said = _program(text.format(9), running.cluster, fast_path)
+    # Python itself also reports the fallback's task for the lost records, which never started.
+    ignore = "import warnings\nwarnings.filterwarnings('ignore', '.*_append_entry. was never')\n"
+    status, said = _program(ignore + text.format(9), running.cluster, fast_path)
     (line,) = said.splitlines()
     assert status == 0
     assert line.startswith("corfu: a log was not closed, and records that were still in flight")
