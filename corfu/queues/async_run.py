@@ -63,12 +63,12 @@ class AsyncRun:
         self._awaitables_left: float = _AWAITABLE_RESULTS_MIN
         self._threads = ThreadPoolExecutor(runner.parallel, "corfu-job")
         self._yield_at = 0.0
-        self._exit = DeferredExit(self._schedule_exit)
+        self._deferred_exit = DeferredExit(self._schedule_exit)
 
     async def run(self) -> None:
         """See `WorkQueue.run`."""
         runner = self._runner
-        with nullcontext() if self._is_simulated else runner.observing_signals(self._exit):
+        with nullcontext() if self._is_simulated else runner.observing_signals(self._deferred_exit):
             tasks = [asyncio.create_task(self._work(slot)) for slot in self._slots]
             ended = asyncio.gather(*tasks, return_exceptions=True)
             ended.add_done_callback(lambda _: self._threads.shutdown(wait=False))
@@ -110,7 +110,7 @@ class AsyncRun:
         # A second cancellation may not follow, or may reach `run` together with the first.
         if self._runner.stop_signals > 1 or self._runner.is_cancelled:
             self._loop.call_soon_threadsafe(self._abort)
-        self._loop.call_soon_threadsafe(self._exit.raise_pending)
+        self._loop.call_soon_threadsafe(self._deferred_exit.raise_pending)
         return True
 
     async def _work(self, slot: CallSlot) -> None:

@@ -35,11 +35,11 @@ class BlockingRun:
         """The slots whose loops have not ended. `Thread.join` is unreliable after Ctrl-C."""
         self._requests: Mailbox[Mailbox[None] | None] = new_mailbox()
         """Wakes the supervisor, which replies to each mailbox."""
-        self._exit = DeferredExit(self._schedule_exit)
+        self._deferred_exit = DeferredExit(self._schedule_exit)
 
     def run(self) -> None:
         """See `SyncWorkQueue.run`."""
-        with self._runner.observing_signals(self._exit):
+        with self._runner.observing_signals(self._deferred_exit):
             if self._is_inline:
                 self._active.add(self._slots[0])
                 if self._runner.timeout_s < math.inf:
@@ -100,7 +100,7 @@ class BlockingRun:
         check_at = self._runner.now()
         until = check_at + seconds
         while self._active and (now := self._runner.now()) < until:
-            self._exit.raise_pending()
+            self._deferred_exit.raise_pending()
             if now >= check_at:
                 check_at = now + min(slot.enforce_timeout() for slot in self._slots)
             with suppress(queue.Empty):
