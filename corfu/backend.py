@@ -21,6 +21,7 @@ from corfu.messages import (
     ErasedKey,
     GuardedInfo,
     GuardedKind,
+    HistoryBounds,
     LetterHold,
     MemberId,
     SlotMapping,
@@ -255,6 +256,10 @@ class Backend(abc.ABC):
     @abc.abstractmethod
     async def remove_group(self, name: str, deadline: float) -> None:
         """Remove a consumer group, if it exists. Raises UsageError if it has members."""
+
+    @abc.abstractmethod
+    async def history_bounds(self, stream: StreamId, deadline: float) -> HistoryBounds:
+        """Return where a stream's history begins."""
 
     async def require_plain_conditions(self, _deadline: float, /) -> None:
         """Confirm that conditions may read plain streams. Only the first success costs a request.

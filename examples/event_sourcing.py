@@ -36,21 +36,17 @@ class Orders:
     def __init__(self, log: corfu.Log) -> None:
         self.log = log
         self.events = log.stream("order-events")
-        self.start = 0
 
     async def open(self) -> None:
-        """Create the stream, exempt it from the log's retention, and learn where it begins."""
+        """Create the stream, and exempt it from the log's retention."""
         await self.events.create()
         await self.events.retain(forever=True)
-        starts = self.log.table("stream-starts")
-        self.start = int(await starts.get(self.events.name) or await self.log.seek(0))
-        await starts.put(self.events.name, str(self.start))
 
     async def execute(self, order: str, event: Event) -> bool:
         """Return True if this call or an earlier one has appended the event; False if refused."""
 
         async def decide(tx: corfu.Transaction) -> bool:
-            history = list(map(decode, await tx.scan(self.events, key=order, start=self.start)))
+            history = list(map(decode, await tx.scan(self.events, key=order)))
             if not is_allowed(history, event):
                 return event in history
             tx.append(self.events, json.encode(event), key=order)

@@ -132,6 +132,7 @@ from .handlers.gateway_reports import GatewayReportHandler
 from .handlers.grants import GrantTimes, MedianWriteLatency, WriteReports
 from .handlers.groups import ConsumerGroupHandler
 from .handlers.guarded import GuardedHandler
+from .handlers.history_bounds import HistoryBoundsHandler
 from .handlers.limits import limit_usage
 from .handlers.maintenance import MaintenanceHandler
 from .handlers.network import NetworkHandler
@@ -330,6 +331,7 @@ class ReplicaCore:
             **self.network_handler.handlers,
             **self.tenant_handler.handlers,
             **self._gateway_reports.handlers,
+            **HistoryBoundsHandler(self, self.directory_handler).handlers,
             **GuardedHandler(
                 self, self.directory_handler, self.group_handler.is_remapping, lambda: self.tail
             ).handlers,

@@ -191,6 +191,41 @@ async def trimmed_history_needs_an_explicit_start(log, other):
             assert await history(log, start=start) == [b"shipped"]
 
 
+async def history_begins_with_the_creation(log, other):
+    await other.stream("old").append(b"x", key="a")
+    await other.trim(corfu.LATEST, timeout=120)
+    await other.stream("orders").append(b"plain", key="a")
+    await log.transact(append_count)
+    assert await history(log) == [b"plain", b"1"]
+    await log.stream("orders").append(b"first", key="b", unchanged_since=0)
+    await log.transact(lambda tx: tx.append("orders", b"first", key="c", unchanged_since=0))
+    for name in ("old", "orders"):
+        with pytest.raises(ChangedError):
+            await log.stream(name).append(b"again", key="a", unchanged_since=0)
+    with pytest.raises(TrimmedError):
+        await history(log, "old")
+
+
+async def deletion_begins_a_new_history(log, other):
+    await other.append(b"offset 0")
+    for stream in (other.stream("plain"), other.stream("guarded", guarded=True)):
+        await stream.create()
+        own = log.stream(stream.name)
+        for _ in range(2):
+            old = await own.append(b"first", key="a", unchanged_since=0)
+            assert await history(log, own) == [b"first"]
+            await stream.delete(timeout=120)
+        assert await history(log, own) == []
+        with pytest.raises(TrimmedError):
+            await history(log, own, start=old)
+        with pytest.raises(ChangedError):
+            await own.append(b"late", key="a", unchanged_since=old.offset)
+        await own.append(b"trimmed", key="a")
+        await stream.trim(corfu.LATEST, timeout=120)
+        with pytest.raises(TrimmedError):
+            await history(log, own)
+
+
 async def trim_after_a_newer_snapshot_row_is_a_conflict(log, other):
     await other.stream("orders").append(b"old", key="a")
 
@@ -217,6 +252,11 @@ async def erasure_leaves_whole_histories_but_compaction_does_not(log, other):
     with pytest.raises(TrimmedError, match="because compaction"):
         await history(log)
     assert await history(log, start=corfu.EARLIEST) == [b"1"]
+    await orders.retain(forever=True)
+    with pytest.raises(TrimmedError, match="because compaction"):
+        await history(log)
+    await orders.delete(timeout=120)
+    assert await history(log) == []
 
 
 async def compaction_beyond_the_snapshot_hides_no_key(log, other):
@@ -263,6 +303,8 @@ CHECKS = (
     busy_plain_writer_of_the_key_starves_no_transaction,
 )
 DELETION_CHECKS = (
+    history_begins_with_the_creation,
+    deletion_begins_a_new_history,
     trimmed_history_needs_an_explicit_start,
     trim_after_a_newer_snapshot_row_is_a_conflict,
     erasure_leaves_whole_histories_but_compaction_does_not,

@@ -104,7 +104,7 @@ START = StateKind(
     "start",
     """StreamState.start StreamState.start_revision StreamState.is_hidden Partition.start
     GatewayState.deleted TopicRow.start TopicRow.is_deleted StreamRow.start StreamRow.is_deleted
-    directory.HIDDEN_GUARDED directory.DELETED_TOPIC""",
+    directory.HIDDEN_GUARDED directory.DELETED_TOPIC directory.HISTORY""",
     backup=_COPIED,
     restore=_AS_OF_POINT,
     mirror=Treatment(StateAction.TRANSLATED, "with `--deletions`"),

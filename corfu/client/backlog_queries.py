@@ -85,12 +85,13 @@ async def deletions(
     status, states = await archive.status(deadline), await archive.states_of(streams, deadline)
     # Readers get a deleted record until the units have evicted it.
     starts = {each.stream: min(each.start, status.trim_mark) for each in states}
-    if any(map(_deletes_above_start, states)):
+    if any(map(deletes_above_start, states)):
         return Deletions(starts, status.trim_mark, status.number)
     erasures = await archive.erasures(deadline)
     return Deletions(starts, erasures.finished_until, erasures.finished)
 
 
-def _deletes_above_start(state: StreamState) -> bool:
+def deletes_above_start(state: StreamState) -> bool:
+    """Return True if a stream's policy deletes records without raising its start."""
     is_topic = state.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED)
     return state.policy.compacts or (is_topic and state.policy.size_bytes > 0)

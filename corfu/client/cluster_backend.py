@@ -38,6 +38,7 @@ from corfu.client.directory import DirectoryClient
 from corfu.client.empty_ranges import record_empty_range
 from corfu.client.erasures import ErasureClient, Waiter
 from corfu.client.guarded_directory import GuardedDirectory
+from corfu.client.history_bounds import HistoryBoundsClient
 from corfu.client.id_expiry import expire_deleted_ids
 from corfu.client.mixed_writers import MixedWriterClient
 from corfu.client.name_release import DeletedNames
@@ -85,6 +86,7 @@ from corfu.messages import (
     GuardedInfo,
     GuardedKind,
     HeldOffset,
+    HistoryBounds,
     HoldLetters,
     LetterHold,
     MemberId,
@@ -145,6 +147,7 @@ class ClusterBackend(Backend):
         self.guarded = directory.guarded
         self.guarded_directory = GuardedDirectory(cluster, directory)
         self._mixed_writers = MixedWriterClient(cluster, directory, self.guarded_directory)
+        self.histories = HistoryBoundsClient(cluster, directory)
         self.on_removed = directory.on_removed
         self.on_dropped = directory.on_dropped
         self._row_locks = RowLockClient(cluster, self._spawn)
@@ -352,6 +355,10 @@ class ClusterBackend(Backend):
             return None
         return self._row_locks.lock(rows, lease_s, released)
 
+    async def history_bounds(self, stream: StreamId, deadline: float) -> HistoryBounds:
+        """See `Backend`."""
+        return await self._run(self.histories.get(stream, deadline))
+
     async def require_plain_conditions(self, deadline: float) -> None:
         """See `Backend`."""
         if not self._mixed_writers.allows_conditions:
@@ -532,7 +539,9 @@ class ClusterBackend(Backend):
         erasures = await self._run(self.archive.erasures(deadline))
         own = [each for each in erasures.pending if each.key.stream == stream]
         pending = {each.key: each.until for each in sorted(own, key=lambda each: each.until)}
-        return KeyRemovals(state.policy.compacts, erasures.finished, pending, tail)
+        bounds = await self.history_bounds(stream, deadline)
+        is_compacted = state.policy.compacts or bounds.compacted_until > bounds.deleted
+        return KeyRemovals(is_compacted, erasures.finished, pending, tail)
 
     async def _prepare_change(self, stream: str, deadline: float) -> StreamId:
         """Return a stream's id once the archive is on. An unknown name leaves it idle."""

@@ -19,6 +19,7 @@ from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.cluster_backend import TRIM_BUDGET_S, ClusterBackend
 from corfu.client.directory import DirectoryClient
 from corfu.client.guarded_directory import GuardedDirectory
+from corfu.client.history_bounds import HistoryBoundsClient
 from corfu.client.process_info import ProcessInfo
 from corfu.client.reads.bursts import OnValue
 from corfu.client.settings import ClientSettings
@@ -180,6 +181,11 @@ class LogClient(Log):
     def guarded(self) -> GuardedDirectory:
         """The client of the guarded streams and tables, exposed for commands and gateways."""
         return self._backend.guarded_directory
+
+    @property
+    def history_bounds(self) -> HistoryBoundsClient:
+        """The client of the bounds of histories, exposed for mirrors."""
+        return self._backend.histories
 
     @property
     def tenants(self) -> TenantClient:

@@ -52,7 +52,7 @@ from corfu.formats.filters import Filter
 from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value, data_value
 from corfu.journal.format import JournalFullError
-from corfu.messages import GuardedInfo, GuardedKind, LetterHold, StreamPolicy
+from corfu.messages import GuardedInfo, GuardedKind, HistoryBounds, LetterHold, StreamPolicy
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import SPARE_RETRY_S, Committer
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded, wait_until_done
@@ -106,7 +106,9 @@ class LocalBackend(Backend):
         self._wall_us = wall_us
         self._on_close = on_close
         self._catalog = catalog = SegmentCatalog(store, worker, codec, self._on_manifest)
-        self._names = LocalNames(store.streams, worker, lambda: len(self._deleted_streams()))
+        self._names = LocalNames(
+            store.streams, worker, lambda: len(self._deleted_streams()), lambda: self.known
+        )
         self.known_ids = self._names.known
         self.guarded = self._names.guarded
         self.on_removed = []
@@ -550,11 +552,18 @@ class LocalBackend(Backend):
         starts = {stream: each.start for stream, each in states.items()}
         return Deletions(starts, until, manifest.revision if until else 0)
 
+    async def history_bounds(self, stream: StreamId, deadline: float) -> HistoryBounds:
+        """See `Backend`."""
+        created, catalog = await self._names.creation_offset(stream, deadline), self._catalog
+        # A stream that was created again after the loss of the names file has earlier records.
+        created = min(created, catalog.start_of(stream))
+        return HistoryBounds(created, catalog.manifest.state_of(stream).deleted_at)
+
     async def key_removals(self, stream: StreamId, deadline: float) -> KeyRemovals:
         """See `Backend`. Readers apply an erasure at once, so none is pending."""
         manifest = self._catalog.manifest
         state = manifest.state_of(stream)
-        is_compacted = state.policy.compacts or state.compacted_until > 0
+        is_compacted = state.policy.compacts or state.compacted_until > state.deleted_at
         return KeyRemovals(is_compacted, manifest.revision, {}, Offset(0))
 
     def _deleted_streams(self) -> list[StreamId]:

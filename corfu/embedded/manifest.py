@@ -58,6 +58,7 @@ class StoredStream(Struct, frozen=True, omit_defaults=True):
         start: The records below this offset are deleted.
         start_revision: The manifest in which `start` last rose.
         is_hidden: Whether the stream was deleted. A record at or above `start` overrides this.
+        deleted_at: The tail at the stream's last deletion.
         compacted_until: No key has two records below this offset.
         replaced_until: Compaction and erasure have used only the records below this offset.
         has_unreadable: Whether compaction has skipped an entry that it could not decode.
@@ -78,6 +79,7 @@ class StoredStream(Struct, frozen=True, omit_defaults=True):
     tombstones_since_us: int = 0
     dropped_until: Offset = Offset(0)
     dropped_revision: int = 0
+    deleted_at: Offset = Offset(0)
 
 
 _UNCHANGED = StoredStream()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import xxhash
@@ -35,14 +35,14 @@ from corfu.messages import (
 )
 from corfu.ports import Disk, DiskWorker
 from corfu.refusals import NameTakenError
-from corfu.runtime.event_loop import shielded
+from corfu.runtime.event_loop import shielded, wait_until_done
 from corfu.types import Offset, StreamId
 
 STREAMS_NAME = "streams"
 
 _HEAD = b"CORFUSTR\0\1"
 _GUARDED_HEAD = b"CORFUSTR\0\2"
-"""Version 2 is used once a stream is guarded, which locks out versions that would not check."""
+"""Version 2 has starts. It also locks out versions that would not check guarded streams."""
 _STREAM = struct.Struct(">IB")
 _GUARD = struct.Struct(">BQ")
 """In version 2, after each name: its `GuardedKind` or 0, and its start."""
@@ -54,10 +54,11 @@ _DROPPED_PREFIX = "dropped:"
 
 
 class StoredNames(NamedTuple):
-    """The ids of all streams, and those that are guarded."""
+    """The ids of all streams, those that are guarded, and the tails at the others' creation."""
 
     ids: dict[str, StreamId]
     guarded: dict[str, GuardedInfo]
+    created: Mapping[StreamId, Offset] = {}
 
     def is_appendable(self, name: str) -> bool:
         """Return False for a table or an internal stream, which accept no plain appends."""
@@ -66,13 +67,14 @@ class StoredNames(NamedTuple):
 
 def encode_names(names: StoredNames) -> bytes:
     """Return the contents of the names file for these streams."""
-    ids, guarded = names
-    parts = [_GUARDED_HEAD if guarded else _HEAD]
+    ids, guarded, created = names
+    parts = [_GUARDED_HEAD if guarded or created else _HEAD]
     for name, id_ in ids.items():
         parts += _STREAM.pack(id_, len(name)), name.encode()
-        if guarded:
-            own = guarded.get(name)
-            parts.append(_GUARD.pack(0, 0) if own is None else _GUARD.pack(own.kind, own.start))
+        if (own := guarded.get(name)) is not None:
+            parts.append(_GUARD.pack(own.kind, own.start))
+        elif guarded or created:
+            parts.append(_GUARD.pack(0, created.get(id_, 0)))
     data = b"".join(parts)
     return data + xxhash.xxh3_64_digest(data)
 
@@ -94,7 +96,8 @@ def read_names(disk: Disk, path: str) -> StoredNames:
         raise CorruptionError(name, f"its digest is wrong: {advice}")
     if not data.startswith((_HEAD, _GUARDED_HEAD)):
         raise CorruptionError(name, "written by a later version: upgrade corfu-log")
-    names, at = StoredNames({}, {}), len(_HEAD)
+    created: dict[StreamId, Offset] = {}
+    names, at = StoredNames({}, {}, created), len(_HEAD)
     while at < len(data):
         id_, length = _STREAM.unpack_from(data, at)
         at += _STREAM.size + length
@@ -105,6 +108,8 @@ def read_names(disk: Disk, path: str) -> StoredNames:
             at += _GUARD.size
             if kind:
                 names.guarded[stream] = GuardedInfo(stream, id_, GuardedKind(kind), start)
+            elif start:
+                created[id_] = start
     return names
 
 
@@ -112,7 +117,11 @@ class LocalNames:
     """The embedded log's implementation of `corfu.client.appends.stream_resolver.StreamNames`."""
 
     def __init__(
-        self, stored: StoredNames, worker: DiskWorker, count_deleted: Callable[[], int]
+        self,
+        stored: StoredNames,
+        worker: DiskWorker,
+        count_deleted: Callable[[], int],
+        edges: Callable[[], KnownEdges],
     ) -> None:
         """`worker` writes the file. `count_deleted` counts streams that the limit ignores."""
         known = self.known = dict(stored.ids)
@@ -129,6 +138,11 @@ class LocalNames:
         """The ids of internal and dropped tables."""
         self._dropping: list[GuardedInfo] = []
         self._count_deleted = count_deleted
+        self._edges = edges
+        self._created = dict(stored.created)
+        self._stored_created = stored.created
+        self._has_histories = bool(stored.created)
+        """Whether creation offsets are in use. Storing them locks the first release out."""
         self.on_dropped: list[Callable[[GuardedInfo], None]] = []
         self._worker = worker
         self._writing: asyncio.Future[OSError | None] | None = None
@@ -152,7 +166,7 @@ class LocalNames:
             self._forget(name)
 
     def _forget(self, name: str) -> None:
-        del self._ids[name]
+        self._created.pop(self._ids.pop(name), None)
         self._guarded.pop(name, None)
         self._dropped.discard(name)
         self.known.pop(name, None)
@@ -169,10 +183,23 @@ class LocalNames:
                 raise UsageError(guarded_refusal(name))
             if name not in self._ids:
                 self._add(name)
+                if tail := self._edges().tail:
+                    self._created[self._ids[name]] = tail
         await self._wait_until_durable(names, deadline)
         if create:
             self.permanent.update((name, self.known[name]) for name in names)
         return tuple(self.known[name] for name in names)
+
+    async def creation_offset(self, stream: StreamId, deadline: float) -> Offset:
+        """Return the tail at a plain stream's creation, or 0 if that is unknown.
+
+        If the offset cannot be stored, the history begins at 0 after a restart, which is safe.
+        """
+        self._has_histories = True
+        if stream in self._created and stream not in self._stored_created:
+            left_s = deadline - asyncio.get_running_loop().time()
+            await wait_until_done(self._writing or self._write(), left_s)
+        return self._created.get(stream, Offset(0))
 
     async def create_guarded(
         self, name: str, kind: GuardedKind, start: Offset, deadline: float
@@ -245,12 +272,15 @@ class LocalNames:
         """Start writing all names. Names added meanwhile go into the next write."""
         if self.closed:
             raise UsageError("the log was closed")
-        ids, guarded = names = StoredNames(dict(self._ids), dict(self._guarded))
+        has_starts = self._has_histories or self._guarded or self._edges().trim_mark
+        created = dict(self._created) if has_starts else {}
+        ids, guarded, _ = names = StoredNames(dict(self._ids), dict(self._guarded), created)
         self._writing = writing = asyncio.get_running_loop().create_future()
 
         def done(error: OSError | None) -> None:
             self._writing = None
             if error is None:
+                self._stored_created = created
                 # A table may have been dropped during the write.
                 kept = {name: id_ for name, id_ in ids.items() if self._ids.get(name) == id_}
                 self._dropping = [e for e in self._dropping if guarded.get(e.name) == e]

@@ -58,7 +58,7 @@ class StreamChanges:
 
         def edit(manifest: LocalManifest) -> None:
             manifest.raise_starts([stream], tail)
-            manifest.update(stream, policy=StreamPolicy(), is_hidden=True)
+            manifest.update(stream, policy=StreamPolicy(), is_hidden=True, deleted_at=tail)
 
         await self._catalog.commit(edit)
 

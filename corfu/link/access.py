@@ -115,6 +115,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.EnableFeatures: "enabling features",
     messages.DropTable: "dropping a table",
     messages.AllowMixedWriters: "appending",
+    messages.ReportHistoryGap: "marking a history as incomplete",
     messages.CreateGuarded: "creating a guarded stream or table",
     messages.RelayAppendIf: "appending",
     messages.Write: "appending",

@@ -23,7 +23,7 @@ ROW_LOCKS_VERSION = DROPS_VERSION = ClusterFeature.DROPS.version
 """The version from which a replica supports `LockRows` and `DropTable`."""
 
 FEATURE_MIXED_WRITERS = 1 << 28
-"""The replica answers `AllowMixedWriters`."""
+"""The replica answers `AllowMixedWriters`, `GetHistoryBounds` and `ReportHistoryGap`."""
 
 MIXED_WRITERS_REMEDY = "upgrade all replicas, and run corfu sequencer upgrade"
 
@@ -174,6 +174,67 @@ class AllowMixedWriters(SequencerMessage, frozen=True):
 
 
 INTERNAL_IDS_PER_MESSAGE = 8192
+
+
+class HistoryBounds(Struct, frozen=True):
+    """Where a stream's history begins. Each offset is 0 if unknown, and never decreases.
+
+    Attributes:
+        created: The stream has never had a record below this offset.
+        deleted: The offset of its last deletion, at which a new history has begun.
+        incomplete_until: A mirror could not copy records that belong below this offset.
+        compacted_until: An earlier policy may have compacted the records below this offset.
+    """
+
+    created: Offset = Offset(0)
+    deleted: Offset = Offset(0)
+    incomplete_until: Offset = Offset(0)
+    compacted_until: Offset = Offset(0)
+
+    def merged(self, other: HistoryBounds) -> HistoryBounds:
+        """Return the higher of each offset."""
+        return HistoryBounds(
+            max(self.created, other.created),
+            max(self.deleted, other.deleted),
+            max(self.incomplete_until, other.incomplete_until),
+            max(self.compacted_until, other.compacted_until),
+        )
+
+    def first_needed(self, start: Offset) -> Offset:
+        """Return the first offset that a reader from `start` needs.
+
+        Only a reader of the whole history skips a deletion. Others have state from before it.
+        """
+        return max(self.created, start or self.deleted)
+
+    def has_gap(self, start: Offset) -> bool:
+        """Return True if a reader from `start` would miss records that a mirror has not copied."""
+        return (start or self.deleted) < self.incomplete_until
+
+
+@numbered(311, Role.READER)
+class GetHistoryBounds(SequencerMessage, frozen=True):
+    """Client to leader: return a stream's bounds. The reply is a `HistoryBoundsAre`."""
+
+    stream: StreamId
+
+
+@numbered(312, reply=True)
+class HistoryBoundsAre(SequencerMessage, frozen=True):
+    """Leader to client: a stream's bounds."""
+
+    bounds: HistoryBounds
+
+
+@numbered(313, Role.WRITER)
+class ReportHistoryGap(SequencerMessage, frozen=True):
+    """Mirror to leader: raise `HistoryBounds.incomplete_until`. The reply is a `HistoryBoundsAre`.
+
+    Without `ClusterFeature.CHAINS`, nothing is stored.
+    """
+
+    stream: StreamId
+    until: Offset
 
 
 @numbered(360, Role.READER)

@@ -37,6 +37,11 @@ _LEASES_MAX = 64
 
 _LOCK_TIMEOUT = "not appended in time: transactions had locked the rows"
 
+PLAIN_WRITERS_ADVICE = (
+    "Plain appends to a stream wait at most 0.3 s for a transaction: make them in transactions "
+    "too, move them to another stream"
+)
+
 _EXPIRIES_MAX = 3
 """After this many expired locks in a row, all waiters run: the holders may be waiting for one."""
 
@@ -45,6 +50,9 @@ _UNLOCKED_CHECKS, _LOCKED_CHECKS = 1, 8
 
 With a lock, they come from this client's writes in flight, or mean that the lease was lost.
 """
+
+_STARVED_CHECKS = 4
+"""After this many checks with a lock, the pauses of plain appends have their full length."""
 
 _LocalLock = asyncio.Future[None]
 """A lock within the client. It is done once the lock is held, or was given up."""
@@ -331,8 +339,31 @@ async def append_with_locks(
         return await append()
     # A nested call may now wait for the outer function's lock, which expires.
     with closing(TransactionLock(locks)) if lock is None else nullcontext(lock) as held:
+        return await _append_locked(locks.log, append, condition, deadline, held)
+
+
+async def _append_locked(
+    log: LogContext,
+    append: Callable[[], Awaitable[T]],
+    condition: Condition,
+    deadline: float,
+    lock: TransactionLock,
+) -> T:
+    """Repeat a refused append with new leases. A timeout explains why those did not help."""
+    checks = 0.0
+    try:
         while True:
             condition.checks_left = _LOCKED_CHECKS
-            await held.after_refusals(condition, deadline)
+            await lock.after_refusals(condition, deadline)
             with suppress(RefusalLimitError):
                 return await append()
+            checks += _LOCKED_CHECKS
+    except NotAppendedError as error:
+        checks += _LOCKED_CHECKS - condition.checks_left
+        if type(error) is not NotAppendedError or log.now() < deadline or checks < _STARVED_CHECKS:
+            raise
+        raise NotAppendedError(
+            f"{error}. The log was checked {checks:.0f} times without a conflict, but other keys "
+            f"were written again each time. {PLAIN_WRITERS_ADVICE}, or run this client nearer to "
+            "the cluster"
+        ) from error

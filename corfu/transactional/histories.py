@@ -10,12 +10,19 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from corfu.backend import KeyRemovals, ReplacedRecords, ScanRules
-from corfu.errors import TrimmedError, UnavailableError
-from corfu.messages import ErasedKey
+from corfu.errors import LostError, TrimmedError, UnavailableError
+from corfu.messages import ErasedKey, HistoryBounds
 from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset, StreamId
+
+BOUNDS_VALID_S = 60.0
+"""A client notices a gap that a mirror has skipped after at most this long."""
+
+_MIRROR_GAP = "its mirror could not copy deleted records that belong"
+_TRIM = "retention or a trim has passed the offsets"
+_COMPACTION = "compaction has passed the offsets"
 
 
 class OpenedStream(NamedTuple):
@@ -54,6 +61,8 @@ class HistoryReader:
         self._scanner = scanner
         self._log = scanner.log
         self._backend = scanner.log.backend
+        self._bounds: dict[StreamId, tuple[HistoryBounds, float]] = {}
+        """The bounds of each stream, and when they were requested."""
         self._removals: dict[StreamId, KeyRemovals] = {}
         self._harmless: dict[StreamId, ReplacedRecords] = {}
         """A stream's last report, if only finished erasures have caused it."""
@@ -62,6 +71,7 @@ class HistoryReader:
         self._backend.on_removed.append(self._forget)
 
     def _forget(self, stream: StreamId) -> None:
+        self._bounds.pop(stream, None)
         self._removals.pop(stream, None)
         self._harmless.pop(stream, None)
 
@@ -69,6 +79,16 @@ class HistoryReader:
         """Record whether an attempt has committed writes after reading only streams."""
         self.uncontended_commits = self.uncontended_commits + 1 if is_uncontended else 0
         self.attempted_at = self._log.now()
+
+    async def bounds(
+        self, stream: StreamId, deadline: float, *, refresh: bool = False
+    ) -> HistoryBounds:
+        """Return a stream's bounds. Without `refresh`, they may precede a deletion."""
+        known, now = self._bounds.get(stream), self._log.now()
+        if refresh or known is None or now - known[1] >= BOUNDS_VALID_S:
+            known = await self._backend.history_bounds(stream, deadline), now
+            self._bounds[stream] = known
+        return known[0]
 
     async def read(
         self, stream: OpenedStream, query: HistoryQuery, snapshot: Offset, deadline: float
@@ -82,20 +102,28 @@ class HistoryReader:
         backend, accepts_gaps = self._backend, query.start is EARLIEST
         while self._log.now() < deadline:
             before, harmless = self._removals.get(stream.id), self._harmless.get(stream.id)
+            bounds = await self._checked_bounds(stream.id, query, deadline)
+            if snapshot < bounds.deleted:
+                return None
+            first = max(stream.start, bounds.first_needed(query.first_offset))
             try:
-                records, replaced = await self._scan(stream, query, snapshot, deadline)
-            except TrimmedError as error:
+                records, replaced = await self._scan(stream, query, first, snapshot, deadline)
+            except (LostError, TrimmedError) as error:
+                if await self.bounds(stream.id, deadline, refresh=True) != bounds:
+                    continue
+                if isinstance(error, LostError):
+                    raise
                 if accepts_gaps:
                     return None
-                raise _incomplete(query, error.trim_mark, "retention or a trim") from None
+                raise _incomplete(query, error.trim_mark, _TRIM) from None
             # Rule `history-is-no-snapshot`.
             if snapshot < (backend.archived_until if accepts_gaps else replaced.until):
                 return None
-            if replaced.until <= query.first_offset or replaced == harmless:
+            if replaced.until <= first or replaced == harmless:
                 return records
             after = self._removals[stream.id] = await backend.key_removals(stream.id, deadline)
             if after.is_compacted and not accepts_gaps:
-                raise _incomplete(query, replaced.until, "compaction")
+                raise _incomplete(query, replaced.until, _COMPACTION)
             if not (after.is_compacted or after.pending) and replaced.until < after.next_erasure:
                 self._harmless[stream.id] = replaced
             # Rule `erasure-is-atomic`: each erasure that overlapped the scan is still pending.
@@ -103,15 +131,30 @@ class HistoryReader:
                 return _without_erased(records, stream.id, after)
         raise UnavailableError(f"stream {stream.name} was not read in time: try again")
 
+    async def _checked_bounds(
+        self, stream: StreamId, query: HistoryQuery, deadline: float
+    ) -> HistoryBounds:
+        """Return a stream's bounds. Raises TrimmedError if the wanted records have a gap."""
+        for refresh in (False, True):
+            bounds = await self.bounds(stream, deadline, refresh=refresh)
+            if query.start is EARLIEST or not bounds.has_gap(query.first_offset):
+                return bounds
+        raise _incomplete(query, bounds.incomplete_until, _MIRROR_GAP)
+
     async def _scan(
-        self, stream: OpenedStream, query: HistoryQuery, snapshot: Offset, deadline: float
+        self,
+        stream: OpenedStream,
+        query: HistoryQuery,
+        first: Offset,
+        snapshot: Offset,
+        deadline: float,
     ) -> tuple[list[StreamRecord], ReplacedRecords]:
         """Return the records, and the latest report that `ScanRules.on_replaced` has got."""
         replaced = {ReplacedRecords(Offset(0), 0)}
         rules = ScanRules(accepts_starts=query.start is EARLIEST, on_replaced=replaced.add)
         batches = self._scanner.select_streams(
             {stream.id: stream.name},
-            max(stream.start, query.first_offset),
+            first,
             snapshot,
             query.start,
             keys=None if query.key is None else (query.key,),
@@ -141,8 +184,8 @@ def _without_erased(
 def _incomplete(query: HistoryQuery, complete_from: Offset, cause: str) -> TrimmedError:
     error = TrimmedError(query.first_offset, complete_from, query.stream)
     text = (
-        f"the history in stream {query.stream} may be incomplete, because {cause} has passed the "
-        f"offsets below {complete_from}: call tx.scan with start={complete_from} if no earlier "
+        f"the history in stream {query.stream} may be incomplete, because {cause} below "
+        f"{complete_from}: call tx.scan with start={complete_from} if no earlier "
         "record matters, or with start=corfu.EARLIEST to accept whatever is kept"
     )
     error.args = (text,)

@@ -106,6 +106,9 @@ async def append_if_unchanged(
         ]
         if snapshot > backend.known.tail and snapshot > (await backend.edges(deadline)).tail:
             raise UsageError(f"unchanged_since={snapshot} is above the tail of this log")
+        for each in streams if since == 0 else ():
+            # The leader may grant the token without a check of the log.
+            await _history_start(log, each, deadline)
     except UnavailableError as error:
         raise NotAppendedError(str(error)) from error
     keyless = {each.stream for each in records if each.key is None}
@@ -114,7 +117,7 @@ async def append_if_unchanged(
         snapshot,
         {} if since is None else {each.id: own for each, own in read.items()},
         {each.id: keys[each.name] for each in streams},
-        partial(check_streams, log, read),
+        partial(check_streams, log, read, is_whole=since == 0),
         streams,
     )
 
@@ -131,11 +134,53 @@ async def check_streams(
     start: Offset,
     until: Offset,
     deadline: float,
+    *,
+    is_whole: bool = False,
 ) -> Offset:
-    """Like `check_stream`, for the keys of several streams."""
+    """Like `check_stream`, for the keys of several streams.
+
+    With `is_whole`, the condition is `unchanged_since=0`, which begins with each stream's history.
+    """
+    check = _check_history if is_whole else check_stream
     for stream, keys in read.items():
-        await check_stream(log, stream, keys, start, until, deadline)
+        await check(log, stream, keys, start, until, deadline)
     return until
+
+
+async def _check_history(
+    log: LogInternals,
+    stream: OpenedStream,
+    keys: ReadKeys,
+    start: Offset,
+    until: Offset,
+    deadline: float,
+) -> Offset:
+    """Like `check_stream`, but skip the offsets before the stream's creation or last deletion."""
+    first = max(start, await _history_start(log, stream, deadline))
+    while True:
+        try:
+            return await check_stream(log, stream, keys, first, until, deadline)
+        except ChangedError as error:
+            if not isinstance(error.__cause__, LogStateError):
+                raise
+            before, first = first, await _history_start(log, stream, deadline, refresh=True)
+            if first <= before:
+                raise
+
+
+async def _history_start(
+    log: LogInternals, stream: OpenedStream, deadline: float, *, refresh: bool = False
+) -> Offset:
+    """Return the offset at which a history begins. Raises ChangedError if it has a gap."""
+    bounds = await log.histories.bounds(stream.id, deadline, refresh=refresh)
+    if not bounds.has_gap(Offset(0)):
+        return bounds.first_needed(Offset(0))
+    if not refresh:
+        return await _history_start(log, stream, deadline, refresh=True)
+    raise ChangedError(
+        f"stream {stream.name} may have changed: its mirror could not copy deleted records. Pass "
+        f"unchanged_since={bounds.incomplete_until} if no earlier record matters"
+    )
 
 
 async def check_stream(

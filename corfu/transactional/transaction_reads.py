@@ -19,7 +19,7 @@ from corfu.places import OnLost
 from corfu.stream_records import StreamRecord
 from corfu.transactional.histories import HistoryQuery, OpenedStream
 from corfu.transactional.row_cache import CachedTable
-from corfu.transactional.stream_conditions import check_stream, check_streams
+from corfu.transactional.stream_conditions import check_streams
 from corfu.transactional.table_follower import ReadSet, TableFollower
 from corfu.transactional.table_reader import Rows, TableSource
 from corfu.transactional.tables import Table
@@ -298,9 +298,9 @@ class TransactionReads:
         """Return why `unchanged_since` fails in the snapshot. Raises ChangedError for conflicts."""
         async with self._lock:
             snapshot = await self._snapshot_from("unchanged_since", since, deadline)
-            keys = None if key is None else (key,)
+            read = {stream: None if key is None else (key,)}
             try:
-                await check_stream(self._log, stream, keys, since, snapshot, deadline)
+                await check_streams(self._log, read, since, snapshot, deadline, is_whole=not since)
             except ChangedError as change:
                 return change
             self._add_key(stream, key)

@@ -25,7 +25,13 @@ from corfu.log_internals import LogInternals
 from corfu.places import LATEST, Edge, OnLost, Place, check_on_lost, checked_offset, checked_place
 from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_bytes
-from corfu.transactional.contention import RUNNING, TransactionLock, append_with_locks, is_nested
+from corfu.transactional.contention import (
+    PLAIN_WRITERS_ADVICE,
+    RUNNING,
+    TransactionLock,
+    append_with_locks,
+    is_nested,
+)
 from corfu.transactional.guarded import check_one_append
 from corfu.transactional.histories import HistoryQuery, OpenedStream
 from corfu.transactional.stream_conditions import check_ids, checked_condition, open_stream
@@ -506,9 +512,14 @@ async def run_transaction(
             if not is_nested():
                 # An outer function's lock may have expired since the first attempt.
                 tx._lock = lock
+            has_read_streams = bool(tx._reads.streams)
             tx = await caller.in_loop(tx._next_attempt(next_pause_s() if attempts > 1 else 0))
             if log.now() >= deadline:
-                raise ChangedError(f"not committed in time, after {attempts} attempts: {CHANGED}")
+                text = f"not committed in time, after {attempts} attempts: {CHANGED}"
+                if has_read_streams and attempts > 1:
+                    text += f". {PLAIN_WRITERS_ADVICE}, or shorten the function"
+                    text += f", which took {lock.function_s:.2f} s"
+                raise ChangedError(text)
     finally:
         tx._end()
         lock.close()

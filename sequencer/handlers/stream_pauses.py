@@ -13,15 +13,15 @@ from itertools import count
 from typing import NamedTuple
 
 from corfu.formats.token_streams import TokenStreams
-from corfu.messages import LOCK_POLL_S, GetToken, GetTokenIf
+from corfu.messages import GetToken, GetTokenIf
 from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Address, Incarnation, RequestId, StreamId
 
 from .conditions import plain_writes
 from .grants import Grants
 
-_PAUSE_S_MAX = LOCK_POLL_S
-"""Delayed clients get no reply, and must not conclude that the leader has failed."""
+_PAUSE_S_MAX = 0.3
+"""Delayed clients get no reply, and try another replica after `replica_budget_s`."""
 
 _SHARE_OF_LEASE = 0.2
 """The length of a lock's first pause. Clients request longer leases for slower functions."""

@@ -10,6 +10,7 @@ from .archive import CommitCut, ConfigureArchive, RaiseLogStart, capped_trim_mar
 from .chain_loss import lose_offsets
 from .directory import CreateStreams, Directory, DirectoryCommand
 from .guarded import AddGuarded
+from .history_bounds import record_creations
 from .machine import apply, losses_of
 from .model import (
     ACCEPTED,
@@ -48,7 +49,9 @@ def apply_command(
             pass
     if not isinstance(command, DirectoryCommand):
         return apply(state, command)
+    last_id = directory.last_id
     refusal = directory.execute(slot, command)
+    record_creations(directory, last_id, state.closed_until)
     if isinstance(command, OpenChains):
         exempt_earlier_deletions(directory)
     return (state, ACCEPTED) if refusal is None else rejected(state, refusal)

@@ -64,6 +64,7 @@ class Kind(enum.IntEnum):
     INPUTS = 30
     LETTERS = 31
     PLAIN_WRITERS = 35
+    HISTORY = 36
     REMOVED_INTERNAL = 40
     DELETED_TOPIC = 41
 

@@ -71,6 +71,7 @@ from .groups import (
     SwitchMapping,
 )
 from .guarded import AddGuarded, OpenGuarded
+from .history_bounds import RecordHistoryGap
 from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive
 from .mixed_writers import RecordPlainWriters
 from .policies import (
@@ -569,6 +570,7 @@ KINDS: dict[int, type[Command]] = {
     94: ChangeInputs,
     95: ExtendLetterHold,
     100: RecordPlainWriters,
+    101: RecordHistoryGap,
     120: RenameDeleted,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

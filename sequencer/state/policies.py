@@ -20,6 +20,7 @@ from corfu.messages import (
     STREAM_HAS_CHANGED,
     GuardedInfo,
     GuardedKind,
+    HistoryBounds,
     PolicyOwner,
     PolicyVersions,
     StreamChange,
@@ -42,6 +43,7 @@ from .directory import (
     OpenFeature,
 )
 from .guarded_rows import find_guarded, guarded_by_id
+from .history_bounds import raise_bounds
 from .marks import ARCHIVED, EVICT_UNTIL, mark_of, raise_mark
 from .retention import retention_of
 
@@ -91,6 +93,9 @@ def store_state(directory: Directory, new: StreamState) -> None:
     version = max(new.version, old.version + ((new.owner, new.policy) != (old.owner, old.policy)))
     new = replace(new, revision=revision, version=version, start_revision=start_revision)
     directory.put_number(Kind.ARCHIVE, STREAMS_REVISION, revision)
+    if old.policy.compacts and not new.policy.compacts and directory.has_streams([new.stream]):
+        archived = mark_of(directory, ARCHIVED)
+        raise_bounds(directory, new.stream, HistoryBounds(compacted_until=archived))
     _forget(directory, old)
     _count_hidden(directory, new.is_hidden)
     if new.is_hidden:
@@ -157,6 +162,8 @@ def enforce_gateway_policies(directory: Directory) -> None:
         directory.remove(Kind.GATEWAY_STREAM, key)
     for state in map(_decode, directory.entries(Kind.POLICY).values()):
         raise_mark(directory, EVICT_UNTIL, state.start)
+        if is_deleted_topic(directory, state):
+            raise_bounds(directory, state.stream, HistoryBounds(deleted=state.start))
 
 
 def _count_hidden(directory: Directory, change: int) -> None:
@@ -219,12 +226,14 @@ def expire_stream(directory: Directory, stream: StreamId) -> None:
         store_state(directory, new)
     else:
         _forget(directory, state)
+    directory.remove(Kind.HISTORY, _key(stream))
 
 
 def forget_removed(directory: Directory, stream: StreamId) -> None:
     """Remove the rows of a removed stream that no worker would remove."""
     directory.remove(Kind.NEW_TOPIC, _key(stream))
     directory.remove(Kind.DELETED_TOPIC, _key(stream))
+    directory.remove(Kind.HISTORY, _key(stream))
     if _has_many_removed(directory):
         _forget(directory, state_of(directory, stream))
 
@@ -249,6 +258,8 @@ def _record_topic_deletion(directory: Directory, topic: TopicPolicy, has_stream:
     """Remember whether a topic's latest policy is that of its deletion, which alone has a start."""
     if topic.start and has_stream and directory.is_enabled(ClusterFeature.CHAINS):
         directory.put_number(Kind.DELETED_TOPIC, _key(topic.stream), topic.start)
+        if directory.has_archive:
+            raise_bounds(directory, topic.stream, HistoryBounds(deleted=topic.start))
     else:
         directory.remove(Kind.DELETED_TOPIC, _key(topic.stream))
 
@@ -336,6 +347,8 @@ class ChangeStream(DirectoryCommand, frozen=True):
         store_state(directory, replace(new, start=start, is_hidden=is_hidden))
         if directory.has_archive:
             raise_mark(directory, EVICT_UNTIL, change.start)
+            if change.hides:
+                raise_bounds(directory, change.stream, HistoryBounds(deleted=change.start))
         return None
 
 

@@ -118,8 +118,8 @@ class OrdersWithoutCondition(Orders):
         log.transact = partial(log.transact, self._call)
 
     def _call(self, tx, decide):
-        async def scan(stream, key, start):
-            return [each async for each in stream.scan(start, key=key)]
+        async def scan(stream, key):
+            return [each async for each in stream.scan(key=key)]
 
         return decide(SimpleNamespace(scan=scan, append=tx.append))
 

@@ -17,6 +17,7 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role
 from corfu.rights import Operation as Op
 from corfu.rights import Rule, RuleSet
+from corfu.sequencer.state.mixed_writers import with_plain_writers
 from tests.kafka import tenant_requests as r
 from tests.kafka.tenant_requests import CLUSTER, DENIALS, TOPIC, codes
 from tests.sim.cluster import keyed_test
@@ -321,3 +322,27 @@ async def test_denials_are_all_counted_and_logged_at_a_bounded_rate(world):
     assert shown == {"name": "shop", **structs.asdict(site.state.usage["shop"])}
     assert (shown["denials"], shown["fetched_bytes"]) == (21, len(fetched))
     assert 5000 < shown["produced_bytes"] < 9000
+
+
+@pytest.mark.more
+@keyed_test(replicas=1)
+async def test_tenant_writes_only_the_guarded_streams_that_its_rules_allow(world):
+    site = await Site.start(world)
+    world.clients_key = world.first
+    log = await world.log()
+    for name in ("shop.s", "bank.s", "readable"):
+        await log.stream(name, guarded=True).create()
+    for name in ("shop.t", "bank.t"):
+        await log.table(name).create()
+    await site.admin.ask(m.MetadataRequest(None))
+    shop = await site.add_key("shop", [*own("shop."), Rule(TOPIC, "readable", False, Op.READ)])
+    for name in ("bank.s", "bank.t", "readable"):
+        assert codes(await shop.ask(r.produce(name))) == TOPIC_DENIED
+    assert not list(with_plain_writers(world.leader.process.core.directory))
+    assert codes(await shop.ask(r.produce("shop.t"))) == {Code.POLICY_VIOLATION}
+    assert not codes(await shop.ask(r.produce("shop.s")))
+    assert not codes(await site.admin.ask(r.produce("bank.s")))
+    await site.change("shop", remove=own("shop."))
+    for name in ("bank.s", "shop.s"):
+        assert codes(await shop.ask(r.produce(name))) == TOPIC_DENIED
+        assert len([each async for each in log.stream(name).scan()]) == 1

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.errors import ChangedError, OldReplicaError, UsageError
+from corfu.errors import ChangedError, NotAppendedError, OldReplicaError, UsageError
 from corfu.formats.conditions import Condition
 from corfu.messages import AllowMixedWriters
 from corfu.sequencer import replica
@@ -114,3 +114,41 @@ async def test_conditional_writer_commits_beside_busy_plain_writers(world, write
     values = [each.data async for each in stream.scan(key="busy")]
     (counted,) = set(values) - {b"plain"}
     assert values.index(counted) == int(counted)
+
+
+@pytest.mark.rule("pause-is-bounded")
+@pytest.mark.parametrize(
+    ("function_s", "round_trip_s", "key", "advice"),
+    [
+        (0.5, 0.02, "own", None),
+        (0.5, 0.14, "own", None),
+        (0.5, 0, "busy", "shorten the function, which took 0.5"),
+        (0, 0.25, "own", "nearer to the cluster"),
+    ],
+)
+@cluster_test(latency=DiskLatency(stall_probability=0), replicas=1, units_per_chain=1)
+async def test_slow_or_distant_client_commits_or_learns_why_not(
+    world, function_s, round_trip_s, key, advice
+):
+    log, other, send = await world.log(), await world.log(), world.network._send
+
+    def send_later(source, target, data):
+        delay_s = round_trip_s / 2 if log.endpoint.address in (source, target) else 0
+        world.loop.call_later(delay_s, send, source, target, data)
+
+    async def command(tx):
+        await tx.scan("s", key=key)
+        await asyncio.sleep(function_s)
+        tx.append("s", b"decided", key=key)
+
+    await other.stream("s").create()
+    world.network._send = send_later
+    committing = asyncio.ensure_future(log.transact(command, timeout=8))
+    while not committing.done():
+        await other.stream("s").append(b"plain", key="busy", timeout=0.35)
+        await asyncio.sleep(0.01)
+    if advice is None:
+        await committing
+    else:
+        with pytest.raises((ChangedError, NotAppendedError), match=f"Plain appends.*{advice}"):
+            await committing

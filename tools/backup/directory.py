@@ -50,6 +50,7 @@ from corfu.sequencer.state.groups import (
 )
 from corfu.sequencer.state.guarded import group_of_done_table
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readable_id, store_guarded
+from corfu.sequencer.state.history_bounds import bounds_of, limit_bounds, raise_bounds
 from corfu.sequencer.state.idle_archive import (
     ActivateArchive,
     ConfigureIdleArchive,
@@ -140,6 +141,7 @@ def merge_later(
         if later.is_permanent(name.decode()):
             directory.put(Kind.PERMANENT, name, b"")
     _add_guarded(directory, later, kept)
+    _merge_bounds(directory, later)
     for name in later.entries(Kind.SHAPE):
         shape = shape_of(later, name.decode())
         # A shape's revision is a log offset. One beyond the log would reject all new shapes.
@@ -150,6 +152,13 @@ def merge_later(
         restart_groups(directory, Position(end, 0), max(map(highest_fence, (directory, later))))
     for stream in renamed + removed + [NamedStream(each.name, each.id) for each in dropped]:
         _remove_groups_of(directory, stream)
+
+
+def _merge_bounds(directory: Directory, later: Directory) -> None:
+    """Take over the bounds of histories, except deletions, whose records are restored."""
+    ids = (StreamId(int.from_bytes(key, "little")) for key in later.entries(Kind.HISTORY))
+    for stream in directory.stream_names(ids):
+        raise_bounds(directory, stream, replace(bounds_of(later, stream), deleted=Offset(0)))
 
 
 def _merge_renames(
@@ -293,6 +302,7 @@ def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
     directory.put_number(Kind.OWN, b"opened", RESTORED_SLOT)
     restart_groups(directory, Position(end, 0), highest_fence(directory) + _FENCE_STEP)
     limit_samples(directory, end)
+    limit_bounds(directory, end)
     restore_erasures(directory, end)
     pause_idle_archive(directory)
     # Those ranges may reach above the end, where offsets are used again.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple, NoReturn
@@ -38,6 +38,7 @@ from .commit_queue import CommitQueue
 from .creation import MirrorCreator
 from .dropped_tables import begin_copy, source_table_ids
 from .history import Predecessor, equalize_tables, read_tables, without_shared
+from .history_gaps import find_gaps, report_gaps
 from .positions import CommitPositions
 from .queues import NO_TOPIC, decode_queues, encode_queues
 from .records import EntryDetails
@@ -358,6 +359,7 @@ class Mirror:
             rules=rules,
             on_entry=details.add,
         )
+        skips_from = start.offset if rules.accepts_starts else None
         try:
             async with aclosing(batches):
                 async for batch in batches:
@@ -365,6 +367,9 @@ class Mirror:
                     if history is not None and history.is_failback:
                         records = without_shared(records, history.mirror, history.originals_until)
                     if records:
+                        await self._queue_gaps(wanted, skips_from)
+                        # From its first record on, the scan skips no further deletion.
+                        skips_from = None
                         await self._commits.put(partial(self._copy, records, own, batch.reached))
                         has_records = True
                     start = max(start, batch.reached)
@@ -376,7 +381,20 @@ class Mirror:
                 return await self._copy_range(Position(stop, 0), end, wanted) or has_records
             await self._commits.drain()
             raise self._gap(str(error)) from error
+        await self._queue_gaps(wanted, skips_from)
         return has_records
+
+    async def _queue_gaps(self, wanted: Mapping[StreamId, str], start: Offset | None) -> None:
+        """Queue the report of skipped records: lost ones, and deleted ones from `start` on."""
+        if self._skips and self._source.archive.cluster.has_seen_loss:
+            await self._commits.put(partial(self._report_gaps, wanted.values()))
+        elif start is not None and (names := await find_gaps(self._source, wanted, start)):
+            await self._commits.put(partial(self._report_gaps, names))
+
+    async def _report_gaps(self, names: Iterable[str]) -> None:
+        spec = self._state.spec
+        own = sorted(set(names).intersection(spec.streams))
+        await report_gaps(self._target, map(spec.target_name, own), self._warn)
 
     async def _empty_range(
         self, error: TrimmedError, start: Position
@@ -408,6 +426,7 @@ class Mirror:
                 await self._copy(records[split:], details, reached)
             elif self._skips:
                 self._warn(f"skipped the record at {records[0].position}: {error}")
+                await self._report_gaps(each.stream for each in records)
             else:
                 raise self._gap(f"the record at {records[0].position}: {error}") from error
 

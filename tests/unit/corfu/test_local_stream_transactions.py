@@ -74,3 +74,22 @@ async def test_commands_count_the_large_appends_that_precede_them(tmp_path):
             await log.transact(append_count)
         await writing
         assert {int(data) - n for n, data in enumerate(await history(log)) if len(data) < 9} == {0}
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("is_trimmed_first", [True, False])
+async def test_history_keeps_its_bounds_after_a_restart(tmp_path, is_trimmed_first):
+    async with corfu.local(tmp_path, **SMALL) as log:
+        await log.stream("old").append(b"x", key="a")
+        if is_trimmed_first:
+            await log.trim(1)
+            await log.stream("orders").append(b"0", key="a")
+        else:
+            await log.transact(append_count)
+            await log.trim(1)
+        await log.stream("old").delete()
+    async with corfu.local(tmp_path, **SMALL) as log:
+        assert (await history(log), await history(log, "old")) == ([b"0"], [])
+    (tmp_path / "streams").unlink()
+    async with corfu.local(tmp_path, **SMALL) as log:
+        assert await history(log) == [b"0"]

@@ -107,8 +107,9 @@ def test_lock_on_a_table_delays_no_plain_token(leader):
 @pytest.mark.rule("pause-is-bounded")
 def test_pause_expires_despite_renewals_and_grows_only_after_refusals(leader):
     leader.lock("a")
-    for length_s in (0.05, 0.1, 0.2, 0.2):
-        assert leader.plain(STREAM) + leader.wait(length_s - 0.001) == ""
+    for length_s in (0.05, 0.1, 0.2, 0.3, 0.3):
+        assert leader.plain(STREAM) + leader.wait(length_s / 2) == ""
+        assert leader.lock("a") + leader.wait(length_s / 2 - 0.001) == "a"
         assert leader.lock("a") + leader.wait(0.002) + leader.plain(STREAM) == "app"
         assert leader.commit("a", 0) == ""
 

@@ -1,0 +1,59 @@
+"""Marks the copies that lack deleted or skipped records (rule `mirror-reports-gaps`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+
+from corfu.client.backlog_queries import deletes_above_start
+from corfu.client.log_client import LogClient
+from corfu.messages import GuardedKind
+from corfu.types import Offset, StreamId
+
+_REQUESTS_MAX = 32
+
+
+async def find_gaps(source: LogClient, streams: Mapping[StreamId, str], start: Offset) -> list[str]:
+    """Return the streams, except tables, from which records at or above `start` may be deleted."""
+    backend, deadline = source.internals.backend, source.internals.deadline
+    ids = [id_ for id_, name in streams.items() if not _is_table(source, name)]
+    starts, replaced_until, _ = await backend.deletions(ids, deadline(None))
+    trim_mark = backend.known.trim_mark
+
+    async def has_gap(stream: StreamId) -> bool:
+        bounds = await backend.history_bounds(stream, deadline(None))
+        first, guarded = bounds.first_needed(start), backend.guarded.get(streams[stream])
+        if guarded is not None and guarded.id == stream:
+            first = max(first, guarded.start)
+        deleted_until = max(trim_mark, starts.get(stream, 0), bounds.compacted_until)
+        if bounds.has_gap(start) or first < deleted_until:
+            return True
+        return first < replaced_until and deletes_above_start(
+            await source.archive.state_of(stream, deadline(None))
+        )
+
+    found: list[bool] = []
+    for at in range(0, len(ids), _REQUESTS_MAX):
+        found += await asyncio.gather(*map(has_gap, ids[at : at + _REQUESTS_MAX]))
+    return [streams[id_] for id_, is_found in zip(ids, found, strict=True) if is_found]
+
+
+async def report_gaps(target: LogClient, names: Iterable[str], warn: Callable[[str], None]) -> None:
+    """Store that these streams of the target lack records that belong below its tail."""
+    backend, deadline, tail = (
+        target.internals.backend,
+        target.internals.deadline,
+        await target.tail(),
+    )
+    for name in [each for each in names if not _is_table(target, each)]:
+        (stream,) = await backend.stream_ids((name,), deadline(None), create=False)
+        if not await target.history_bounds.report_gap(stream, tail, deadline(None)):
+            warn(
+                f"the copy {name} may lack records, and tx.scan will not report that, because "
+                "corfu sequencer upgrade has not been run in this cluster"
+            )
+
+
+def _is_table(log: LogClient, name: str) -> bool:
+    guarded = log.directory.guarded.get(name)
+    return guarded is not None and guarded.kind is GuardedKind.TABLE
