@@ -57,10 +57,24 @@ async def run_async(folder, options):
 
 
 def run_in_thread(queue, options):
-    signal.signal(signal.SIGINT, lambda *_: queue.stop())
-    thread = threading.Thread(target=queue.run, args=(handle,), kwargs=options)
+    def stop(*_):
+        queue.stop()
+        stopped.set()
+
+    def handle_until_stopped(job):
+        try:
+            handle(job)
+        finally:
+            # If the main thread is slow, the released job would otherwise start again.
+            stopped.wait()
+
+    stopped = threading.Event()
+    signal.signal(signal.SIGINT, stop)
+    thread = threading.Thread(target=queue.run, args=(handle_until_stopped,), kwargs=options)
     thread.start()
-    thread.join()
+    # Python handles a signal that arrives just before a wait only when that wait ends.
+    while thread.is_alive():
+        thread.join(0.1)
 
 
 def main(folder, api, options):
