@@ -135,11 +135,13 @@ class HistoryReader:
         self, stream: StreamId, query: HistoryQuery, deadline: float
     ) -> HistoryBounds:
         """Return a stream's bounds. Raises TrimmedError if the wanted records have a gap."""
-        for refresh in (False, True):
-            bounds = await self.bounds(stream, deadline, refresh=refresh)
-            if query.start is EARLIEST or not bounds.has_gap(query.first_offset):
-                return bounds
-        raise _incomplete(query, bounds.incomplete_until, _MIRROR_GAP)
+        bounds = await self.bounds(stream, deadline)
+        if query.start is not EARLIEST and bounds.has_gap(query.first_offset):
+            # A deletion may have begun a new history.
+            bounds = await self.bounds(stream, deadline, refresh=True)
+            if bounds.has_gap(query.first_offset):
+                raise _incomplete(query, bounds.incomplete_until, _MIRROR_GAP)
+        return bounds
 
     async def _scan(
         self,
