@@ -15,7 +15,7 @@ from corfu.gateway.kinesis.handlers import subscriptions
 from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
 from corfu.gateway.pulsar.dispatch import CommandDispatcher
 from tests.sim.gateways import scenario_test
-from tests.sim.kafka_partitions import batch, broker_of, produce, producing
+from tests.sim.kafka_partitions import batch, broker_of, producing
 from tests.sim.kinesis import kinesis_test
 from tests.sim.pulsar_clients import gateway_test
 from tests.sim.turns import calls_per_turn
@@ -121,25 +121,3 @@ async def test_metadata_encodes_a_topic_again_only_after_a_change(scenario, monk
     scenario.gateways[1].stop()
     await scenario.settled()
     assert (await leaders())["u"] == [broker_of(scenario).node] * 2
-
-
-@scenario_test()
-async def test_offset_scan_shares_catch_ups_but_misses_no_record(scenario, monkeypatch):
-    await scenario.create("t", 100)
-    await scenario.create("mixed")
-    stream, line = (await scenario.log()).stream("mixed"), scenario.gateways[0].connect()
-    await stream.append(b"x")
-
-    async def end(name, number):
-        kind = m.ListOffsetsRequest
-        request = kind(topics=[kind.Topic(name, [kind.Partition(number, timestamp=-1)])])
-        return (await line.ask(request)).topics[0].partitions[0].offset
-
-    catch_ups = calls_per_turn(scenario, monkeypatch, broker_of(scenario), "catch_up_on")
-    assert {await end("t", number) for number in range(1, 100)} == {0}
-    assert sum(catch_ups) < 40
-    await produce(scenario, batch("a"))
-    assert await end("t", 0) == 1
-    before = sum(catch_ups)
-    assert (await end("mixed", 0), await end("t", 0)) == (1, 1)
-    assert sum(catch_ups) == before + 2

@@ -51,7 +51,9 @@ from corfu.messages import (
     GetToken,
     Grant,
     HeldOffset,
+    InternalStreamsAre,
     LayoutIs,
+    ListInternalStreams,
     ListStreams,
     Message,
     NamedStream,
@@ -384,6 +386,8 @@ class FakeCluster:
                 return Relayed(message.request, epoch, grant.offset, grant.window_end, 1000, 0)
             case FindStreams() | ListStreams():
                 return self.tell_streams(message)
+            case ListInternalStreams():
+                return InternalStreamsAre(message.request, (), message.needed, more=False)
             case GetArchive():
                 return ArchiveIs(message.request, epoch, None, ())
             case GetTail():

@@ -247,8 +247,8 @@ def test_recorded_transactions_pass(tmp_path):
 def test_recorded_transactions_without_conditions_fail(tmp_path, monkeypatch):
     real = corfu.formats.conditions.Condition
     monkeypatch.setattr(
-        "corfu.transactional.transactions.Condition",
-        lambda _at, _read, written, _check: real.always(written),
+        "corfu.transactional.transactions.checked_condition",
+        lambda _at, _read, written, _check, _streams: real.always(written),
     )
     monkeypatch.setattr(
         "corfu.transactional.transaction_reads.TransactionReads.check_unchanged", lambda _: None
