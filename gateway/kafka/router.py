@@ -104,8 +104,8 @@ class RequestRouter:
         fetch = FetchHandler(self.broker, cache, produce.coalescer)
         self._empty_fetches = fetch.empty
         self._direct_offsets = DirectOffsetHandler(self.broker, cache)
-        self._direct = DirectProduceHandler(self.broker, cache, produce)
-        self._background_tasks += [cache.run, produce.run, self._direct.run]
+        self.direct_produce = DirectProduceHandler(self.broker, cache, produce)
+        self._background_tasks += [cache.run, produce.run, self.direct_produce.run]
         self._routes |= {
             m.ProduceRequest: (produce.produce, Role.WRITER),
             m.FetchRequest: (fetch.fetch, Role.READER),
@@ -251,7 +251,7 @@ class RequestRouter:
             return _needs_no_checks(session, _READER_ROLES) and start(connection, buffer, size)
         if not (
             _needs_no_checks(session, _WRITER_ROLES)
-            and self._direct.start(connection, buffer, size)
+            and self.direct_produce.start(connection, buffer, size)
         ):
             return False
         session.transactional_id = session.transactional_id or ""
