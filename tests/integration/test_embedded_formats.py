@@ -57,6 +57,9 @@ def test_old_release_shares_a_folder_until_the_first_deletion(tmp_path):
         assert run_old().returncode == 0
         with corfu.sync.local(folder, file_bytes=FILE_BYTES) as log:
             assert log.table("users").get("ada") == b"secret"
+            log.stream("plain").append(b"x", unchanged_since=log.tail())
+            log.stream("guarded", guarded=True).append(b"x")
+            assert log.transact(lambda tx: tx.scan("plain"))
     with corfu.sync.local(folder, file_bytes=FILE_BYTES) as log:
         log.table("users").erase_key("ada", purge=True)
     assert not has_secret(folder)
