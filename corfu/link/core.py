@@ -106,10 +106,12 @@ class Link:
         self._sequence = 0
         sizes = PathSizes(settings.datagram_bytes_max, overhead_bytes)
         self._outbox = FrameOutbox(cluster, sizes, self.counters)
-        self.paths = PathProber(self._outbox, self._admit_path_probe)
         self.outgoing: Callable[[], list[tuple[bytes, Address]]] = self._outbox.take
         """Returns the datagrams to send, and removes them from the outbox."""
         self._sender = Sender(settings, rng, self._outbox, self.counters)
+        self.paths = PathProber(
+            self._outbox, self._admit_path_probe, self._sender.servers, RequestId(session, 0)
+        )
         self._keepalives = Keepalives()
         self._validator = AddressValidator(rng, self._outbox)
         self._reassembly = Reassembly(

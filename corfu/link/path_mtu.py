@@ -4,7 +4,7 @@ Replies, forwards and pushes are not acknowledged, so their sender sees no loss.
 probes each peer to which it has sent large datagrams, with a datagram as large as the largest. If
 that probe is lost, it is repeated along with smaller ones. The size is reduced only if the smaller
 ones keep arriving and the large one never does, which ordinary loss rarely causes. A reduced path
-is soon probed with the configured size again.
+is soon probed with the configured size again. The paths to other servers are probed at once.
 """
 
 from __future__ import annotations
@@ -77,7 +77,11 @@ class PathProber:
     """
 
     def __init__(
-        self, outbox: FrameOutbox, admit: Callable[[Address, bytes, float], RequestId | None]
+        self,
+        outbox: FrameOutbox,
+        admit: Callable[[Address, bytes, float], RequestId | None],
+        servers: Callable[[], list[Address]],
+        own_request: RequestId,
     ) -> None:
         """Create an idle prober.
 
@@ -85,6 +89,8 @@ class PathProber:
             outbox: The outbox that sends the probes and has the sizes.
             admit: Gets a peer, the prefix of a datagram to it and the time. Returns the request id
                 whose access key a probe needs, or None if the peer must not be probed.
+            servers: Returns the known servers.
+            own_request: A request id that selects this process's access key.
         """
         self.sizes = outbox.sizes
         self.deadline = math.inf
@@ -93,6 +99,8 @@ class PathProber:
         self.on_change: Callable[[Address, int | None], None] = lambda _to, _size: None
         self._outbox = outbox
         self._admit = admit
+        self._servers = servers
+        self._own_request = own_request
         self._confirm_at = math.inf
         self._serial = 0
         self._unconfirmed: LargeSent = {}
@@ -165,7 +173,7 @@ class PathProber:
             del self._searches[to]
             self._reduce(to, search, now)
         elif silent_s >= SILENT_S_MAX:
-            # The peer has stopped or is cut off. If it returns, its path is probed anew.
+            # The peer has stopped or is cut off. If it returns, its path is probed again.
             del self._searches[to]
             self._restore(to)
         elif now >= search.next_at:
@@ -186,6 +194,15 @@ class PathProber:
             self._raise_timers[to] = _RaiseTimer(search.request, RAISE_S_MIN, now + RAISE_S_MIN)
             self.sizes.reduced[to] = size
             self.on_change(to, size)
+            if search.request == self._own_request:
+                self._probe_other_servers(search.target, now)
+
+    def _probe_other_servers(self, target: int, now: float) -> None:
+        """Probe paths that may share the faulty hop, so that each need not stall a request."""
+        unreduced = (to for to in self._servers() if to not in self.sizes.reduced)
+        for to in islice(unreduced, _STARTS_MAX):
+            if to not in self._searches:
+                self._start(to, self._own_request, target, now)
 
     def _restore(self, to: Address) -> None:
         if self._raise_timers.pop(to, None) is not None:

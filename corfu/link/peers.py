@@ -80,6 +80,7 @@ class Peer:
         "_variance",
         "heard_at",
         "in_flight",
+        "is_server",
         "large_reply_at",
         "long_bursts",
         "mean",
@@ -96,6 +97,8 @@ class Peer:
         self._settings = settings
         self._rng = rng
         self._timeout = settings.retransmit_s_initial
+        self.is_server = False
+        """Whether it has been sent a request."""
         self._variance = 0.0
         self._backoff = 0
         self.send_count = 0

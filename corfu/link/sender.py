@@ -112,6 +112,10 @@ class Sender:
         else:
             self._counters.abandoned += 1
 
+    def servers(self) -> list[Address]:
+        """Return the peers that have been sent a request."""
+        return [to for to, peer in self._peers.items() if peer.is_server]
+
     def ask(self, to: Address, message: Message, now: float, budget_s: float) -> bool:
         """See `Link.ask`."""
         request = message.request
@@ -124,6 +128,7 @@ class Sender:
         # and its reply time is not a round-trip sample.
         park_s = message.wait_ms / 1000 if isinstance(message, Read) else 0.0
         peer = self.peer(to, now)
+        peer.is_server = True
         large = wire.size > BURST_BYTES_MAX and not self._takes_long_burst(message, peer)
         frames = [] if large else self._outbox.burst(to, wire)
         pending = self._pending[request] = PendingRequest(to, wire, budget_s, park_s, frames)

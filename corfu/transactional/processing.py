@@ -216,7 +216,7 @@ class Processor:
             tx._expect_keys(_keys_to_validate(records))
             with tx._running():
                 progress = await self._handle(tx, records, processed)
-            # A large append delays readers, so by default only a single record's writes make one.
+            # A large append delays readers, so by default it is used only for a single record.
             large = None if progress.records <= 1 else False
             await self._caller.in_loop(tx._commit(large=large))
         except TooLargeError as error:

@@ -50,6 +50,20 @@ def test_pending_request_is_repeated_in_smaller_datagrams(size, limit, chosen, d
     assert (a.link.paths.sizes.reduced, a.link.deadline) == ({}, None)
 
 
+@pytest.mark.rule("large-datagrams-are-probed")
+def test_reduced_path_causes_probes_of_other_servers_but_not_of_clients():
+    world = LimitedWorld(1)
+    world.limit = 1472
+    leader, client = B._replace(host="10.0.0.3"), B._replace(host="10.0.0.4")
+    a, _ = world.host(A, JUMBO), world.host(client, JUMBO)
+    a.link._sender.peer(client, world.now)
+    for to, size in ((leader, 100), (B, 5000)):
+        world.host(to, JUMBO, answer)
+        a.ask(to, write(a, bytes(size), 0))
+    world.run_for(3)
+    assert a.link.paths.sizes.reduced == {B: 1200, leader: 1200}
+
+
 @pytest.mark.parametrize(("loss", "reduced_s_max"), [(0.2, 0), (0.5, 30), (1, 0)])
 def test_ordinary_loss_does_not_keep_the_size_low(loss, reduced_s_max):
     world = LimitedWorld(1, Faults(loss=loss))
