@@ -47,10 +47,10 @@ def test_entry_names_its_streams(cluster):
 
 
 def test_key_that_is_too_long_ends_the_append_at_its_line(cluster):
-    lines = b"a:1\n" + b"k" * 70_000 + b":2\nc:3\n"
+    lines = b"a:1\n" + b"k" * 2**20 + b":2\nc:3\n"
     result = command("append", "--stream", "long", "--key-sep", ":", cluster=cluster, stdin=lines)
     assert result.returncode == 2
-    assert b"line 2: its key and headers of 70000 bytes" in result.stderr
+    assert b"line 2: a large append has at most 1,048,576 bytes of keys" in result.stderr
     assert told(cluster, "read --stream long") == b"1\n"
     result = command("read", "--stream", "lung", cluster=cluster)
     assert result.returncode == 2

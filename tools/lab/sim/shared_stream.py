@@ -74,6 +74,7 @@ class SharedStreamWorkload:
         self._allows_large = gateways is None or world.options.gateway_level >= LARGE_LEVEL
         self._gap_s = world.options.shared_stream_gap_s
         self._is_ending = False
+        self._pauses_before_commit = True
 
     async def prepare(self) -> None:
         """Create the streams, and check that no writer starves."""
@@ -178,6 +179,8 @@ class SharedStreamWorkload:
 
     async def _pause_before_commit(self) -> None:
         """Wait, and sometimes for so long that a failover or the archive passes the snapshot."""
+        if not self._pauses_before_commit:
+            return
         if self._rng.random() < 0.05:
             self._clients.pause_caller(0, self._rng.uniform(0, 1.5))
         await self._pause()
@@ -314,7 +317,10 @@ class SharedStreamWorkload:
             unrelated = partial(self._append_if_unchanged, two, b"unwritten")
             for call in plain:
                 await _until_appended(call)
+            # On a fast network, the busy writers could use up their calls while a function sleeps.
+            self._pauses_before_commit = False
             await self._race("a conditional writer", [*commands, unrelated], plain)
+            self._pauses_before_commit = True
             await self._race("a plain writer", plain, commands * 2)
             released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             await self._race("a plain writer", plain, [partial(_lock_stream, two, released)])
