@@ -102,6 +102,8 @@ class ArchiveView:
 
     def without_deleted(self, row: Row, codec: EntryCodec) -> Row | None:
         """Return a row without its deleted records; None if none is left."""
+        if row.offset >= self.deleted_until:
+            return row
         streams = [stream for stream, _ in describe(row, codec)[0]]
         if all(row.offset >= self.complete_from(stream) for stream in streams):
             return row

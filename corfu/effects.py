@@ -27,7 +27,7 @@ class Send(Struct, frozen=True):
     message: Message
     ordered: bool = True
     burst: bool = False
-    """The message is a reply whose receiver asked for it in one burst, whatever its size."""
+    """The message is a reply that fits in one burst, or whose receiver has asked for one."""
 
 
 class SendEncoded(Struct, frozen=True):

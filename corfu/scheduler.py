@@ -98,6 +98,8 @@ class WorkKind(enum.Enum):
 
 _SCANS = (WorkKind.SCANS, WorkKind.FILTERED_SCANS)
 
+_REQUESTS, _STEPS = operator.attrgetter("requests"), operator.attrgetter("steps")
+
 
 class WorkLimits(Struct, frozen=True):
     """Bounds of a scheduler."""
@@ -178,6 +180,7 @@ class Scheduler:
         self._spent_us = 0.0
         self._queues = {kind: _Queue(kind) for kind in WorkKind}
         self._rotation = deque(self._queues.values())
+        self._scan_queues = [self._queues[kind] for kind in _SCANS]
         self._running: Suspended | None = None
         self._loading: set[tuple[Message, Address]] = set()
         self._replied: OrderedDict[tuple[Message, Address], float] = OrderedDict()
@@ -192,12 +195,12 @@ class Scheduler:
     @property
     def has_queued_work(self) -> bool:
         """True if a request or a step waits for its turn."""
-        return any(queue.requests or queue.steps for queue in self._rotation)
+        return any(map(_REQUESTS, self._rotation)) or any(map(_STEPS, self._rotation))
 
     @property
     def has_scans(self) -> bool:
         """True if scans are queued; the fast path must not let new ones overtake them."""
-        return any(self._queues[kind].requests for kind in _SCANS)
+        return any(map(_REQUESTS, self._scan_queues))
 
     @property
     def is_congested(self) -> bool:
@@ -240,6 +243,20 @@ class Scheduler:
         self.has_work = True
         return self._enqueue(queue, request, now)
 
+    def submit_short(
+        self, kind: WorkKind, message: Message, sender: Address, job: Job, now: float
+    ) -> list[Effect]:
+        """Like `submit`, for a request that may cost little more than a call of `run`.
+
+        Such requests share a budget across turns, until they have spent half of it.
+        """
+        had_work = self.has_work
+        effects = self.submit(kind, message, sender, job, now)
+        if not (had_work or self.has_queued_work) and 2 * self._spent_us < self._limits.turn_us:
+            self.has_work = False
+            self._age_replies(now)
+        return effects
+
     def step(self, kind: WorkKind, job: Job, now: float) -> list[Effect]:
         """Run a step that belongs to no request, now or in a later turn."""
         return self.resume(Suspended(self._queues[kind], None), job, now)
@@ -277,7 +294,7 @@ class Scheduler:
         self._spent_us, self.has_work = 0.0, False
         self._age_replies(now)
         effects: list[Effect] = []
-        for _ in WorkKind:
+        for _ in WorkKind if self.has_queued_work else ():
             queue = self._rotation[0]
             self._rotation.rotate(-1)
             while self._spent_us < self._limits.turn_us:

@@ -6,6 +6,8 @@ The encodings are in docs/reference/formats.md.
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -63,13 +65,24 @@ class ArchiveProgress(Struct, frozen=True):
 def config_of(directory: Directory) -> ArchiveConfig | None:
     """Return the archive's settings; None while it is off."""
     row = directory.get(Kind.ARCHIVE, ARCHIVE_CONFIG)
-    return None if row is None else schema.unpack(ArchiveConfig, row)
+    return None if row is None else _decode_config(row)
+
+
+@lru_cache(maxsize=4)
+def _decode_config(row: bytes) -> ArchiveConfig:
+    """Decode the row. It is cached, because each read of the archive needs it."""
+    return schema.unpack(ArchiveConfig, row)
 
 
 def progress_of(directory: Directory) -> ArchiveProgress:
     """Return the current manifest and the operators' requests."""
     row = directory.get(Kind.ARCHIVE, _PROGRESS)
-    return ArchiveProgress() if row is None else schema.unpack(ArchiveProgress, row)
+    return ArchiveProgress() if row is None else _decode_progress(row)
+
+
+@lru_cache(maxsize=4)
+def _decode_progress(row: bytes) -> ArchiveProgress:
+    return schema.unpack(ArchiveProgress, row)
 
 
 def store_progress(directory: Directory, progress: ArchiveProgress) -> None:

@@ -342,8 +342,9 @@ class FilteredReadHandler(BaseReadHandler):
     def read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
         """Submit a ReadFiltered to the scheduler, which serves it now or queues it."""
         kind = WorkKind.FILTERED_SCANS if self._is_scan(message) else WorkKind.SHORT_READS
-        job = partial(self._read, message, sender)
-        return self._context.scheduler.submit(kind, message, sender, job, now)
+        scheduler = self._context.scheduler
+        submit = scheduler.submit_short if message.flags & READ_SPARSE else scheduler.submit
+        return submit(kind, message, sender, partial(self._read, message, sender), now)
 
     def _read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
         sparse = READ_SPARSE if isinstance(message, ReadKeyed) else 0
@@ -429,6 +430,8 @@ class FilteredReadHandler(BaseReadHandler):
             if search.missing:
                 again = partial(self._serve, parked, only, fast, search=search)
                 return self._context.loads.read_pages(search, again)
+            if indexed == ([], message.end):
+                return self._selector.answer_without_match(message, sender)
             if indexed and self._selector.is_sparse(message, indexed[0]):
                 fast = None
         selection = fast and fast.select(

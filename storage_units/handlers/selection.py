@@ -126,6 +126,12 @@ def _asks_for_burst(message: Read | Copy) -> bool:
     return isinstance(message, ReadFiltered) and bool(message.flags & READ_BURST)
 
 
+def _is_short_by_key(message: Read | Copy, listed: Sequence[Entry]) -> bool:
+    if not _allows_sparse(message, len(listed)):
+        return False
+    return sum([len(each.entry) + _ENTRY_OVERHEAD_BYTES for each in listed]) <= PART_BYTES_MAX
+
+
 class FastSelector:
     """Builds replies on the fast path, also from entries that are only in the journal files."""
 
@@ -348,6 +354,11 @@ class Selector:
 
         return context.loads.start(found.uncached, then, keep_names=False)
 
+    def answer_without_match(self, message: Read, sender: Address) -> list[Effect]:
+        """Report that a whole range has no match, as most chains do for a read by key."""
+        found = Selection((), 0, message.end, {}, (), self._context.store.others_durable)
+        return self._replies(message, found, {}, sender)
+
     def _replies(
         self,
         message: Read | Copy,
@@ -404,7 +415,8 @@ class Selector:
             parts.append((end, end, []))
         # If a listed record still awaits its fsync, the reply waits for it too.
         ordered = not found.durable
-        burst = _asks_for_burst(message)
+        # A short reply is one burst in any case, and with the flag the fast path sends it at once.
+        burst = _asks_for_burst(message) or _is_short_by_key(message, listed)
         return [
             Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered, burst)
             for first, last, group in parts

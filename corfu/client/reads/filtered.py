@@ -412,7 +412,21 @@ class _SegmentScan:
         self._tasks.remove(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._error = self._error or error
-        self._changed.set()
+        self._wake_reader()
+
+    def _wake_reader(self) -> None:
+        if not (self._only.keys and self._error is None and self._awaits_first_replies()):
+            self._changed.set()
+
+    def _awaits_first_replies(self) -> bool:
+        """Return True if `next` can neither return nor request anything until a chain replies."""
+        first_end, is_waiting = self._first_stripe_end, False
+        for chain in self._chains:
+            if chain.reached < first_end and _is_running(chain.in_flight):
+                is_waiting = True
+            elif chain.reached < self.end or (chain.values and chain.values[0].offset < first_end):
+                return False
+        return is_waiting
 
     async def _poll(self, chain: _ChainScan) -> None:
         """Read the new entries of a busy chain."""
@@ -634,11 +648,11 @@ class _SegmentScan:
             new.insert(0, Value(chain.reached, State.TRIMMED))
         wanted = [value for value in new if self._matches(value)]
         chain.reached = max(chain.reached, chain.span.first_from(reached))
-        self._changed.set()
+        chain.values += wanted
+        self._wake_reader()
         if new:
             self._mark_granted(new[-1].offset)
         if wanted:
-            chain.values += wanted
             chain.size += sum(map(memory_cost, wanted))
             is_pushed = chain.subscription is not None and chain.subscription.is_confirmed
             if not is_pushed and chain.parked and chain.parked is not asyncio.current_task():
