@@ -8,7 +8,7 @@ from corfu.archiver import key_index_file
 from corfu.archiver.key_index_file import KeyIndex
 from corfu.storage_units.storage.index_search import IndexSearch
 from corfu.tools.lab.sim.indexes import index_constants
-from corfu.transactional import guarded
+from corfu.transactional import stream_conditions
 from corfu.transactional.row_cache import RowCache
 from tests.planted.planting import edit, plant
 from tests.planted.registry import BUGS
@@ -77,6 +77,6 @@ def test_comparison_finds_an_incomplete_index(name, seed):
 
 def test_comparison_finds_a_condition_that_skips_the_archive():
     skip = "max(start, stream.start", "max(start, min(until, log.backend.archived_until)"
-    bug = plant([edit(guarded, "_check_stream", skip)])
+    bug = plant([edit(stream_conditions, "check_stream", skip)])
     with bug, pytest.raises(AssertionError, match="was accepted"):
         compare(3)
