@@ -315,7 +315,8 @@ class SharedStreamWorkload:
             plain += [partial(self._produce, b"busy")] * (self._producer is not None)
             commands = [partial(self._transact, log, b"busy") for log in (one, two)]
             unrelated = partial(self._append_if_unchanged, two, b"unwritten")
-            for call in plain:
+            # A connection's first calls may wait for older servers that ignore a request.
+            for call in (*commands, unrelated, *plain):
                 await _until_appended(call)
             # On a fast network, the busy writers could use up their calls while a function sleeps.
             self._pauses_before_commit = False
