@@ -131,7 +131,9 @@ class SharedStreamWorkload:
             self._world.count(f"shared stream: {self._history.writes[record.data].kind}")
         options = self._world.options
         # The checks of backups and of Kafka's topics do not expect this deletion.
-        if options.archivers and not (
+        # A late archive may still be off.
+        has_archive = options.archivers and not options.archive_late
+        if has_archive and not (
             options.backup_gap_s or (options.kafka_clients and options.gateways)
         ):
             await self._check_trimmed_history(self._rng.choice(records))
