@@ -50,6 +50,7 @@ class Clients:
         *,
         working: bool = True,
         trims: bool = True,
+        large_share: float = OPTIONS.large_share,
         link: LinkSettings | None = None,
     ) -> None:
         """Create the clients.
@@ -58,6 +59,7 @@ class Clients:
             cluster: The cluster to use.
             working: Whether they run a workload on their own.
             trims: Whether they trim.
+            large_share: The fraction of their records that may need several datagrams.
             link: Link settings, or None for those that suit loopback.
         """
         self.history: list[Operation] = []
@@ -67,6 +69,7 @@ class Clients:
         self._numbers = 0
         self._log: corfu.Log | None = None
         options = OPTIONS if trims else replace(OPTIONS, trim_clients=0.0)
+        options = replace(options, large_share=large_share)
         names = (("plain", False), ("ordered", True)) if working else ()
         self._workloads = [
             Workload(

@@ -56,7 +56,8 @@ async def test_rebuild_completes_after_every_role_is_killed(
                 await asyncio.gather(*(first.append(length=RECORD_BYTES) for _ in range(10)))
         client = ClientProcess(cluster, "killed", tmp_path)
         # Only the one that is killed trims, and little: there must be enough left to be copied.
-        async with Clients(cluster, trims=False) as clients:
+        # The dropped copies fill the window to the new unit, so a large record would wait too.
+        async with Clients(cluster, trims=False, large_share=0) as clients:
             await client.start()
             cut = _cut(cluster, network)
             await cluster.process("storage", DIES).kill()
