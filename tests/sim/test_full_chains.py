@@ -92,7 +92,7 @@ def disks(*sizes_mib, chains=2, copies=2, file_kib=128, **options):
             **options,
         )
         for host, size in zip(world.units, sizes_mib, strict=True):
-            host.disk.capacity_bytes = size * MIB
+            host.disk.capacity_bytes = int(size * MIB)
         world.play(whole)
 
     return as_test(run)
@@ -128,8 +128,9 @@ async def test_full_chain_stays_out_through_failovers_and_returns_after_a_trim(w
 
 
 @pytest.mark.parametrize("fault", ["none", "leader", "spare restarts", "spare dies"])
-@disks(2, 2, 9, 9, 1, 9, 2)
+@disks(2, 2, 9, 9, 1, 9, 2.125)
 async def test_read_only_chain_is_repaired_with_the_spare_of_its_size(world, fault):
+    """The spare has room for one more journal file, because a restart leaves one partly used."""
     await world.fill_first_chain()
     world.units[0].kill()
     await world.until(lambda: world.detached == [7])

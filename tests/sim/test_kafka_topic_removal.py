@@ -76,11 +76,14 @@ async def sizes_after(scenario, numbers, batch):
     await asyncio.sleep(REMOVED_S + SHAPES_EVERY_S)
     brokers = [host.gateway.broker for host in scenario.gateways]
     cached = [(each.log.directory.known, each.log.directory.names) for each in brokers]
+    rows = {kind: len(directory_of(scenario).entries(kind)) for kind in Kind}
+    # A stream has no such row if no offset was closed at its creation.
+    assert rows.pop(Kind.HISTORY) <= len(streams(scenario))
     return (
         [len(each.state.generations) for each in brokers],
         [len(cache) for caches in cached for cache in caches],
         # The leader's samples of the tail depend on time, not on topics.
-        [len(directory_of(scenario).entries(k)) for k in Kind if k is not Kind.RETENTION],
+        [count for kind, count in rows.items() if kind is not Kind.RETENTION],
     )
 
 
