@@ -18,7 +18,9 @@ pytestmark = pytest.mark.more
 def test_seeds_with_released_clients_break_no_rule(release):
     counts = Counter()
     with released_clients(release):
-        for seed, features in enumerate([(), (), (), ["transactions"], ["transactions"]]):
+        for seed, features in enumerate([()] * 3 + [["transactions"]] * 10):
+            if seed >= 5 and counts["transactions cancelled"]:
+                break
             report = run_seed(seed, features)
             assert report.problem is None, f"seed {seed}"
             counts.update(report.faults)

@@ -144,9 +144,12 @@ def test_delayed_control_request_moves_the_timer_of_the_gap_search() -> None:
 def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
     """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
     choices = SeedChoices("safety", (*UNSTRESSED, "keys=off", "seconds=2"))
-    report = simulate(820010, choices.options(820010))
-    assert report.problem is None
-    assert any("it becomes a spare" in event for event in report.event_list)
+    for seed in range(820010, 820050):
+        report = simulate(seed, choices.options(820010))
+        assert report.problem is None, f"seed {seed}"
+        if any("it becomes a spare" in event for event in report.event_list):
+            return
+    pytest.fail("no unit has become a spare")
 
 
 @pytest.mark.more
