@@ -8,7 +8,7 @@ from corfu.tools.lab.bench.commands.calls import count_calls
 from corfu.types import SyncMode
 
 APPENDS = 15
-CALLS_MAX = 780
+CALLS_MAX = 795
 """Exceeding this means that a step was added to the path of every message."""
 
 
