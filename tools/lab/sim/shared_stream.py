@@ -315,8 +315,10 @@ class SharedStreamWorkload:
             ]
             plain: list[_BoundCall] = [partial(self._append, log, b"busy") for log in (one, three)]
             plain += [partial(self._produce, b"busy")] * (self._producer is not None)
-            commands = [partial(self._transact, log, b"busy") for log in (one, two)]
-            unrelated = partial(self._append_if_unchanged, two, b"unwritten")
+            commands: list[_BoundCall] = [
+                partial(self._transact, log, b"busy") for log in (one, two)
+            ]
+            unrelated: _BoundCall = partial(self._append_if_unchanged, two, b"unwritten")
             # A connection's first calls may wait for older servers that ignore a request.
             for call in (*commands, unrelated, *plain):
                 await _until_appended(call)
