@@ -45,7 +45,7 @@ $(INSTALLED): pyproject.toml setup.py corfu/fastpath/Cargo.toml $(shell find cor
 	@if command -v cargo >/dev/null; then \
 		echo "pip's step 'Building editable' compiles the optimized Rust fast path, which takes a few minutes."; \
 	else \
-		echo "cargo not found: the Rust fast path is not built; everything works, but more slowly (see docs/reference/installation.md)" >&2; \
+		echo "cargo not found: the Rust fast path is not built; everything works, but more slowly (see docs/start/install.md)" >&2; \
 	fi
 	$(BIN)/python -m pip install --disable-pip-version-check --progress-bar off -e '.[dev]'
 	@touch $@
@@ -121,7 +121,7 @@ test-all: check ## Run all tests; some need system packages, which are installed
 		echo "not installed: the extra 'all'; the tests that need it are skipped" >&2
 	CORFU_TESTS=full $(BIN)/pytest $(SPREAD) -n 4 -m ''
 
-rules: ## List the tests that cover each rule of docs/reference/protocol.md
+rules: ## List the tests that cover each rule of docs/internals/protocol.md
 	@"$(PYTHON)" -m tests.rules
 
 ifneq ($(wildcard $(INSTALLED)),)
@@ -136,7 +136,7 @@ demo: $(DEMO)/.installed
 	@CORFU_FAST_PATH=off PYTHONSAFEPATH=1 PYTHONPATH="$(CURDIR)/$(DEMO)/view" $(DEMO)/bin/python -m corfu.tools.lab.demo
 endif
 
-recommender: $(INSTALLED) ## Run the example shop with live recommendations (docs/recommender.md)
+recommender: $(INSTALLED) ## Run the example shop with live recommendations (docs/start/tutorial.md)
 	@data=$$(mktemp -d) && trap 'rm -rf "$$data"' EXIT && trap : INT TERM HUP && \
 		$(BIN)/corfu dev --data "$$data" $(DEV) -- $(BIN)/python -m examples.recommender $(SHOP)
 

@@ -3,7 +3,7 @@
 A large manifest is stored as a *root* file and *pages*, the nodes of its `FileTree`. The root
 includes the last node of each level, so a commit that changes only the newest files writes no page.
 
-Field names are a stored format; see docs/reference/formats.md.
+Field names are a stored format; see docs/internals/formats.md.
 """
 
 from __future__ import annotations

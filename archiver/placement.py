@@ -1,6 +1,6 @@
 """Chooses the archivers that store a file, by rendezvous hashing across zones. No I/O.
 
-All versions must compute the same owners; see docs/reference/formats.md.
+All versions must compute the same owners; see docs/internals/formats.md.
 """
 
 from __future__ import annotations

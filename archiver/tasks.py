@@ -3,7 +3,7 @@
 A *task* is a cut, a rewrite or a compaction pass. It consists of numbered steps. A step that builds
 files leaves them in that archiver's memory, until `StoreFiles` supplies their manifest's number.
 
-The tags and field names are a wire format; see docs/reference/formats.md.
+The tags and field names are a wire format; see docs/internals/formats.md.
 """
 
 from __future__ import annotations

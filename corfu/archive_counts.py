@@ -1,7 +1,7 @@
 """The directory cell that records how far the archivers have assigned Kafka offsets. No I/O.
 
 They do so until a cluster's first gateway starts (rule `first-gateway-continues`). The encoding is
-in docs/reference/formats.md.
+in docs/internals/formats.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Gateways publish both in directory cells. The sequencer leader enforces them, so they apply to every
 client and whether or not a gateway runs (rule `trim-limit`). No I/O. The encodings are in
-docs/reference/formats.md.
+docs/internals/formats.md.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@
 # gateway-1:19092,gateway-2:19092.
 #
 # There are no keys, so anyone who can reach a gateway has full access. The ports are published on
-# loopback only. Read docs/security.md before you change that.
+# loopback only. Read docs/operate/security.md before you change that.
 
 name: corfu
 

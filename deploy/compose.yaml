@@ -5,7 +5,7 @@
 #   docker compose -f deploy/compose.yaml run --rm client status
 #   docker compose -f deploy/compose.yaml run --rm -T client append < README.md
 #
-# In production, put replicas and units on separate machines: see docs/deployment.md.
+# In production, put replicas and units on separate machines: see docs/operate/deploy.md.
 # The processes listen on the network below, not on loopback, and this cluster has no keys:
 # anyone who can reach it can read, write and trim the log. No port is published. The host itself
 # can use the addresses directly: CORFU_CLUSTER=172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700

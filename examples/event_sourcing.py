@@ -1,4 +1,4 @@
-"""An event-sourced order service, which docs/event-sourcing.md explains."""
+"""An event-sourced order service, which docs/python/event-sourcing.md explains."""
 
 import asyncio
 from typing import Literal

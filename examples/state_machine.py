@@ -1,4 +1,4 @@
-"""A replicated counter with an elected leader, which docs/state-machines.md explains."""
+"""A replicated counter with an elected leader, which docs/python/state-machines.md explains."""
 
 import asyncio
 from contextlib import suppress

@@ -156,7 +156,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     """
 
     carries: bool = True
-    """Whether the leader relays small entries for clients (docs/reference/protocol.md)."""
+    """Whether the leader relays small entries for clients (docs/internals/protocol.md)."""
 
     enable_all_features: bool = True
     """Whether a new cluster enables all features at its start, which locks out older releases.

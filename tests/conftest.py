@@ -132,7 +132,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print the counts that tests have recorded in the property `figures`, for docs/evidence.md."""
+    """Print the counts that tests have recorded in the property `figures`."""
     counted = [
         (report.nodeid, value)
         for report in terminalreporter.getreports("passed")

@@ -1,4 +1,4 @@
-"""`make rules`: prints the tests that cover each rule of docs/reference/protocol.md.
+"""`make rules`: prints the tests that cover each rule of docs/internals/protocol.md.
 
 A test declares its rules with a marker: `@pytest.mark.rule("head-decides")`.
 """
@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[1]
 
 def section() -> str:
     """Return the part of the page that lists the rules."""
-    return (ROOT / "docs" / "reference" / "protocol.md").read_text().split("\n## Rules\n")[1]
+    return (ROOT / "docs" / "internals/protocol.md").read_text().split("\n## Rules\n")[1]
 
 
 def rules() -> list[tuple[str, str]]:

@@ -2,7 +2,7 @@
 
 A tool that copies or deletes records must handle all of these. tests/unit/test_stream_state.py
 finds the places that store state, and fails unless each is listed here. It also compares
-docs/reference/stream-state.md with this table.
+docs/operate/backups.md with this table.
 """
 
 from __future__ import annotations

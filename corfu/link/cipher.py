@@ -2,7 +2,7 @@
 
 This is the Python fallback of the fast path's cipher. It does the per-datagram work, and queues
 anything unusual as an event for `corfu.link.handshake`. The byte layout is in
-docs/reference/formats.md. The design follows OSCORE (RFC 8613): derived keys, counters and a replay
+docs/internals/formats.md. The design follows OSCORE (RFC 8613): derived keys, counters and a replay
 window, with a cookie exchange in place of a key exchange.
 """
 

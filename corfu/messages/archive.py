@@ -1,6 +1,7 @@
 """Messages about the archive and the policies of streams, numbered 210 to 239.
 
-A replica older than `ARCHIVE_VERSION` does not reply to them. docs/archive.md describes the design.
+A replica older than `ARCHIVE_VERSION` does not reply to them.
+docs/internals/archive.md describes the design.
 """
 
 from __future__ import annotations

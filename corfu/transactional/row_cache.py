@@ -1,7 +1,7 @@
 """`RowCache`: reads single rows of tables, and keeps the recently used ones.
 
 The leader's write marks validate a cached row, and the index by key finds any other. A caller that
-reads many rows has the table scanned instead. See "Single rows" in docs/reference/protocol.md.
+reads many rows has the table scanned instead. See "Single rows" in docs/internals/protocol.md.
 """
 
 from __future__ import annotations

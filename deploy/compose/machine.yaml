@@ -7,7 +7,7 @@
 # 60-corfu.conf into /etc/sysctl.d, and run sysctl --system.
 #
 # cluster.key is empty in a cluster without keys, and then anyone who can reach a server can read, append and
-# trim (docs/security.md).
+# trim (docs/operate/security.md).
 #
 # A data folder belongs permanently to its server. Never restore an old copy of it, or start a server on a
 # copy. Each folder is formatted once, on the first start. If the disk of storage-3 is lost, run:

@@ -1,8 +1,8 @@
 # The cluster "$name" for Kubernetes 1.32 or newer: kubectl apply -f FILE
 #
-# Keep this file: it names the servers and is used to format their folders. See docs/deployment.md for
+# Keep this file: it names the servers and is used to format their folders. See docs/operate/deploy.md for
 # how to operate them. Keys are not in this file, but in the secrets whose names end in -key.
-# Without keys, anyone who can reach a server can read, append and trim (docs/security.md).
+# Without keys, anyone who can reach a server can read, append and trim (docs/operate/security.md).
 
 # Gives each server its own DNS name, even while it is starting: POD.$name.$namespace.svc
 apiVersion: v1

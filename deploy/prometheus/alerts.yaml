@@ -1,4 +1,4 @@
-# Alert rules for a cluster monitored by `corfu console`. See docs/reference/monitoring.md.
+# Alert rules for a cluster monitored by `corfu console`. See docs/reference/metrics.md.
 groups:
   - name: corfu
     rules:

@@ -1,1 +1,1 @@
-"""Example shop whose recommendations update on every click. See docs/recommender.md."""
+"""Example shop whose recommendations update on every click. See docs/start/tutorial.md."""

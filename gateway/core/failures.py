@@ -1,4 +1,4 @@
-"""Which errors of the log are temporary. docs/reference/gateway-errors.md has what clients get."""
+"""Which errors of the log are temporary. docs/clients/sharing-streams.md has what clients get."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The rules for who owns a stream, sets its retention and deletes its records. No I/O.
 
-All gateways decide by these rules, and docs/reference/ownership.md has the resulting table. The
+All gateways decide by these rules, and docs/clients/sharing-streams.md has the resulting table. The
 owner is the interface that has created the stream. It is derived from the stream's policy, its
 shape and the catalogs of Kinesis and Pulsar, so the streams of earlier releases have one too.
 """

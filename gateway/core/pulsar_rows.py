@@ -1,7 +1,7 @@
 """The tables of Pulsar gateways, with their keys and rows. Tools use them without any extra.
 
 The catalog `pulsar:topics` has JSON rows. Each topic also has a state table, whose values are
-described in docs/reference/formats.md.
+described in docs/internals/formats.md.
 """
 
 from __future__ import annotations

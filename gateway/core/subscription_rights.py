@@ -2,7 +2,7 @@
 
 Group rules apply to a subscription's name as they do to a Kafka group. Without such a rule, a
 tenant may use the subscriptions that it owns, and all those of a stream that it may delete. An
-owner is the label of a key. docs/reference/subscription-rights.md has the rules.
+owner is the label of a key. docs/operate/tenants.md has the rules.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The Kinesis gateway, which serves the API of Amazon Kinesis Data Streams (docs/kinesis.md)."""
+"""The Kinesis gateway, with the API of Kinesis Data Streams (docs/clients/kinesis.md)."""

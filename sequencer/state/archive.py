@@ -1,7 +1,7 @@
 """The archive's part of the directory: its settings, its marks and its current manifest.
 
 No I/O. Every command tolerates being applied late or twice. `state/policies.py` has the streams.
-The encodings are in docs/reference/formats.md.
+The encodings are in docs/internals/formats.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A *shape* is a stream's partitioning and compaction setting. A *cell* is a small, versioned value.
 No I/O. Every command tolerates being applied late or twice. The encodings are in
-docs/reference/formats.md.
+docs/internals/formats.md.
 """
 
 from __future__ import annotations

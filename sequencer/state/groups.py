@@ -1,7 +1,7 @@
 """The replicated state of consumer groups: ranges of hash slots, with owner, fence and cursor.
 
 No I/O. Every change is a compare-and-set on the fence (a fencing token) of each slot, so a late or
-duplicate command changes nothing. The encodings are in docs/reference/formats.md.
+duplicate command changes nothing. The encodings are in docs/internals/formats.md.
 """
 
 from __future__ import annotations

@@ -342,7 +342,7 @@ def _vote(record: JournalRecord) -> Vote:
 
 
 def _with(durable: Durable, record: JournalRecord) -> Durable:
-    """Return the journal's state after one more record; see docs/reference/formats.md."""
+    """Return the journal's state after one more record; see docs/internals/formats.md."""
     slot, ballot, _ = _vote(record)
     if record.kind == _PROMISED:
         return durable._replace(promised=max(durable.promised, ballot))

@@ -84,7 +84,7 @@ def install_in_private_mounts(folder, script, env=None):
 
 def restart_runbook(marker):
     """Return the runbook's script with `corfu deploy restart` that contains a text."""
-    scripts = blocks("reference/runbooks.md", "sh")
+    scripts = blocks("operate/runbooks.md", "sh")
     (script,) = (each for each in scripts if "deploy restart" in each and marker in each)
     return script
 

@@ -13,5 +13,5 @@ def blocks(page, language):
 
 
 def started(snippet, names):
-    code = compile(snippet, "streams.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    code = compile(snippet, "python/streams.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     return asyncio.create_task(eval(code, names))

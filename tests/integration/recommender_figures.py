@@ -1,4 +1,4 @@
-"""Measures the figures in docs/recommender.md in a browser, and retakes its screenshot.
+"""Measures the figures in docs/start/tutorial.md in a browser, and retakes its screenshot.
 
 .venv/bin/python -m tests.integration.recommender_figures
 """

@@ -145,7 +145,7 @@ class MixedCluster:
         await self.running[name].ready()
 
     async def replace(self, name, *, old):
-        """Restart a server as docs/upgrades.md says, and wait until the cluster is healthy."""
+        """Restart a server as the manual says, and wait until the cluster is healthy."""
         process = self.running[name]
         assert await process.terminate() == 0
         # An old replica rightly raises an alarm at a command that it does not know.

@@ -194,7 +194,7 @@ def fill_topic(servers, name, configs):
 
 
 async def test_guide_runs_as_written_and_old_configs_delete_only_after_adoption(tmp_path):
-    script = "".join(blocks("retention.md", "sh"))
+    script = "".join(blocks("operate/retention.md", "sh"))
     # Only a cluster that has started without an archive has topics to adopt.
     settings = ("idle_archive=false",)
     async with local_cluster(tmp_path, **SMALL_SHAPE, gateways=1, settings=settings) as cluster:
@@ -216,7 +216,9 @@ async def test_guide_runs_as_written_and_old_configs_delete_only_after_adoption(
             await shell(cluster, f"corfu archive on{after}")
             async with corfu.connect(cluster.cluster) as log:
                 await check_adoption(cluster, log)
-                await started(blocks("retention.md", "python")[0], {"corfu": corfu, "log": log})
+                await started(
+                    blocks("operate/retention.md", "python")[0], {"corfu": corfu, "log": log}
+                )
                 assert await data_of(log, "clicks") == []
         finally:
             archiver.terminate()

@@ -52,7 +52,7 @@ def outcome(*arguments, cluster=None):
 
 
 async def test_restore_drill_of_the_guide_runs_as_written(tmp_path):
-    (drill,) = (block for block in blocks("backups.md", "sh") if "--restore" in block)
+    (drill,) = (block for block in blocks("operate/backups.md", "sh") if "--restore" in block)
     # Only the ports differ, because the guide's may be in use.
     drill = drill.replace("9800", str(free_base_port(9)))
     async with local_cluster(tmp_path / "log", **SMALL_SHAPE) as cluster:

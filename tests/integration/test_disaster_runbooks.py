@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.more, pytest.mark.processes, pytest.mark.timeout(400)]
 
 
 def block_with(text, replacements):
-    (block,) = (each for each in blocks("reference/runbooks.md", "sh") if text in each)
+    (block,) = (each for each in blocks("operate/runbooks.md", "sh") if text in each)
     pattern = "|".join(map(re.escape, replacements)) or "(?!)"
     return re.sub(pattern, lambda found: str(replacements[found[0]]), block)
 

@@ -161,7 +161,7 @@ async def test_programs_and_snippets_of_the_guides_run_as_written(tmp_path):
         printed = program_output(cluster, sys.executable, ROOT / "examples/event_sourcing.py")
         assert printed == "payment-1 True\npayment-1 True\npayment-2 False\n"
         async with corfu.connect(cluster.cluster) as log:
-            for page in ("event-sourcing.md", "state-machines.md"):
+            for page in ("python/event-sourcing.md", "python/state-machines.md"):
                 await started(blocks(page, "python")[0], {"log": log})
         argv, output = (sys.executable, ROOT / "examples/state_machine.py"), tmp_path / "output"
         with background(argv, output, env=environment(cluster)):

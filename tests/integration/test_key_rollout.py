@@ -1,4 +1,4 @@
-"""A cluster on three machines gets keys, as docs/security.md says, while a producer appends.
+"""A cluster on three machines gets keys, as the manual says, while a producer appends.
 
 With `-s` it prints the producer's longest pause in each step. That is the time a unit takes to
 start, so run it on an idle machine.

@@ -23,7 +23,7 @@ SETTINGS = ("unit_dead_s=10", "host_dead_s=10")
 
 
 def runbook_blocks():
-    text = (ROOT / "docs/reference/runbooks.md").read_text()
+    text = (ROOT / "docs/operate/runbooks.md").read_text()
     section = text.partition("\n## Restart a unit or a machine\n")[2].partition("\n## ")[0]
     blocks = re.findall(r"^```sh\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
     return [[shlex.split(line, comments=True) for line in each.splitlines()] for each in blocks]

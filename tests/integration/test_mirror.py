@@ -40,7 +40,7 @@ def test_mirror_is_promoted_after_its_source_has_stopped(tmp_path):
 
 
 def runbook_steps():
-    text = (Path(__file__).parents[2] / "docs/reference/runbooks.md").read_text()
+    text = (Path(__file__).parents[2] / "docs/operate/runbooks.md").read_text()
     section = text.partition("## Fail over to a standby")[2].partition("\n## ")[0]
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 

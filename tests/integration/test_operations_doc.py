@@ -1,4 +1,4 @@
-"""The commands under "Start by hand" in docs/deployment.md start a working cluster."""
+"""The commands under "Start by hand" in docs/operate/deploy.md start a working cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 def _blocks() -> list[str]:
-    text = (ROOT / "docs" / "deployment.md").read_text()
+    text = (ROOT / "docs" / "operate/deploy.md").read_text()
     section = text.partition("\n## Start by hand\n")[2].partition("\n## ")[0]
     return re.findall(r"^```sh\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
 

@@ -1,4 +1,4 @@
-"""docs/reference/resizing.md runs as written under load. Each machine is a loopback address."""
+"""docs/operate/resize.md runs as written under load. Each machine is a loopback address."""
 
 import asyncio
 import re
@@ -33,7 +33,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses"),
 ]
 
-FIRST, START, FORMAT, COPIES, GROW, SHRINK = blocks("reference/resizing.md", "sh")
+FIRST, START, FORMAT, COPIES, GROW, SHRINK = blocks("operate/resize.md", "sh")
 PAUSE_S_MAX = 2.0
 
 

@@ -1,4 +1,4 @@
-"""The examples of docs/streams.md, and that of docs/reference/porting.md, run as written."""
+"""The examples of docs/python/streams.md, and that of docs/python/porting.md, run as written."""
 
 import asyncio
 import sys
@@ -38,13 +38,13 @@ async def test_snippets_and_commands_of_the_manual_work_as_documented(tmp_path):
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
         async with corfu.connect(cluster.cluster) as log:
             names = {"corfu": corfu, "log": log}
-            appending, *endless = blocks("streams.md", "python")
+            appending, *endless = blocks("python/streams.md", "python")
             await started(appending, names)
             for snippet, expected in zip(endless, PRINTED, strict=True):
                 assert await first_printed(snippet, names, len(expected)) == expected
             assert [each.data async for each in log.stream("clicks.dead").scan()] == [b"mug"]
-        commands = "".join(blocks("streams.md", "sh"))
+        commands = "".join(blocks("python/streams.md", "sh"))
         assert "mug\ntent\nlamp\n" in program_output(cluster, "sh", "-ec", commands)
-        [program] = blocks("reference/porting.md", "python")
+        [program] = blocks("python/porting.md", "python")
         printed = program_output(cluster, sys.executable, "-c", program)
         assert printed == "b'account-7' b'250'\nb'account-7' b'990'\n"

@@ -1,4 +1,4 @@
-"""The commands for tenants, as docs/security.md gives them, with real gateways and clients."""
+"""The commands for tenants, as the manual gives them, with real gateways and clients."""
 
 import asyncio
 import re
@@ -73,11 +73,11 @@ async def check_console(site, profile):
 
 
 def test_commands_of_the_manual_add_a_tenant_whose_usage_the_console_shows(site, tmp_path):
-    (script,) = (each for each in blocks("security.md", "sh") if "create tenant" in each)
+    (script,) = (each for each in blocks("operate/security.md", "sh") if "create tenant" in each)
     env = environment(site.cluster) | {"CORFU_KEY": str(site.key_file("admin"))}
     with start_gateway(site) as (_, address):
         shown = subprocess.check_output(["sh", "-ec", script], env=env, cwd=site.folder, text=True)
-        (expected,) = blocks("security.md", "text")
+        (expected,) = blocks("operate/security.md", "text")
         assert " ".join(shown.split()).endswith(" ".join(expected.split()))
         assert produce(site, address, "ads", "ads.clicks") is None
         assert produce(site, address, "ads", "prices") == KafkaError.TOPIC_AUTHORIZATION_FAILED

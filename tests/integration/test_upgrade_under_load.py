@@ -1,4 +1,4 @@
-"""A released cluster with all features is upgraded as docs/upgrades.md says, while its clients run.
+"""A released cluster with all features is upgraded as the manual says, while its clients run.
 
 The native clients, the mirror and the backup keep the old version throughout.
 """

@@ -1,4 +1,4 @@
-"""The code and commands of docs/reference/web-frameworks.md."""
+"""The code and commands of docs/python/web-frameworks.md."""
 
 import http.client
 import json
@@ -15,8 +15,8 @@ from tests.integration.running import DEADLINE_S, background, environment, event
 
 pytestmark = [pytest.mark.more, pytest.mark.processes]
 
-FASTAPI, FLASK, CONFIG = blocks("reference/web-frameworks.md", "python")
-UVICORN, GUNICORN = blocks("reference/web-frameworks.md", "sh")
+FASTAPI, FLASK, CONFIG = blocks("python/web-frameworks.md", "python")
+UVICORN, GUNICORN = blocks("python/web-frameworks.md", "sh")
 UNPATCHED = CONFIG.replace("monkey.patch_all()", "import corfu.sync")
 
 SERVERS = {

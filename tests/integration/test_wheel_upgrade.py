@@ -1,4 +1,4 @@
-"""The upgrade of docs/upgrades.md, from 038a95d on three machines, and then each new feature.
+"""The documented upgrade, from 038a95d on three machines, and then each new feature.
 
 Clients of 038a95d run throughout on a fourth machine, which is never upgraded. The test builds both
 wheels, so it needs the git history, cargo and a package index.
@@ -26,7 +26,7 @@ EXTRAS = "[kafka,kinesis,pulsar]"
 STEP_S_MAX = 300
 VERIFY_S = sized(5, 5, 60)
 
-UPGRADES = (ROOT / "docs" / "upgrades.md").read_text()
+UPGRADES = (ROOT / "docs" / "operate/upgrades.md").read_text()
 OLD_CLIENTS = ROOT / "tests" / "integration" / "released" / "038a95d_clients.py"
 ORDERS = "mug\ntent\nlamp\n"
 
@@ -88,7 +88,7 @@ class Site:
         self.shell(self.clients, f"cd {ROOT}; {program}", key)
 
     def add_service(self, machine, kind, options, sources=ROOT):
-        """Add a gateway or an archiver as docs/deployment.md says, and wait until it serves."""
+        """Add a gateway or an archiver as docs/operate/deploy.md says, and wait until it serves."""
         self.shell(
             machine,
             f"""cp {sources}/deploy/systemd/corfu-{kind}@.service /etc/systemd/system

@@ -1,4 +1,4 @@
-"""Follows docs/kafka-migration.md with Kafka, MirrorMaker 2 and Karapace.
+"""Follows docs/clients/kafka-migration.md with Kafka, MirrorMaker 2 and Karapace.
 
     pytest tests/kafka/test_migration.py -m long -s
 
@@ -186,7 +186,7 @@ class Migration:
     def guide(self, language):
         return [
             block.replace("kafka1:9092", self.old).replace("gateway1:9092", self.new)
-            for block in blocks("kafka-migration.md", language)
+            for block in blocks("clients/kafka-migration.md", language)
         ]
 
     @contextmanager

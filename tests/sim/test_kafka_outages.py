@@ -37,7 +37,7 @@ RETRIED = {
     }.items()
     for name in names.split()
 }
-"""The codes that clients retry, from the sources that docs/reference/gateway-errors.md lists."""
+"""The codes that clients retry, from the sources that docs/clients/sharing-streams.md lists."""
 
 MISSING_TOPIC = r.Sample(lambda n: r.metadata(f"{n.topic}.new", creates=True), {}, variant="new")
 

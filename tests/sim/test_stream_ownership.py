@@ -21,7 +21,7 @@ from tests.sim.interfaces import HOUR_S, INTERFACES, PROTOCOLS, site_test
 
 pytestmark = pytest.mark.more
 
-PAGE = Path(__file__).parents[2] / "docs/reference/ownership.md"
+PAGE = Path(__file__).parents[2] / "docs/clients/sharing-streams.md"
 OWN = Rule(ResourceType.TOPIC, "shop-", True, Operation.ALL)
 READ = Rule(ResourceType.TOPIC, "*", False, Operation.READ)
 GATEWAY_OWNERS = "Kinesis", "Pulsar"

@@ -1,4 +1,4 @@
-"""Parsers for the examples and tables in docs/reference/formats.md and golden_vectors.md.
+"""Parsers for the examples and tables in docs/internals/formats.md and golden_vectors.md.
 
 A `hex NAME` block holds bytes, a `python NAME` block the value that they encode.
 """
@@ -37,7 +37,7 @@ DATA_MESSAGES = {
 }
 """The messages of appends and reads, which have their own table in the document."""
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "reference" / "formats.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs" / "internals/formats.md").read_text()
 VECTORS = Path(__file__).with_name("golden_vectors.md").read_text()
 
 BLOCKS: dict[tuple[str, str], str] = {

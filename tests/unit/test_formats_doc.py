@@ -1,4 +1,4 @@
-"""The code reads and writes the golden vectors and the examples in docs/reference/formats.md."""
+"""The code reads and writes the golden vectors and the examples in docs/internals/formats.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The edge cases in docs/reference/formats.md: boundary lengths and refused input."""
+"""The edge cases in docs/internals/formats.md: boundary lengths and refused input."""
 
 from __future__ import annotations
 

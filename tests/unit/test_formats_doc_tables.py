@@ -1,4 +1,4 @@
-"""The tables of docs/reference/formats.md match the sizes, fields and numbers in the code."""
+"""The tables of docs/internals/formats.md match the sizes, fields and numbers in the code."""
 
 from __future__ import annotations
 

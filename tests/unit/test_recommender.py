@@ -85,7 +85,7 @@ async def test_records_that_are_not_events_are_skipped_also_after_a_restart():
 def test_tutorial_quotes_the_code_as_it_is():
     root = Path(__file__).parents[2]
     code = "".join(path.read_text() for path in root.glob("examples/recommender/*.py"))
-    quoted = re.findall(r"```python\n(.*?)```", (root / "docs/recommender.md").read_text(), re.S)
+    quoted = re.findall(r"```python\n(.*?)```", (root / "docs/start/tutorial.md").read_text(), re.S)
     assert quoted
     for snippet in quoted:
         assert " ".join(snippet.split()) in " ".join(code.split())

@@ -54,6 +54,6 @@ def test_every_stored_place_is_declared_once():
 
 
 def test_manual_states_every_treatment_of_every_kind():
-    page = (ROOT / "docs/reference/stream-state.md").read_text()
+    page = (ROOT / "docs/operate/backups.md").read_text()
     table = page.partition("|---|---|---|---|---|---|\n")[2].partition("\n\n")[0]
     assert table.splitlines() == [table_row(kind) for kind in STATE_KINDS]

@@ -1,4 +1,4 @@
-"""The files of a backup: their names and encodings. See docs/reference/formats.md.
+"""The files of a backup: their names and encodings. See docs/internals/formats.md.
 
 Every file is immutable, and has its digest in its name. A file counts only once an *index* lists
 it, and the index is written last, so an interrupted backup leaves the earlier one valid.

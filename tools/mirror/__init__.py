@@ -1,1 +1,1 @@
-"""Mirrors, which copy streams and groups from one cluster to another. See docs/mirrors.md."""
+"""Mirrors, which copy streams and groups to another cluster. See docs/operate/mirrors.md."""

@@ -2,7 +2,7 @@
 
 Checkpoints are stored in the log, and the pointer in the sequencer's directory. A checkpoint takes
 effect only once the pointer refers to it, so a checkpoint torn by a crash is never read. The byte
-format is in docs/reference/formats.md.
+format is in docs/internals/formats.md.
 """
 
 from __future__ import annotations

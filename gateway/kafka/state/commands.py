@@ -1,7 +1,7 @@
 """The commands that change the gateway state, their encoding, and how entries are applied.
 
 Gateways write every change other than record batches as a command to the stream `kafka:notes`. The
-byte format is in docs/reference/formats.md. This module does no I/O.
+byte format is in docs/internals/formats.md. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 All gateways must derive the same state, so a release that changes these rules adds a level, and
 follows the old rules until a `RaiseLevel` command has been applied. The level is the counterpart of
-Kafka's `metadata.version`. docs/reference/formats.md lists what each level adds.
+Kafka's `metadata.version`. docs/internals/formats.md lists what each level adds.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ Buffer: TypeAlias = bytes | memoryview
 PROTOCOL_VERSION = 21
 
 FEATURE_FLAGS = {"supports_get_partitioned_metadata_without_auto_creation": True}
-"""What Connected announces. docs/reference/pulsar-gateway.md describes the effect on clients."""
+"""What Connected announces. docs/internals/pulsar-gateway.md describes the effect on clients."""
 
 NO_REQUEST = 2**64 - 1
 """The request id of a broker's command that answers no request, such as its CloseProducer."""

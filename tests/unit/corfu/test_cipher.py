@@ -99,7 +99,7 @@ def test_golden_datagrams_encrypt_and_decrypt_as_documented(ends):
 def documented_roles():
     """Return each message kind's role from the documented tables. Replies follow `->`."""
     text = (
-        (ROOT / "docs" / "reference" / "protocol.md")
+        (ROOT / "docs" / "internals/protocol.md")
         .read_text()
         .split("## Messages\n")[1]
         .split("\n## ")[0]

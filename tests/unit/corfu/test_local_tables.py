@@ -84,12 +84,12 @@ def test_blocking_member_skips_what_it_has_committed_before_a_failure(tmp_path):
 
 @pytest.mark.more
 async def test_recipes_of_the_guide_run_as_written(tmp_path):
-    guide = (Path(__file__).parents[3] / "docs" / "transactions.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs" / "python/transactions.md").read_text()
     recipes = re.findall(r"^```python\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
     assert len(recipes) == 5
     async with corfu.local(tmp_path, **SMALL) as log:
         for recipe in recipes:
-            code = compile(recipe, "transactions.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+            code = compile(recipe, "python/transactions.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
             await eval(code, {"log": log, "corfu": corfu, "asyncio": asyncio})
         assert [record.data async for record in log.stream("jobs").scan()] == [b"job-1"]
 

@@ -10,9 +10,9 @@ import click
 from corfu.tools.lab.bench.bench_command import COMMANDS, bench
 
 ROOT = Path(__file__).parent.parent.parent.parent
-PAGES = ("performance.md", "reference/benchmarks.md", "reference/feature-costs.md")
+PAGES = ("performance/results.md", "performance/methods.md", "performance/results.md")
 TEXT = "\n".join((ROOT / "docs" / page).read_text() for page in PAGES)
-COMMAND_REFERENCE = (ROOT / "docs" / "reference" / "api.md").read_text()
+COMMAND_REFERENCE = (ROOT / "docs" / "reference/api.md").read_text()
 
 
 def _options(name: str) -> set[str]:

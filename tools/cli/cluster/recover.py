@@ -53,7 +53,7 @@ Examples:
   corfu recover chains --dry-run                        a chain lost power with --sync os
 
 Keep all data folders, and format none. Each command has a dry run, says what may be lost, and can
-be run again if it was interrupted. See docs/reference/runbooks.md.
+be run again if it was interrupted. See docs/operate/runbooks.md.
 """
 )
 def recover() -> None:

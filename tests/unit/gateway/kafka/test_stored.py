@@ -1,4 +1,4 @@
-"""docs/reference/formats.md lists the fields of every command and of everything in a checkpoint."""
+"""docs/internals/formats.md lists the fields of every command and of everything in a checkpoint."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import Partition, StoredPartition
 from tests.unit.formats_document import field_text
 
-TEXT = (Path(__file__).parents[4] / "docs" / "reference" / "formats.md").read_text()
+TEXT = (Path(__file__).parents[4] / "docs" / "internals/formats.md").read_text()
 
 
 def named(kind, values):

@@ -91,7 +91,7 @@ def test_description_in_the_help_makes_a_cluster() -> None:
 
 def test_descriptions_in_the_docs_make_clusters():
     docs = Path(__file__).parents[5] / "docs"
-    for page in ("deployment.md", "reference/cluster-file.md"):
+    for page in ("operate/deploy.md", "reference/cluster-file.md"):
         text = re.findall(r"```toml\n(.*?)```", (docs / page).read_text(), re.DOTALL)[0]
         assert len(place(parse_plan(text)).gateways) == 2
 
