@@ -26,6 +26,9 @@ ROOT = Path(__file__).parent.parent
 FOLDERS = ("archiver", "gateway", "sequencer", "storage_units", "tools")
 """Top-level folders that are installed as subpackages of `corfu`."""
 
+FUNCTION_LINES_MAX = 70
+"""See "Style" in CONTRIBUTING.md."""
+
 CORE_FREE_OF = {
     "asyncio_dgram",
     "fcntl",
@@ -258,6 +261,29 @@ def test_class_names_are_unique_in_the_library_and_servers():
                 if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                     homes.setdefault(node.name, []).append(module.path)
     assert {name: paths for name, paths in homes.items() if len(paths) > 1} == {}
+
+
+def _code_lines(module, function):
+    """Count the lines of a function's body, without docstrings, comments and blank lines."""
+    numbers = set(range(function.body[0].lineno, function.end_lineno + 1))
+    for node in ast.walk(function):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            numbers -= set(range(node.lineno, node.end_lineno + 1))
+    lines = (ROOT / module.path).read_text().split("\n")
+    return sum(lines[number - 1].lstrip()[:1] not in ("", "#") for number in numbers)
+
+
+def test_functions_are_within_the_length_limit():
+    too_long = [
+        f"{module.path}: {node.name} has {count} lines of code"
+        for module in MODULES
+        for node in module.nodes
+        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
+        and node.name != "__init__"
+        and node.end_lineno - node.lineno > FUNCTION_LINES_MAX
+        and (count := _code_lines(module, node)) > FUNCTION_LINES_MAX
+    ]
+    assert too_long == []
 
 
 def test_imports_are_at_the_top() -> None:

@@ -98,7 +98,9 @@ def exposition(
 ) -> str:
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
-        *_gauges(snapshot),
+        *_cluster_gauges(snapshot),
+        *_replica_gauges(snapshot),
+        *_storage_gauges(snapshot),
         _live_chains(snapshot),
         *capacity_gauges(snapshot),
         *_load_gauges(snapshot),
@@ -196,13 +198,10 @@ def _commit_times(snapshot: ClusterSnapshot) -> list[str]:
     return lines
 
 
-def _gauges(snapshot: ClusterSnapshot) -> list[Metric]:
+def _cluster_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
     best, health = snapshot.health.best, snapshot.health
     tail = best.tail if snapshot.tail is None else snapshot.tail.tail
     p99_s = None if snapshot.tail is None else snapshot.tail.write_p99_us / 1e6
-    replicas = [({"replica": str(each.id)}, each) for each in health.replicas]
-    units = [({"unit": str(each.unit)}, each) for each in best.units]
-    leader = None if health.leader is None else health.leader.replica
     return [
         (
             "corfu_build_info",
@@ -261,6 +260,14 @@ def _gauges(snapshot: ClusterSnapshot) -> list[Metric]:
             "99th percentile of the write latency reported by clients.",
             p99_s,
         ),
+    ]
+
+
+def _replica_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
+    health = snapshot.health
+    replicas = [({"replica": str(each.id)}, each) for each in health.replicas]
+    leader = None if health.leader is None else health.leader.replica
+    return [
         (
             "corfu_replica_up",
             "Whether a replica responds.",
@@ -280,6 +287,13 @@ def _gauges(snapshot: ClusterSnapshot) -> list[Metric]:
                 if each.answer is not None
             ],
         ),
+    ]
+
+
+def _storage_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
+    best = snapshot.health.best
+    units = [({"unit": str(each.unit)}, each) for each in best.units]
+    return [
         (
             "corfu_unit_up",
             "Whether a unit responds. Units that are allowed to be off are omitted.",

@@ -227,7 +227,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
 
 def as_json(report: StatusReport) -> dict[str, object]:
     """Return what `-o json` prints."""
-    health, compiled = report.health, report.compiled
+    health = report.health
     best, leader = health.best, health.leader
     return {
         "healthy": not health.problems,
@@ -241,36 +241,8 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "trim_mark": best.trim_mark,
         "trim_held_back": list(health.trim_holds),
         "closed_until": best.closed_until,
-        "replicas": [
-            {
-                "id": replica.id,
-                "address": str(replica.address),
-                "up": replica.answer is not None,
-                "overloaded": replica.address in health.overloaded,
-                "applied": None if replica.answer is None else replica.answer.applied,
-                "compiled": compiled.get(replica.address),
-                "version": report.versions.servers.get(replica.address),
-            }
-            for replica in health.replicas
-        ],
-        "units": [
-            {
-                "id": unit.unit,
-                "address": str(unit.address),
-                "up": is_up(unit),
-                "overloaded": unit.address in health.overloaded,
-                **_location_json(health.locations.get(unit.unit)),
-                "heard_ms": unit.heard_ms,
-                "epoch": unit.epoch,
-                "local_tail": unit.local_tail,
-                "free_bytes": unit.free_bytes,
-                "compiled": compiled.get(unit.address),
-                "version": report.versions.servers.get(unit.address),
-                "answer_s": report.answer_s.get(unit.address),
-                "commit_s": report.commit_s.get(unit.address),
-            }
-            for unit in best.units
-        ],
+        "replicas": _replicas_json(report),
+        "units": _units_json(report),
         "left": [_departure_json(*each) for each in report.left],
         "segments": [
             {
@@ -318,6 +290,42 @@ def as_json(report: StatusReport) -> dict[str, object]:
         "backup": report.backup and asdict(report.backup),
         "mirrors": [each.as_json() for each in report.mirrors],
     }
+
+
+def _replicas_json(report: StatusReport) -> list[dict[str, object]]:
+    return [
+        {
+            "id": replica.id,
+            "address": str(replica.address),
+            "up": replica.answer is not None,
+            "overloaded": replica.address in report.health.overloaded,
+            "applied": None if replica.answer is None else replica.answer.applied,
+            "compiled": report.compiled.get(replica.address),
+            "version": report.versions.servers.get(replica.address),
+        }
+        for replica in report.health.replicas
+    ]
+
+
+def _units_json(report: StatusReport) -> list[dict[str, object]]:
+    return [
+        {
+            "id": unit.unit,
+            "address": str(unit.address),
+            "up": is_up(unit),
+            "overloaded": unit.address in report.health.overloaded,
+            **_location_json(report.health.locations.get(unit.unit)),
+            "heard_ms": unit.heard_ms,
+            "epoch": unit.epoch,
+            "local_tail": unit.local_tail,
+            "free_bytes": unit.free_bytes,
+            "compiled": report.compiled.get(unit.address),
+            "version": report.versions.servers.get(unit.address),
+            "answer_s": report.answer_s.get(unit.address),
+            "commit_s": report.commit_s.get(unit.address),
+        }
+        for unit in report.health.best.units
+    ]
 
 
 def _current_chains(status: StatusIs) -> list[list[UnitId]]:
