@@ -1,7 +1,7 @@
 """Writes the sample folder and the pickles of a release to `released/`.
 
 Write `released/COMMIT_program.py` and `COMMIT_pickles.py`, which extend those of the last release
-with the new calls and the formats marked "next". If formats of disaster recovery have changed, also
+with the new release's calls and formats. If formats of disaster recovery have changed, also
 write `COMMIT_disasters.py`. Then run this file with a Python in which that commit is installed:
 
     RELEASE/bin/python tests/integration/store_release.py COMMIT

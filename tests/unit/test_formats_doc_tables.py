@@ -239,7 +239,7 @@ def test_every_release_has_a_sample_folder_that_a_test_opens() -> None:
     folders = {
         name for name in stored if re.fullmatch(r"[0-9a-f]{7,8}(_retention|_disasters)?", name)
     }
-    rows = [row for row in rows_of("Common to all") if (row[0], row[3]) != ("next", "none")]
+    rows = rows_of("Formats by release")
     assert {name for row in rows for name in row[3].split(", ")} == folders
     sources = "".join(path.read_text() for path in tests.glob("*.py"))
     unit_tests = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
