@@ -1,4 +1,4 @@
-"""An archiver with a real socket, folder and clock. `corfu archive serve` runs it."""
+"""An archiver with a real socket, folder and clock. `corfu archive start` runs it."""
 
 from __future__ import annotations
 

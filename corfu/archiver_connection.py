@@ -28,7 +28,7 @@ def no_archiver_text(replicas: Iterable[Address], *, has_keys: bool) -> str:
     """Return why an idle archive cannot be activated, with the command that starts an archiver."""
     options = f"--cluster {','.join(map(str, replicas))}{' --key cluster.key' * has_keys}"
     return (
-        "the archive is off, because no archiver is running: start one with `corfu archive serve "
+        "the archive is off, because no archiver is running: start one with `corfu archive start "
         f"--data corfu-archive {options}`. This cluster needs no corfu archive on"
     )
 

@@ -105,8 +105,8 @@ class LimitError(UsageError):
     def __init__(self, what: str, most: int) -> None:
         hints = {
             "streams": "use fewer streams, and tell records apart by their keys",
-            "groups": "remove one that is not needed (corfu group rm)",
-            "runs": "stop some members, or remove a group (corfu group rm)",
+            "groups": "remove one that is not needed (corfu group drop)",
+            "runs": "stop some members, or remove a group (corfu group drop)",
         }
         hint = f": {hints[what]}" if what in hints else ""
         super().__init__(f"a log can have at most {most:,} {what}{hint}")

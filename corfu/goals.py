@@ -124,7 +124,7 @@ class Goal(Struct, frozen=True):
                 # A request is logged before it is validated, so the numbers may be missing.
                 copies, least, *_ = (*self.parameters, 0, 0)
                 noun = "copy" if copies == 1 else "copies"
-                return f"change to {copies} {noun} with min_replicas {least}"
+                return f"change to {copies} {noun} with min_copies {least}"
 
 
 class GoalRecord(Struct, frozen=True):

@@ -24,14 +24,14 @@ class ClusterLimit(enum.Enum):
         remedy: What an operator can do.
     """
 
-    STREAMS = "streams", "delete some (corfu stream rm), and tell records apart by their keys"
+    STREAMS = "streams", "delete some (corfu stream drop), and tell records apart by their keys"
     DELETED_STREAMS = (
         "names of deleted streams",
         "delete streams more slowly, and check the log of the archiver or gateway that frees them",
     )
     TABLES = "tables and guarded streams", "drop some (corfu table drop, corfu queue drop)"
-    GROUPS = "native groups and queues", "remove some (corfu group rm, corfu queue drop)"
-    SLOT_RANGES = "slot ranges of groups", "run fewer members, or remove groups (corfu group rm)"
+    GROUPS = "native groups and queues", "remove some (corfu group drop, corfu queue drop)"
+    SLOT_RANGES = "slot ranges of groups", "run fewer members, or remove groups (corfu group drop)"
     IDS = "ids of streams and groups", "mirror the streams to a new cluster"
     KAFKA_PARTITIONS = "Kafka partitions", "delete some topics"
     KEYS = "access keys, including revoked ones", "change the cluster key, and revoke the old one"

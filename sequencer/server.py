@@ -15,6 +15,7 @@ from msgspec import structs
 
 from corfu import schema
 from corfu.addresses import is_loopback
+from corfu.aliases import aliased_value
 from corfu.config import MIN_REPLICAS_DEFAULT, parse_settings
 from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
 from corfu.keys import AccessKey, ClusterKey, Role
@@ -226,11 +227,13 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
         help="choose whether units acknowledge an entry once it is on disk, or in the page cache",
     )
     command.add_argument(
-        "--min-replicas",
+        "--min-copies",
         type=int,
+        metavar="N",
         help="set the fewest units that a chain needs to accept appends (default: 2, or 1 if "
         "a chain has only one unit)",
     )
+    command.add_argument("--min-replicas", type=int, help=argparse.SUPPRESS)
 
 
 def _replica_id(text: str) -> ReplicaId:
@@ -307,13 +310,14 @@ def _caution(text: str) -> None:
 def _bootstrap(options: argparse.Namespace) -> None:
     keys = () if options.open else find_cluster_keys(options.key, _caution)
     shortest = min(MIN_REPLICAS_DEFAULT, *(len(chain) for chain in options.chain))
+    given = {"--min-copies": options.min_copies, "--min-replicas": options.min_replicas}
     bootstrap = bootstrap_of(
         cluster=cluster_to_make(options, keys),
         replicas=options.replica,
         units=options.unit,
         chains=options.chain,
         sync=SyncMode(options.sync),
-        min_replicas=options.min_replicas or shortest,
+        min_replicas=aliased_value("--min-copies", given) or shortest,
     )
     bootstrap.check()
     addresses = [at for _, at in options.replica] + [unit.address for unit in options.unit]

@@ -39,9 +39,9 @@ class StateKind(NamedTuple):
             columns, internal streams and tables, and fields of stored structures.
         backup: Its treatment by `corfu backup`.
         restore: Its treatment by a restore.
-        mirror: Its treatment by `corfu mirror run`.
+        mirror: Its treatment by `corfu mirror start`.
         promotion: Its treatment by `corfu mirror promote`.
-        deletion: Its treatment by `corfu stream rm` and `Stream.delete`.
+        deletion: Its treatment by `corfu stream drop` and `Stream.delete`.
     """
 
     name: str

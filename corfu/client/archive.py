@@ -67,7 +67,7 @@ _POLL_S = 0.1
 _HEARTBEAT_WAIT_S = 2.5
 """A new leader has heard from every archiver after this time."""
 
-NO_ARCHIVER = "no archiver is running: start one with `corfu archive serve`"
+NO_ARCHIVER = "no archiver is running: start one with `corfu archive start`"
 
 _Result = TypeVar("_Result", bound=ArchiveResult)
 

@@ -158,7 +158,7 @@ class ArchiveActivator:
     ) -> str | None:
         """Return why the store cannot take the log, whose retention would then stop."""
         if len(archivers) < min(config.copies, self._context.state.active.min_replicas):
-            return f"it keeps {config.copies} copies: start more archivers (corfu archive serve)"
+            return f"it keeps {config.copies} copies: start more archivers (corfu archive start)"
         if config.store:
             connection = ArchiverConnection(self._context.driver, 0, _WAIT_S)
             for each in archivers:

@@ -28,7 +28,7 @@ _WAIT_S = 1.5
 
 _POLL_S = 0.02
 
-_NO_ARCHIVER = "no archiver is running: start one with `corfu archive serve --data DIR`"
+_NO_ARCHIVER = "no archiver is running: start one with `corfu archive start --data DIR`"
 
 
 def log_start_max(context: TermContext, mark: Offset) -> Offset:

@@ -71,12 +71,12 @@ TOO_MANY_RANGES = str(LimitError("runs", SLOT_RANGES_MAX))
 TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
 _NO_REWIND = (
     "the group processes each record exactly once, and would skip all that it has processed: to "
-    "process them again, remove the group (corfu group rm)"
+    "process them again, remove the group (corfu group drop)"
 )
 """Rule `no-silent-rewind`."""
 _INPUTS_TOO_LARGE = (
     "the group has no room for its progress in so many streams: let it catch up, and delete the "
-    "streams that it no longer reads (corfu stream rm)"
+    "streams that it no longer reads (corfu stream drop)"
 )
 _LATER_LEADER = "a later leader has granted leases"
 MALFORMED = "the request has invalid slots, streams or cursors"

@@ -700,7 +700,7 @@ class Bootstrap(Struct, frozen=True):
         if not self.chains or any(len(chain) < self.min_replicas for chain in self.chains):
             raise UsageError(
                 "bootstrap: expected at least one chain, each with a length of at least "
-                f"{self.min_replicas} (--min-replicas)"
+                f"{self.min_replicas} (--min-copies)"
             )
 
 

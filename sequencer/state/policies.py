@@ -292,7 +292,7 @@ def reader_refusal(group: str, kind: str) -> str:
     """Return why a stream or table that a group reads cannot be deleted."""
     return (
         f"the group {group} reads the {kind}: restart its members without this {kind}, or remove "
-        f"the group if it is no longer needed (corfu group rm {group})"
+        f"the group if it is no longer needed (corfu group drop {group})"
     )
 
 

@@ -67,12 +67,12 @@ class CopiesRules(GoalRules):
     def problem(self, _state: ReplicaState, goal: Goal) -> str | None:
         """Return why the goal's numbers are invalid; None if they are valid."""
         if goal.units or goal.replica or goal.replaced or len(goal.parameters) != 2:
-            return "it must name the copies and min_replicas, and nothing else"
+            return "it must name the copies and min_copies, and nothing else"
         copies, least = goal.parameters
         if not 1 <= copies <= CHAIN_UNITS_MAX:
             return f"the number of copies must be from 1 to {CHAIN_UNITS_MAX}, not {copies}"
         if not 1 <= least <= copies:
-            return f"min_replicas must be from 1 to the number of copies ({copies}), not {least}"
+            return f"min_copies must be from 1 to the number of copies ({copies}), not {least}"
         return None
 
     def on_added(self, state: ReplicaState, goal: Goal, /) -> ReplicaState:
@@ -83,9 +83,11 @@ class CopiesRules(GoalRules):
         previous_least = min(state.active.min_replicas, state.wanted_replicas)
         stored = replace(goal, parameters=(copies, least, state.wanted_replicas, previous_least))
         goals = [each for each in earlier if each.goal.kind is not goal.kind]
+        # This text is replicated state, so replicas of all releases must produce the same words.
+        reason = f"replaced by the {goal}".replace("min_copies", "min_replicas")
         # The previous change stays known, for a command that waits for it or undoes it.
         for each in [each for each in earlier if each.goal.kind is goal.kind][-1:]:
-            replaced = GoalRecord(each.goal, GoalStatus.CANCELLED, f"replaced by the {goal}")
+            replaced = GoalRecord(each.goal, GoalStatus.CANCELLED, reason)
             goals.append(replaced if each.status is GoalStatus.ACTIVE else each)
         goals.append(replace(added, goal=stored))
         wanted = max(state.wanted_replicas, copies)
@@ -112,7 +114,7 @@ class CopiesRules(GoalRules):
         change = CopiesChange(*record.goal.parameters)
         return (
             f"set the previous values instead: corfu chain copies {change.previous_copies} "
-            f"--min-replicas {change.previous_min_replicas}"
+            f"--min-copies {change.previous_min_replicas}"
         )
 
 

@@ -982,7 +982,7 @@ def _describe_changes(before: ReplicaState, after: ReplicaState) -> list[str]:
         chains = " ".join(map(_name, new.open_segment.chains)) or "no chain"
         steps.append(f"new entries go to {chains} instead of {_open(old)}")
     if old.min_replicas != new.min_replicas:
-        steps.append(f"min_replicas changes from {old.min_replicas} to {new.min_replicas}")
+        steps.append(f"min_copies changes from {old.min_replicas} to {new.min_replicas}")
     for run in lost_runs(before, new):
         segment = old.segment_of(run.start)
         start = max(segment.start, new.segment_of(run.start).start, before.trim_mark)

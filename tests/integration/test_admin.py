@@ -52,11 +52,11 @@ async def test_copies_are_raised_under_appends_and_the_change_is_undone(tmp_path
         async with ContinuousAppender(cluster) as appending:
             await appending.more(50)
             said = await _done(cluster, "chain", "copies", "2")
-            assert "done: the change to 2 copies with min_replicas 2" in said
+            assert "done: the change to 2 copies with min_copies 2" in said
             shown = json.loads(await _done(cluster, "chain", "copies", "-o", "json"))
             assert shown == {"copies": 2, "min_replicas": 2, "goal": None}
             said = await _done(cluster, "chain", "copies", "2", "--undo")
-            assert "done: the change to 1 copy with min_replicas 1" in said
+            assert "done: the change to 1 copy with min_copies 1" in said
         assert await contents(cluster) == appending.acknowledged
 
 

@@ -107,7 +107,9 @@ async def test_streams_expire_and_are_trimmed_and_deleted_only_when_confirmed(tm
         assert (await answer(cluster, b"y", *trim))[0] == 0
         assert await data_of(log, "clicks") == records[2:]
         async with log.group("readers", streams=["scratch"]):
-            assert "corfu group rm readers" in (await fails(cluster, "stream", "rm", "scratch"))[1]
+            assert (
+                "corfu group drop readers" in (await fails(cluster, "stream", "rm", "scratch"))[1]
+            )
         await run(cluster, "group", "rm", "readers")
         await run(cluster, "stream", "rm", "scratch")
         assert await run(cluster, "stream", "ls") == "clicks\norders\n"

@@ -14,7 +14,7 @@ from tests.integration.selection import only
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 SMALL = (
-    "--chains 1 --replicas 1 --sync os --rounds 1 --seconds 2 --calls 10 --records 700 --keys 700 "
+    "--chains 1 --copies 1 --sync os --rounds 1 --seconds 2 --calls 10 --records 700 --keys 700 "
     "--megabytes 3 --tasks 10 --processes 2"
 )
 
@@ -33,4 +33,4 @@ def test_workload_reports_a_figure_for_each_goal(tmp_path, work):
 
 
 def test_mirror_workload_with_keys_is_refused():
-    assert "omit --sealed" in complaint(corfu("bench", "transactions", "--sealed"))
+    assert "omit --require-keys" in complaint(corfu("bench", "transactions", "--sealed"))

@@ -98,13 +98,13 @@ def check_deletions(cluster, before):
     trim = f"stream trim jobs {succeeded(cluster.with_key('admin', 'tail'))} --dry-run"
     for line, status, text in (
         (trim, 0, "the queue mailer may lose"),
-        ("stream rm jobs", 2, "corfu queue rm mailer"),
-        ("stream rm invoices", 2, "corfu group rm billing"),
-        ("stream rm totals", 2, "is a table"),
-        ("stream rm orders", 0, "but with its group offsets"),
-        ("stream rm parcels --dry-run", 0, "the Pulsar subscription courier may miss"),
-        ("stream rm parcels", 0, "but with its subscriptions and schemas"),
-        ("stream rm visits", 0, "but with its consumers"),
+        ("stream drop jobs", 2, "corfu queue drop mailer"),
+        ("stream drop invoices", 2, "corfu group drop billing"),
+        ("stream drop totals", 2, "is a table"),
+        ("stream drop orders", 0, "but with its group offsets"),
+        ("stream drop parcels --dry-run", 0, "the Pulsar subscription courier may miss"),
+        ("stream drop parcels", 0, "but with its subscriptions and schemas"),
+        ("stream drop visits", 0, "but with its consumers"),
     ):
         done = cluster.with_key("admin", line)
         assert (done.returncode, text in done.stderr.decode()) == (status, True), done

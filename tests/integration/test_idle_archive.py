@@ -26,18 +26,18 @@ def check_deletion(cluster, folder):
     (folder / "input").write_text("old\n")
     run(f"append --stream a {folder / 'input'}")
     run("archive on --when-needed --hot 5m")
-    serve = shlex.split(re.search(r"`corfu (archive serve .*)`", run("stream rm a --yes", 2))[1])
+    serve = shlex.split(re.search(r"`corfu (archive start .*)`", run("stream drop a --yes", 2))[1])
     arguments = command(*serve, "--listen", "127.0.0.1:0")
     with subprocess.Popen(
         arguments, cwd=folder, env=environment(None), stdout=subprocess.PIPE
     ) as archiver:
         try:
             assert archiver.stdout.readline().startswith(b"ready")
-            run("stream rm a --dry-run")
+            run("stream drop a --dry-run")
             run("retention set --stream a --compact --dry-run")
             assert json.loads(run("archive show -o json"))["idle"]
             assert sum(each.stat().st_size for each in folder.glob("corfu-archive/*")) < 1 << 20
-            run("stream rm a --yes")
+            run("stream drop a --yes")
             assert not run("read")
             assert json.loads(run("archive show -o json"))["hot_s"] == 300
         finally:

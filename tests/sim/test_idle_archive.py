@@ -81,7 +81,7 @@ async def test_request_is_refused_without_an_archiver_and_succeeds_with_one(scen
     log = await started(scenario)
     await asyncio.sleep(5)
     kind = RetentionSetError if need == "table" else UsageError
-    with pytest.raises(kind, match=r"`corfu archive serve --data \S+ --cluster \S+:\d+`"):
+    with pytest.raises(kind, match=r"`corfu archive start --data \S+ --cluster \S+:\d+`"):
         await NEEDS[need](log)
     scenario.archivers[0].start()
     await asyncio.sleep(2)

@@ -104,7 +104,7 @@ async def test_trim_without_an_archive_is_refused_unless_it_is_forced(scenario):
 
 @archive_test(archivers=0, idle_archive=True)
 async def test_trim_without_an_archiver_is_refused(scenario):
-    await check_refusal(scenario, "corfu archive serve")
+    await check_refusal(scenario, "corfu archive start")
 
 
 @archive_test()
@@ -112,7 +112,7 @@ async def test_trim_with_a_dead_archiver_is_refused(scenario):
     await scenario.archive_on()
     scenario.archivers[0].kill()
     await asyncio.sleep(10)
-    await check_refusal(scenario, "corfu archive serve")
+    await check_refusal(scenario, "corfu archive start")
 
 
 @archive_test(sequencer=FIRST_USE)
@@ -135,7 +135,7 @@ async def test_trim_that_times_out_finishes_when_the_archiver_returns(scenario):
     log, tail = await with_table(scenario)
     await asyncio.sleep(2)
     scenario.archivers[0].kill()
-    with pytest.raises(corfu.TrimHeldError, match=r"it is stored.*corfu archive serve"):
+    with pytest.raises(corfu.TrimHeldError, match=r"it is stored.*corfu archive start"):
         await log.trim(tail)
     scenario.archivers[0].start()
     await asyncio.sleep(10)

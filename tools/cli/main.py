@@ -19,6 +19,7 @@ from corfu.errors import CorfuError
 from corfu.runtime.startup import imports_without_gc
 from corfu.version import installed_version
 
+from .common.aliases import AliasedGroup
 from .common.failure import STATUS_HELP, CommandError, SilentExit, Status, status_of, text_of
 
 SECTIONS: dict[str, dict[str, str]] = {
@@ -71,13 +72,10 @@ LAB: dict[str, str] = {
 }
 """Commands that benchmark and test the log itself."""
 
-ALIASES = {"explain": SECTIONS["Cluster"]["entry"]}
-"""Alternative command names, which the help does not list."""
-
 COMMANDS = {name: where for each in (*SECTIONS.values(), LAB) for name, where in each.items()}
 
 
-class LazyGroup(click.Group):
+class LazyGroup(AliasedGroup):
     """A command group that imports each command's module on first use.
 
     `locations` maps each command name to `module:attribute`.
@@ -146,7 +144,8 @@ def _show_version(context: click.Context, _option: click.Parameter, wanted: bool
 
 @click.command(
     cls=Commands,
-    locations=COMMANDS | ALIASES,
+    locations=COMMANDS,
+    aliases={"explain": "entry"},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\
 \b

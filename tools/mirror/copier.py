@@ -411,7 +411,7 @@ class Mirror:
         """Rule `gaps-stop`."""
         return MirrorStoppedError(
             f"mirror {self._name} has stopped at {self._state.cursor} of its source: {why}. "
-            "Run it with --skip to continue without those records"
+            "Run it with --skip-lost to continue without those records"
         )
 
     async def _copy(

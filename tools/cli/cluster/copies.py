@@ -1,4 +1,4 @@
-"""`corfu chain copies`: show or change the number of copies and `min_replicas`."""
+"""`corfu chain copies`: show or change the number of copies and `min_copies`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from corfu.goals import CopiesChange, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import StatusIs
 from corfu.tools.cli.clients.goal_client import new_goal
 from corfu.tools.cli.clients.goal_text import goal_as_json, goal_progress
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 
@@ -27,14 +28,16 @@ Examples:
   corfu chain copies                       show the current values
   corfu chain copies 3 --dry-run
   corfu chain copies 3                     keep every entry on three units
-  corfu chain copies 3 --min-replicas 3    never append to fewer units
+  corfu chain copies 3 --min-copies 3      never append to fewer units
 
 {GOAL_HELP}
 """,
 )
 @click.argument("count", type=_COUNT, required=False, metavar="[N]")
 @click.option(
-    "--min-replicas",
+    "--min-copies",
+    cls=AliasedOption,
+    aliases=["--min-replicas"],
     type=_COUNT,
     metavar="M",
     help="Require M units in a chain that takes appends. The default is 2, or 1 with one copy.",
@@ -42,7 +45,7 @@ Examples:
 @click.option("--undo", is_flag=True, help="Return to the values before the change to N copies.")
 @goal_options
 def copies(
-    count: int | None, min_replicas: int | None, undo: bool, no_wait: bool, opts: CommonOptions
+    count: int | None, min_copies: int | None, undo: bool, no_wait: bool, opts: CommonOptions
 ) -> None:
     """Set the number of units in every chain to N, for new and stored entries.
 
@@ -51,13 +54,13 @@ def copies(
     progress. Without N, show the current values.
     """
     if count is None:
-        if undo or min_replicas is not None:
-            raise click.UsageError("--min-replicas and --undo need the number of copies, N")
+        if undo or min_copies is not None:
+            raise click.UsageError("--min-copies and --undo need the number of copies, N")
         _show(current_status(opts), opts)
         return
-    values = (count, min_replicas or min(count, MIN_REPLICAS_DEFAULT))
+    values = (count, min_copies or min(count, MIN_REPLICAS_DEFAULT))
     if values[1] > count:
-        raise click.UsageError(f"--min-replicas is {min_replicas}, but must not exceed N ({count})")
+        raise click.UsageError(f"--min-copies is {min_copies}, but must not exceed N ({count})")
     if undo:
         values = previous_values(current_status(opts), values)
     run_goal(new_goal(GoalKind.SET_COPIES, parameters=values), opts, no_wait=no_wait)
@@ -75,7 +78,7 @@ def previous_values(status: StatusIs, values: tuple[int, int]) -> tuple[int, int
         if change[:2] == values and changes[-1][:2] in (values, previous):
             return previous
     raise CommandError(
-        f"refused: the last change did not set copies {values[0]} and min_replicas {values[1]}: "
+        f"refused: the last change did not set copies {values[0]} and min_copies {values[1]}: "
         "give the values that you want, without --undo",
         Status.NO,
     )
@@ -88,7 +91,6 @@ def _show(status: StatusIs, opts: CommonOptions) -> None:
         goal = None if active is None else goal_as_json(active)
         click.echo(json.dumps({**values, "goal": goal}, indent=2))
         return
-    for name, value in values.items():
-        click.echo(f"{name}: {value}")
+    click.echo(f"copies: {status.wanted_replicas}\nmin_copies: {status.layout.min_replicas}")
     if active is not None:
         click.echo(f"in progress: {active.goal}: {goal_progress(status, active.goal)}")

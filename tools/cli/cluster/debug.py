@@ -17,6 +17,7 @@ import click
 
 from corfu.fastpath import native
 from corfu.keys import TEXT_PREFIX
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import cluster_option, json_option
 from corfu.tools.cli.common.runner import run
@@ -55,7 +56,7 @@ def debug() -> None:
 \b
 Examples:
   corfu debug bundle
-  corfu debug bundle -o report.tar.gz --log /var/log/corfu/unit-1.log
+  corfu debug bundle --file report.tar.gz --log /var/log/corfu/unit-1.log
   corfu debug bundle --json | jq -r .file        print only the archive's path
 
 The archive contains the output of `status`, `unit ls`, `sequencer status`, `layout history`,
@@ -65,8 +66,10 @@ written and includes the errors.
 """
 )
 @click.option(
-    "-o",
-    "--output",
+    "--file",
+    "output",
+    cls=AliasedOption,
+    aliases=["-o", "--output"],
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
     help="Write the archive to FILE.  [default: corfu-bundle-TIME.tar.gz]",

@@ -75,8 +75,8 @@ def add(addresses: tuple[Address, ...], undo: bool, no_wait: bool, opts: CommonO
     epilog=f"""\
 \b
 Examples:
-  corfu sequencer remove 4 5 --dry-run
-  corfu sequencer remove 4 5
+  corfu sequencer rm 4 5 --dry-run
+  corfu sequencer rm 4 5
 
 The command is refused unless a majority of the remaining replicas is running. A leader transfers
 leadership first. A removed replica exits with status 4. Keep it running until the command is done.
@@ -89,7 +89,7 @@ leadership first. A removed replica exits with status 4. Keep it running until t
 )
 @click.option("--undo", is_flag=True, help="Cancel the removal of replicas that have not left.")
 @goal_options
-def remove(replicas: tuple[ReplicaId, ...], undo: bool, no_wait: bool, opts: CommonOptions) -> None:
+def rm(replicas: tuple[ReplicaId, ...], undo: bool, no_wait: bool, opts: CommonOptions) -> None:
     """Remove the replicas with the given ids."""
     health = cluster_health(opts)
     # Stopped replicas go first, which keeps the most votes. The leader goes last.

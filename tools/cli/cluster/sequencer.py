@@ -16,6 +16,7 @@ from corfu.tools.cli.clients.sequencer_client import (
     transfer_leadership,
     transfer_plan,
 )
+from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
@@ -27,26 +28,28 @@ from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import plain_table, short, table_console
 from corfu.types import ReplicaId
 
-from .membership import add, remove, replace
+from .membership import add, replace, rm
 
 
 @click.group(
+    cls=AliasedGroup,
+    aliases={"remove": "rm"},
     epilog="""\
 \b
 Examples:
   corfu sequencer status                     show the leader and each replica's progress
   corfu sequencer transfer 2                 make replica 2 the leader
   corfu sequencer add 10.0.0.4:9700          add the replica at that address
-  corfu sequencer remove 4 5                 remove two replicas
+  corfu sequencer rm 4 5                     remove two replicas
   corfu sequencer replace 3 10.0.0.4:9700    replace replica 3 with the one at that address
   corfu sequencer upgrade                    enable the features of a new release
-"""
+""",
 )
 def sequencer() -> None:
     """Inspect, add, remove or replace replicas, or transfer leadership."""
 
 
-for _command in (add, remove, replace):
+for _command in (add, rm, replace):
     sequencer.add_command(_command)
 
 

@@ -121,7 +121,7 @@ def output_option(command: Command) -> Command:
 
 
 def json_option(command: Command) -> Command:
-    """Add `--json`, passed as `as_json`, for commands whose `-o` names an output file."""
+    """Add `--json`, passed as `as_json`, for commands in which `-o` is an alias for a path."""
     return click.option(
         "--json", "as_json", is_flag=True, help="Print the result as one line of JSON."
     )(command)

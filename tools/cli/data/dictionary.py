@@ -23,6 +23,7 @@ from corfu.formats.compression import (
     dictionary_id,
 )
 from corfu.runtime.portability import sync_file
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.arguments import PLACE, InputFile, PlaceArgument, range_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -53,7 +54,7 @@ DICTIONARY_BYTES_MIN = 256
     epilog="""\
 \b
 Examples:
-  corfu dict train -o clicks.zdict
+  corfu dict train --file clicks.zdict
   corfu dict show clicks.zdict
   corfu append --compression zstd --dictionary clicks.zdict access.log
   corfu read --dictionary clicks.zdict
@@ -71,10 +72,10 @@ def dictionary_group() -> None:
     epilog="""\
 \b
 Examples:
-  corfu dict train -o clicks.zdict
+  corfu dict train --file clicks.zdict
   corfu dict train --from 1000 -n 5000         only report the gain
-  corfu dict train --input clicks.jsonl -o clicks.zdict --size 65536
-  corfu dict train -o clicks.zdict --json      print the id and the gain as JSON
+  corfu dict train --input clicks.jsonl --file clicks.zdict --size 65536
+  corfu dict train --file clicks.zdict --json   print the id and the gain as JSON
 
 The dictionary is trained on the first four fifths of the records and evaluated on the last fifth,
 so the reported gain is for unseen records. An existing file is never overwritten, because entries
@@ -99,9 +100,10 @@ may depend on it.
     help="Train on the lines of FILE (- for standard input) instead of the log.",
 )
 @click.option(
-    "-o",
-    "--output",
+    "--file",
     "target",
+    cls=AliasedOption,
+    aliases=["-o", "--output"],
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
     help="Write the dictionary to this new file. Without it, only the gain is reported.",
@@ -162,7 +164,7 @@ def train_command(
     _show(trained)
     name = f"dictionary {trained.id:016x}, {counted(len(trained.dictionary), 'byte')}"
     if target is None:
-        click.echo(f"{name}: not written (-o FILE)")
+        click.echo(f"{name}: not written (add --file FILE)")
     else:
         click.echo(f"{name}: written to {target}")
 

@@ -476,6 +476,7 @@ class _ChainPlanner:
         least = self._plan.chain_units_min
         return _command(
             f"store each entry on {counted(copies, 'unit')}",
+            # On Kubernetes this runs in a pod, whose release may know only the alias.
             f"chain copies {copies} --min-replicas {least}",
             self._with_chains(chains, replicas=copies, min_replicas=least),
         )

@@ -12,6 +12,7 @@ import click
 from corfu.addresses import parse_addresses
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units.settings import JOURNAL_MB, JOURNAL_MB_DEFAULT
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.arguments import POINT_IN_TIME
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import json_option, key_option, output_option, warn
@@ -105,7 +106,7 @@ an archiver, unless you choose the machines with archiver = true or archiver = f
 \b
 Other settings, above [machines]:
   sync = "os"           # acknowledge entries without waiting for the disk
-  min_replicas = 2      # the fewest units with which a chain accepts appends
+  min_copies = 2        # the fewest units with which a chain accepts appends
   journal_mb = 32       # size of a unit's journal files
   together = true       # units of a chain may share a machine
   image = "corfu-log"   # the container image
@@ -159,8 +160,10 @@ For Kubernetes, only the numbers of servers and the zones in [machines] matter:
     help="Generate the files for this platform.",
 )
 @click.option(
-    "-o",
-    "--output",
+    "--folder",
+    "output",
+    cls=AliasedOption,
+    aliases=["-o", "--output"],
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
     help="Write into this new folder.  [default: FILE without its extension]",

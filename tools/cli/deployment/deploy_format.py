@@ -231,7 +231,7 @@ def _format_joining(
     if id_ in {each.id for each in state.replicas}:
         raise CommandError(
             f"replica {id_} has joined the cluster before, and needs a new id if its disk is lost: "
-            f"run corfu sequencer remove {id_}, and then corfu deploy apply",
+            f"run corfu sequencer rm {id_}, and then corfu deploy apply",
             Status.NO,
         )
     identity = replica_storage.ReplicaIdentity(state.cluster, id_, Incarnation(os.urandom(16)))

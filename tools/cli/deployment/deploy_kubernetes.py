@@ -88,7 +88,7 @@ def pods(plan: ClusterPlan, name: str) -> Placement:
     if not _NAME.fullmatch(name):
         raise UsageError(
             f"{name!r} is not a valid Kubernetes name (up to 40 of a-z, 0-9 and -): "
-            "choose another with -o"
+            "choose another with --folder"
         )
     if plan.backup_folder:
         text = "Kubernetes can restore only from S3: set backup_store to s3://BUCKET/PREFIX"
@@ -98,7 +98,7 @@ def pods(plan: ClusterPlan, name: str) -> Placement:
     for group in _stateful_sets(plan, name):
         if len(group.name) > SET_NAME_CHARACTERS_MAX:
             raise UsageError(
-                f"the name {group.name} is too long for Kubernetes: choose a shorter one with -o"
+                f"the name {group.name} is too long for Kubernetes: choose a shorter --folder"
             )
         for id_ in group.ids:
             host = f"{group.name}-{id_}.{_domain(plan, name)}"

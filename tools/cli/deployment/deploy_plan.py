@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 import msgspec
 
 from corfu.addresses import parse_addresses, parse_reachable
+from corfu.aliases import aliased_value
 from corfu.config import MIN_REPLICAS_DEFAULT
+from corfu.errors import UsageError
 from corfu.tools.cli.common.tables import counted
 from corfu.types import Address, SyncMode
 
@@ -95,7 +97,7 @@ class MirrorPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return ", ".join(self.streams) or f"the streams of mirror {self.failback or self.resume}"
 
     def arguments(self, name: str) -> tuple[str, ...]:
-        """Return the arguments of `corfu mirror run`. None has a space."""
+        """Return the arguments of `corfu mirror start`. None has a space."""
         source = ",".join(map(str, parse_addresses(self.source)))
         found = [name, f"--from={source}"]
         values = {
@@ -185,7 +187,9 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ipv6: bool | None = None
     gateway_tls: bool | None = None
     logins: LoginPlan = LoginPlan()
+    min_copies: int | None = None
     min_replicas: int | None = None
+    """An alias of `min_copies`."""
     archive: bool | None = None
     defaults: ArchiveDefaults | None = None
 
@@ -203,8 +207,8 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def chain_units_min(self) -> int:
-        """The fewest units that a chain needs to accept appends: `min_replicas` or its default."""
-        return self.min_replicas or min(MIN_REPLICAS_DEFAULT, self.copies)
+        """The fewest units that a chain needs to accept appends: `min_copies` or its default."""
+        return self.min_copies or self.min_replicas or min(MIN_REPLICAS_DEFAULT, self.copies)
 
     @property
     def is_ipv6(self) -> bool:
@@ -311,13 +315,22 @@ def parse_plan(
             "there is an archive_store but no archiver: set archiver = true on two machines",
             ("archive_store",),
         )
-    if plan.chain_units_min > plan.copies:
-        text = f"min_replicas is {plan.min_replicas}, but cannot exceed copies ({plan.copies})"
-        raise PlanError(text, ("min_replicas",))
+    _check_min_copies(plan)
     _check_mirrors(plan)
     _check_backup(plan)
     _check_logins(plan)
     return plan
+
+
+def _check_min_copies(plan: ClusterPlan) -> None:
+    name = "min_copies" if plan.min_replicas is None else "min_replicas"
+    given = {"min_copies": plan.min_copies, "min_replicas": plan.min_replicas}
+    try:
+        least = aliased_value("min_copies", given)
+    except UsageError as error:
+        raise PlanError(str(error), (name,)) from error
+    if least is not None and least > plan.copies:
+        raise PlanError(f"{name} is {least}, but cannot exceed copies ({plan.copies})", (name,))
 
 
 def _check_logins(plan: ClusterPlan) -> None:

@@ -108,7 +108,7 @@ _DEFAULTS = {
 _CLUSTER = {
     "chains": _integer(1),
     "copies": _integer(1),
-    "min_replicas": _integer(1),
+    "min_copies": _integer(1),
     "gateway_tls": _BOOLEAN,
     "pulsar_tls": _BOOLEAN,
     "console_tls": _BOOLEAN,
@@ -256,10 +256,13 @@ _SECTIONS = (
     (_MIRROR, "a mirror: move it under a line such as [mirrors.east]"),
 )
 
+_ALIASES = {"min_replicas": "min_copies"}
+"""Other names that are accepted for settings, but never suggested."""
+
 _SYNONYMS = {
     "replicas": "copies",
     "replication_factor": "copies",
-    "min_insync_replicas": "min_replicas",
+    "min_insync_replicas": "min_copies",
     "sequencer": "replica",
     "storage": "units",
     "kafka": "gateway",
@@ -342,7 +345,7 @@ def _check_machine(host: str, machine: object) -> None:
 
 def _check_table(table: Mapping[str, object], rules: Mapping[str, _Rule], path: KeyPath) -> None:
     for name, value in table.items():
-        rule = rules.get(name)
+        rule = rules.get(_ALIASES.get(name, name))
         if rule is None:
             raise PlanError(_unknown(name, value, rules), (*path, name))
         if not rule.accepts(value):
@@ -352,7 +355,7 @@ def _check_table(table: Mapping[str, object], rules: Mapping[str, _Rule], path: 
 def _misplaced(name: str) -> str | None:
     """Return the message for a setting that is in the wrong section, or None if it is unknown."""
     for rules, where in _SECTIONS:
-        if name in rules:
+        if _ALIASES.get(name, name) in rules:
             return f"{name} is a setting of {where}"
     return None
 

@@ -11,6 +11,7 @@ from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import ARCHIVERS_MAX, ArchiveStatus
 from corfu.tools.cli.clients.stream_policy import PAUSED, read_state
+from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
@@ -27,7 +28,6 @@ from .archive_adopt import adopt
 from .archive_members import rebalance, retire
 from .archive_progress import wait_for_worker
 from .archive_rebuild import rebuild
-from .archive_serve import serve
 from .archive_settings import (
     ArchiveChange,
     ArchivePlan,
@@ -40,6 +40,7 @@ from .archive_settings import (
     store_text,
 )
 from .archive_show import show
+from .archive_start import start
 from .erasure_progress import erasure_client, wiped_option
 
 _EVERY_STREAM = "*"
@@ -51,14 +52,16 @@ _WARNING = (
 
 
 @click.group(
+    cls=AliasedGroup,
+    aliases={"serve": "start"},
     epilog="""\
 \b
 Examples:
-  corfu archive serve --data /data/archive     on each machine that is to store files
+  corfu archive start --data /data/archive     on each machine that is to store files
   corfu archive on --hot 1h,4G
   corfu archive show
   corfu archive run --purge clicks
-"""
+""",
 )
 def archive() -> None:
     """Move old entries from the storage units into files, in folders or S3.
@@ -68,7 +71,7 @@ def archive() -> None:
     """
 
 
-for _command in (serve, show, adopt, abandon, rebuild, rebalance, retire):
+for _command in (start, show, adopt, abandon, rebuild, rebalance, retire):
     archive.add_command(_command)
 
 

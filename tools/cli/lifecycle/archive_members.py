@@ -76,7 +76,7 @@ def rebalance(copies: int | None, opts: CommonOptions) -> None:
     with _progress() as show:
         new = opts.run(lambda log: wait_until_placed(log, opts.timeout, show))
     if new.owner_count < new.copies:
-        warn(f"{new.copies} copies need as many archivers: start more with corfu archive serve")
+        warn(f"{new.copies} copies need as many archivers: start more with corfu archive start")
     opts.report(
         {"copies": new.owner_count, "archivers": len(new.active)},
         f"each file is on {new.owner_count} of {counted(len(new.active), 'archiver')}",

@@ -24,6 +24,7 @@ from corfu.display import timestamp_text
 from corfu.messages import ARCHIVERS_MAX, StatusIs
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import output_option, use_key
 from corfu.tools.cli.common.tables import counted
@@ -71,7 +72,7 @@ Examples:
   corfu dev --hot 10m                     keep only the last 10 minutes on the units
   corfu dev --no-archive                  run no archiver, so streams can have no policies
   corfu dev --data drill --restore URL    create the cluster from a backup (see corfu backup)
-  corfu dev --sequencers 1 --chains 1 --replicas 1
+  corfu dev --sequencers 1 --chains 1 --copies 1
   corfu dev -- python my_program.py       run a program with CORFU_CLUSTER set, then stop
   corfu dev -o json                       print one line of JSON once the cluster is ready
 
@@ -106,7 +107,15 @@ it. Later runs start the folder's archivers, if it has any.
     "--sequencers", type=int, metavar="N", help="Run N replicas: 1, 3 or 5.  [default: 3]"
 )
 @click.option("--chains", type=int, metavar="N", help="Create N chains.  [default: 2]")
-@click.option("--replicas", type=int, metavar="N", help="Put N units in each chain.  [default: 3]")
+@click.option(
+    "--copies",
+    "replicas",
+    cls=AliasedOption,
+    aliases=["--replicas"],
+    type=int,
+    metavar="N",
+    help="Put N units in each chain.  [default: 3]",
+)
 @click.option(
     "--spares",
     type=int,
@@ -285,7 +294,7 @@ def _shape(folder: Path, known: Shape | None, options: dict[str, Any]) -> Shape:
     for name, value in given.items():
         existing = getattr(known, name)
         if existing != value:
-            option = "--" + name.replace("_", "-")
+            option = "--copies" if name == "replicas" else "--" + name.replace("_", "-")
             hint = "; corfu chain copies changes a running cluster" if name == "replicas" else ""
             raise CommandError(
                 f"{folder} holds a cluster made with {option} {existing}: "

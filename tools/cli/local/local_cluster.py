@@ -88,7 +88,7 @@ class Shape:
         if self.sequencers not in (1, 3, 5):
             raise CommandError("--sequencers must be 1, 3 or 5", Status.USAGE)
         if not 1 <= self.chains <= 32 or not 1 <= self.replicas <= 8:
-            raise CommandError("--chains must be 1 to 32, --replicas 1 to 8", Status.USAGE)
+            raise CommandError("--chains must be 1 to 32, --copies 1 to 8", Status.USAGE)
         if not 0 <= self.spares <= 32:
             raise CommandError("--spares must be 0 to 32", Status.USAGE)
         if self.journal_mb not in JOURNAL_MB:

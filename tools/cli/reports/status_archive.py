@@ -211,7 +211,7 @@ def idle_archive_line(archivers: tuple[ArchiverInfo, ...]) -> str:
     if not archivers:
         return (
             "archive: idle, with no archiver; for compaction, deletion and retention by stream, "
-            "run corfu archive serve --data DIR"
+            "run corfu archive start --data DIR"
         )
     addresses = ", ".join(str(each.address) for each in archivers)
     return f"archive: idle until it is needed; {counted(len(archivers), 'archiver')}: {addresses}"
@@ -386,7 +386,7 @@ def placement_remarks(archive: ArchiveReport) -> Iterator[str]:
     if not archive.status.config.store and count < promised:
         yield (
             f"archived records have only {count} of the {promised} copies that the chains keep: "
-            f"start {counted(promised - count, 'more archiver')} with corfu archive serve"
+            f"start {counted(promised - count, 'more archiver')} with corfu archive start"
         )
 
 
@@ -405,7 +405,7 @@ def _problems(archive: ArchiveReport) -> Iterator[str]:
     if archivers == ():
         yield (
             "no archiver is running, so archived records cannot be read and the units fill up: "
-            "start one with corfu archive serve"
+            "start one with corfu archive start"
         )
     elif archivers and len(archivers) < wanted:
         is_stopped = not status.config.store and len(archivers) < status.copies_min

@@ -45,7 +45,7 @@ async def deletion_warnings(log: LogClient, name: str, start: Offset, *, hides: 
         if hides:
             raise CommandError(
                 f"the {reader} {own} reads stream {name}: remove it first "
-                f"(corfu {reader} rm {own})",
+                f"(corfu {reader} drop {own})",
                 Status.USAGE,
             )
         if group.cursor.offset < start:

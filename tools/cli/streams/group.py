@@ -30,6 +30,7 @@ from corfu.tools.cli.clients.group_listing import (
 from corfu.tools.cli.clients.group_starts import PassedStart
 from corfu.tools.cli.clients.queue_client import queue_of_group
 from corfu.tools.cli.clients.record_lag import count_text, lag_fields, record_lags
+from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.arguments import PLACE, PlaceArgument, position_of
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
@@ -67,6 +68,8 @@ _WARNINGS_MAX = 10
 
 
 @click.group(
+    cls=AliasedGroup,
+    aliases={"rm": "drop"},
     epilog="""\
 \b
 Examples:
@@ -77,7 +80,7 @@ Examples:
 
 A group is created by its first member: log.group(NAME, streams=[...]).
 ls and show also cover the groups of Kafka consumers.
-"""
+""",
 )
 def group() -> None:
     """Show consumer groups and their lag, and move their cursors."""
@@ -410,10 +413,10 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, opts: CommonOpt
     )
 
 
-@group.command(epilog="\b\nExamples:\n  corfu group rm trial --dry-run\n  corfu group rm trial")
+@group.command(epilog="\b\nExamples:\n  corfu group drop trial --dry-run\n  corfu group drop trial")
 @click.argument("name", shell_complete=complete_group)
 @change_options
-def rm(name: str, opts: CommonOptions) -> None:
+def drop(name: str, opts: CommonOptions) -> None:
     """Remove a group that has no members, and its cursors. No records are deleted."""
     info = run_with_groups(opts, lambda groups: _native_group(groups, name)).summary
     if info.members:

@@ -17,6 +17,7 @@ from corfu.errors import AccessError, AppendError, UnavailableError
 from corfu.gateway.core.tasks import run_until_first
 from corfu.keys import Role
 from corfu.runtime.key_files import CREDENTIALS_VARIABLE, KEY_VARIABLE, find_credential_key
+from corfu.tools.cli.common.aliases import AliasedGroup, AliasedOption
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, yes_option
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
@@ -50,13 +51,15 @@ _PROGRESS_S, _LAST_COMMIT_S = 5.0, 1.0
 
 
 @click.group(
+    cls=AliasedGroup,
+    aliases={"run": "start"},
     epilog="""\
 \b
 Examples:
-  corfu mirror run east --from 10.1.0.1:9700 --streams carts,sold --groups seller
+  corfu mirror start east --from 10.1.0.1:9700 --streams carts,sold --groups seller
   corfu mirror show
   corfu mirror promote east
-"""
+""",
 )
 def mirror() -> None:
     """Copy streams and groups from another cluster into this one."""
@@ -67,14 +70,14 @@ def _names(text: str | None) -> tuple[str, ...]:
 
 
 @mirror.command(
-    "run",
+    "start",
     epilog="""\
 \b
 Examples:
-  corfu mirror run east --from 10.1.0.1:9700 --streams carts     copies to east.carts
-  corfu mirror run east --from 10.1.0.1:9700 --streams carts --prefix ""
-  corfu mirror run east --from 10.1.0.1:9700                     continues the mirror
-  corfu mirror run west --from 10.2.0.1:9700 --failback east     reverses mirror east
+  corfu mirror start east --from 10.1.0.1:9700 --streams carts     copies to east.carts
+  corfu mirror start east --from 10.1.0.1:9700 --streams carts --prefix ""
+  corfu mirror start east --from 10.1.0.1:9700                     continues the mirror
+  corfu mirror start west --from 10.2.0.1:9700 --failback east     reverses mirror east
 """,
 )
 @click.argument("name")
@@ -92,7 +95,14 @@ Examples:
     "--groups", metavar="NAME,...", help="The groups to copy. A queue's group is QUEUE.queue."
 )
 @click.option("--prefix", help="The prefix of the names in this cluster.  [default: NAME.]")
-@click.option("--skip", is_flag=True, help="Skip the trimmed, lost and oversized records so far.")
+@click.option(
+    "--skip-lost",
+    "skip",
+    cls=AliasedOption,
+    aliases=["--skip"],
+    is_flag=True,
+    help="Skip the trimmed, lost and oversized records so far.",
+)
 @click.option(
     "--failback",
     metavar="MIRROR",
@@ -241,7 +251,7 @@ def show(name: str | None, opts: CommonOptions) -> None:
         click.echo(json.dumps([each.as_json() | {"differences": texts} for each, texts in found]))
     else:
         lines = "\n".join(_status_text(*each) for each in found)
-        click.echo(lines or "there is no mirror: see corfu mirror run", err=not found)
+        click.echo(lines or "there is no mirror: see corfu mirror start", err=not found)
 
 
 @mirror.command(epilog="\b\nExamples:\n  corfu mirror promote east")

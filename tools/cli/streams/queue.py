@@ -66,7 +66,7 @@ Examples:
   corfu queue cancel mailer 1742.3
   corfu queue replay mailer
   corfu queue reset mailer --to -1h --dry-run
-  corfu queue rm trial
+  corfu queue drop trial
 
 A queue is created by its first worker: log.queue(NAME, streams=[...]).
 """
@@ -242,7 +242,8 @@ def reset(name: str, to: ResetTarget, opts: CommonOptions) -> None:
     )
 
 
-@queue.command(epilog="\b\nExamples:\n  corfu queue rm trial --dry-run\n  corfu queue rm trial")
+# Not an alias of `drop`: it has another result, and also works while tables cannot be dropped.
+@queue.command(hidden=True, epilog="\b\nExamples:\n  corfu queue rm trial")
 @click.argument("name", shell_complete=complete_queue)
 @change_options
 def rm(name: str, opts: CommonOptions) -> None:

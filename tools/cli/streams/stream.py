@@ -26,6 +26,7 @@ from corfu.tools.cli.clients.group_listing import (
 )
 from corfu.tools.cli.clients.stream_policy import policy_json, policy_text, read_state
 from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget, StreamMeter, StreamReport
+from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.options import warn
@@ -35,7 +36,7 @@ from corfu.tools.cli.common.tables import counted, plain_table, table_console
 from corfu.tools.cli.completion import complete_stream
 from corfu.types import Offset
 
-from .stream_deletion import rm, trim
+from .stream_deletion import drop, trim
 from .stream_erasure import erase
 
 _SEARCH_S, _STEP_MAX = 2.0, 8192
@@ -43,6 +44,8 @@ _NO_STREAMS = "there is no stream yet: corfu stream create NAME"
 
 
 @click.group(
+    cls=AliasedGroup,
+    aliases={"rm": "drop"},
     epilog="""\
 \b
 Examples:
@@ -50,15 +53,15 @@ Examples:
   corfu stream ls
   corfu stream show clicks
   corfu stream trim clicks 1700
-  corfu stream rm scratch
-"""
+  corfu stream drop scratch
+""",
 )
 def stream() -> None:
     """Create, list, show and delete streams, which are named parts of the log."""
 
 
 stream.add_command(trim)
-stream.add_command(rm)
+stream.add_command(drop)
 stream.add_command(erase)
 
 

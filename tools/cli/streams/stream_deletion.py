@@ -1,4 +1,4 @@
-"""`corfu stream trim` and `corfu stream rm`: delete the records of one stream."""
+"""`corfu stream trim` and `corfu stream drop`: delete the records of one stream."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def trim(name: str, offset: Offset, opts: CommonOptions) -> None:
     epilog=f"""\
 \b
 Examples:
-  corfu stream rm scratch              asks first on a terminal
-  corfu stream rm scratch --dry-run    show the effect without applying it
+  corfu stream drop scratch              asks first on a terminal
+  corfu stream drop scratch --dry-run    show the effect without applying it
 
 This is refused while a group or a queue reads the stream. A later append brings the name back.
 
@@ -66,7 +66,7 @@ This is refused while a group or a queue reads the stream. A later append brings
 )
 @click.argument("name", shell_complete=complete_stream)
 @change_options
-def rm(name: str, opts: CommonOptions) -> None:
+def drop(name: str, opts: CommonOptions) -> None:
     """Permanently delete a stream, with its records and its policy."""
     _delete(name, None, opts)
 

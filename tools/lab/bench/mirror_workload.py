@@ -64,8 +64,8 @@ async def distant_cluster(
 async def running_mirror(
     name: str, source: str, cluster: str, *options: str
 ) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Run `corfu mirror run`. Raises CommandError, and cancels the block, if the mirror exits."""
-    arguments = "mirror", "run", name, "--from", source, "--cluster", cluster, *options
+    """Run `corfu mirror start`. Raises CommandError, and cancels the block, if the mirror exits."""
+    arguments = "mirror", "start", name, "--from", source, "--cluster", cluster, *options
     async with run_module("corfu.tools", *arguments) as child:
         process = child.process
         exited = asyncio.create_task(process.wait())

@@ -12,6 +12,7 @@ import click
 from corfu.client.directory import checked_name
 from corfu.client.settings import ClientSettings
 from corfu.config import Scalar, parse_settings
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import key_option, output_option
 from corfu.types import SyncMode
@@ -29,6 +30,9 @@ POSITIVE = click.FloatRange(min=0, min_open=True)
 
 option = partial(click.option, show_default=True, metavar="N", type=click.IntRange(1))
 """Decorator for an option that shows its default, and is a positive integer unless typed."""
+
+copies_option = partial(option, "--copies", "replicas", cls=AliasedOption, aliases=["--replicas"])
+"""Decorator for `--copies`. The command receives it as `replicas`, its key in JSON results."""
 
 
 def combine(*decorators: Decorator) -> Decorator:
@@ -147,7 +151,8 @@ def _with_cluster_spec(command: Command) -> Command:
         if values.pop("sealed"):
             shape["sealed"] = True
         if cluster is not None and shape:
-            flag = "--" + next(iter(shape))
+            options = click.get_current_context().command.params
+            flag = next(each.opts[0] for each in options if each.name in shape)
             raise CommandError(
                 f"{flag} configures a temporary cluster and cannot be used with --cluster",
                 Status.USAGE,
@@ -162,13 +167,16 @@ def _with_cluster_spec(command: Command) -> Command:
 
 temporary_cluster_options = combine(
     click.option(
-        "--sealed",
+        "--require-keys",
+        "sealed",
+        cls=AliasedOption,
+        aliases=["--sealed"],
         is_flag=True,
         help="Make the temporary cluster require keys, as corfu dev --keys does.",
     ),
     option("--sequencers", type=int, help="Start N sequencer replicas: 1, 3 or 5.  [default: 3]"),
     option("--chains", type=int, help="Start N chains.  [default: 2]"),
-    option("--replicas", type=int, help="Start N units per chain.  [default: 3]"),
+    copies_option(type=int, help="Start N units per chain.  [default: 3]"),
     sync_option(
         None,
         "Acknowledge appends after fsync (always) or from the page cache (os).  [default: always]",

@@ -41,7 +41,7 @@ class ClusterSpec:
         sync: Durability of an acknowledged append.
         parent: Parent of the temporary data folder, or None for the system's temporary folder.
         settings: Settings of the sequencer replicas, each as `NAME=VALUE`.
-        sealed: Whether the cluster requires keys and encrypts its datagrams (`--sealed`).
+        sealed: Whether the cluster requires keys and encrypts its datagrams (`--require-keys`).
         archivers: Number of archivers. Starting them does not turn the archive on.
     """
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import click
 
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, SilentExit, Status
 from corfu.tools.cli.common.options import output_option, use_key
 from corfu.tools.cli.common.runner import run
@@ -117,7 +118,10 @@ history are then kept.
 )
 @click.option("--chains", type=int, default=2, show_default=True, metavar="N", help="Run N chains.")
 @click.option(
-    "--replicas",
+    "--copies",
+    "replicas",
+    cls=AliasedOption,
+    aliases=["--replicas"],
     type=int,
     default=3,
     show_default=True,
@@ -315,7 +319,7 @@ def _kinds(shape: Shape, options: RunOptions, maintenance: bool) -> tuple[FaultK
     if options.kinds and (excluded := sorted(set(wanted) - set(found))):
         raise CommandError(
             f"a cluster of this shape cannot survive or does not support {', '.join(excluded)}: "
-            "increase --sequencers, --replicas, --spares, --members or --transactions, or add a "
+            "increase --sequencers, --copies, --spares, --members or --transactions, or add a "
             "gateway or --archive",
             Status.USAGE,
         )

@@ -178,8 +178,8 @@ def test_help_of_every_command_of_the_servers_has_an_example(
 
 
 PRINTS_NO_RESULT = {
-    "archive serve",
-    "mirror run",
+    "archive start",
+    "mirror start",
     "console",
     "alive",
     "gateway kafka",

@@ -31,6 +31,7 @@ from corfu.tools.lab.bench.options import (
     Decorator,
     combine,
     compared_sync_option,
+    copies_option,
     number_option,
     option,
     parse_names,
@@ -157,7 +158,7 @@ def _turn_options(rounds: int, seconds: float) -> Decorator:
         click.option("--serial", is_flag=True, help="Append one record at a time."),
         number_option("--rounds", 10_000, rounds, "Give each variant N turns."),
         option("--seconds", type=turn_s, default=seconds, help="Run each turn for N seconds."),
-        number_option("--replicas", 5, 3, "Start one chain of N units."),
+        copies_option(type=click.IntRange(1, 5), default=3, help="Start one chain of N units."),
         compared_sync_option,
         result_options,
     )

@@ -20,7 +20,7 @@ from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import Shape
 from corfu.tools.cli.local.processes import last_line, terminate_with_parent
-from corfu.tools.lab.bench.options import option, seconds_option
+from corfu.tools.lab.bench.options import copies_option, option, seconds_option
 from corfu.tools.lab.bench.report import print_report
 from corfu.tools.lab.bench.stats.usage import PROC, cpu_s
 from corfu.tools.lab.bench.target import temporary_folder
@@ -33,7 +33,7 @@ EPILOG = f"""\
 Examples:
   corfu bench idle                                  3 replicas and 2 chains of 3 units, for 20 s
   corfu bench idle --seconds 60 -o json
-  corfu bench idle --sequencers 1 --chains 1 --replicas 1
+  corfu bench idle --sequencers 1 --chains 1 --copies 1
 
 Starts `corfu dev` in a temporary folder and sends it no requests. Reports each process's usage as a
 percentage of one CPU, and its wake-ups per second.
@@ -91,7 +91,7 @@ def total(rows: list[IdleUsage]) -> IdleUsage:
 @click.command(epilog=EPILOG)
 @option("--sequencers", type=int, default=3, help="Start N replicas.")
 @option("--chains", type=int, default=2, help="Start N chains.")
-@option("--replicas", type=int, default=3, help="Start N units per chain.")
+@copies_option(type=int, default=3, help="Start N units per chain.")
 @seconds_option("--seconds", 20.0, "Measure for N seconds.")
 @seconds_option(
     "--warmup", 5.0, "Wait N seconds before measuring, so that startup work can finish.", minimum=0

@@ -28,7 +28,7 @@ from corfu.tools.lab.bench.target import ClusterSpec, temporary_folder
 EPILOG = f"""\
 \b
 Examples:
-  corfu bench index --chains 1 --replicas 1 --sync os     logs of 1 GB and 10 GB
+  corfu bench index --chains 1 --copies 1 --sync os     logs of 1 GB and 10 GB
   corfu bench index --megabytes 100 --work quiet,key,row
 
 \b
@@ -57,7 +57,7 @@ A missed goal does not change the exit status.
 def index(spec: ClusterSpec, wanted: list[str], output: str, **options: Any) -> None:
     """Measure small reads and starts in a log, and in a much larger one."""
     if spec.sealed and not set(wanted).isdisjoint(GATEWAYS):
-        text = "the gateways' clients do not log in: with --sealed, omit them from --work"
+        text = "the gateways' clients do not log in: with --require-keys, omit them from --work"
         raise CommandError(text, Status.USAGE)
     require_gateway_extras(**{name: name in wanted for name in GATEWAYS})
     if "pulsar" in wanted:

@@ -35,7 +35,7 @@ EPILOG = f"""\
 Examples:
   corfu bench producer --sync os                each option alone, and all together
   corfu bench producer --sync os --every        every combination
-  corfu bench producer --sync os --sealed       the same with access keys
+  corfu bench producer --sync os --require-keys       the same with access keys
   corfu bench producer --sync os --failover     kill the leader during each measurement
 
 One producer submits JSON events. The CPU time is that of its whole process, in the best round. The

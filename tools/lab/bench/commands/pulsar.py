@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.cli.common.options import output_option
 from corfu.tools.cli.gateways.gateway_options import require_packages
@@ -68,7 +69,15 @@ Requires `pip install 'corfu-log[bench,pulsar]'`.
 @number_option("--records", None, 200_000, "1kb, 100b: Move N records in each round.", 1000)
 @number_option("--sends", None, 3000, "send: Time N calls in each round.", minimum=10)
 @number_option("--rounds", None, 3, "Repeat the compared workloads N times.")
-@number_option("--warm-up", None, 180, "Warm Apache Pulsar up for N seconds.", minimum=0)
+@option(
+    "--warmup",
+    "warm_up",
+    cls=AliasedOption,
+    aliases=["--warm-up"],
+    type=click.IntRange(0),
+    default=180,
+    help="Warm Apache Pulsar up for N seconds.",
+)
 @temporary_cluster_options
 @output_option
 def pulsar(

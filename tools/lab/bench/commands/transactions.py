@@ -91,7 +91,11 @@ async def _measure(
 def transactions(spec: ClusterSpec, wanted: list[str], output: str, **options: Any) -> None:
     """Measure conditional appends, tables, exactly-once processing and mirrors."""
     if "mirror" in wanted:
-        reason = "its source has no keys, so omit --sealed" if spec.sealed else unavailable_reason()
+        reason = (
+            "its source has no keys, so omit --require-keys"
+            if spec.sealed
+            else unavailable_reason()
+        )
         if reason is not None:
             text = f"the mirror workload cannot run: {reason}, or select others with --work"
             raise CommandError(text, Status.USAGE)

@@ -12,7 +12,7 @@ from corfu.tools.cli.deployment.deploy_machines import check_for_systemd
 from corfu.tools.cli.deployment.deploy_plan import archive_warnings, parse_plan, place
 from corfu.tools.cli.deployment.deploy_toml import PlanError
 from corfu.tools.cli.lifecycle.archive import archive
-from corfu.tools.cli.lifecycle.archive_serve import serve
+from corfu.tools.cli.lifecycle.archive_start import start
 from tests.unit.tools.cli.deployment.generated_files import ROOT, generate, service_command
 
 STORE = 'archive_store = "s3://bucket/shop"\n'
@@ -41,9 +41,9 @@ def all_text(folder):
 
 
 def served(command):
-    """Parse an archiver's command line as `corfu archive serve` does."""
+    """Parse an archiver's command line as `corfu archive start` does."""
     assert [Path(command[0]).name, *command[1:3]] == ["corfu", "archive", "serve"]
-    options = serve.make_context("serve", [*command[3:], "--cluster", "a:1"]).params
+    options = start.make_context("start", [*command[3:], "--cluster", "a:1"]).params
     return str(options["folder"]), options["listen"], options["advertise"]
 
 

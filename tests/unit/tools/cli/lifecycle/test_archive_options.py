@@ -20,7 +20,7 @@ def test_hot_is_a_time_with_an_optional_size(text, limits):
         ("archive on --hot 1h,", "a value like 1h,4G"),
         ("archive on --store /mnt/archive", "s3://bucket/prefix"),
         ("archive on --store s3://name:secret@bucket", "without credentials"),
-        ("archive serve --data unused --file-bytes 2G", "4KiB to 1GiB"),
+        ("archive start --data unused --file-bytes 2G", "4KiB to 1GiB"),
         ("retention set --compact", "need --stream NAME"),
         (
             "retention set --stream a",

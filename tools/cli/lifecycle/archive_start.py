@@ -1,4 +1,4 @@
-"""`corfu archive serve`: run an archiver."""
+"""`corfu archive start`: run an archiver."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ _FILE_BYTES_MIN, _FILE_BYTES_MAX = 4096, 1 << 30
     epilog="""\
 \b
 Examples:
-  corfu archive serve --data /data/archive
-  corfu archive serve --data /data/archive --key cluster.key
-  corfu archive serve --data /data/archive --listen 0.0.0.0:9900 --advertise archiver1:9900
+  corfu archive start --data /data/archive
+  corfu archive start --data /data/archive --key cluster.key
+  corfu archive start --data /data/archive --listen 0.0.0.0:9900 --advertise archiver1:9900
 
 An archiver waits until the archive is first needed or, in a cluster that an earlier version has
 created, until `corfu archive on`. It then keeps its share of the archive in its
@@ -95,7 +95,7 @@ folder or port that cannot be used.
     metavar="FILE",
     help="Use this cluster.key.  [default: CORFU_KEY, then systemd's credential corfu.key]",
 )
-def serve(
+def start(
     folder: Path,
     listen: str | None,
     advertise: str | None,
