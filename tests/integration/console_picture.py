@@ -1,4 +1,4 @@
-"""Regenerates the README's console screenshot: the records of a busy stream.
+"""Regenerates the quick start's console screenshot: the records of a busy stream.
 
 .venv/bin/python -m tests.integration.console_picture
 """

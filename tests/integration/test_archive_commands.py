@@ -201,9 +201,6 @@ async def test_guide_runs_as_written_and_old_configs_delete_only_after_adoption(
     settings = ("idle_archive=false",)
     async with local_cluster(tmp_path, **SMALL_SHAPE, gateways=1, settings=settings) as cluster:
         async with corfu.connect(cluster.cluster) as log:
-            # The guide trims at offset 1700.
-            while await log.tail() < 1700:
-                await log.append(b"")
             for name in ("clicks", "orders", "prices", "scratch"):
                 await log.stream(name).append(b"x")
         configs = {"cleanup.policy": "compact"}
@@ -212,12 +209,12 @@ async def test_guide_runs_as_written_and_old_configs_delete_only_after_adoption(
         archiver = await asyncio.create_subprocess_exec(*serve, env=env, stdout=subprocess.PIPE)
         try:
             assert (await archiver.stdout.readline()).startswith(b"ready")
-            before, _, after = script.partition("corfu archive on --when-needed")
-            await shell(cluster, before)
             await asyncio.to_thread(fill_topic, cluster.kafka, "events", configs)
-            await shell(cluster, f"corfu archive on{after}")
+            await shell(cluster, f"corfu archive on\n{script}")
             async with corfu.connect(cluster.cluster) as log:
                 await check_adoption(cluster, log)
+                assert await data_of(log, "clicks") == []
+                await log.stream("clicks").append(b"y")
                 await started(
                     blocks("operate/retention.md", "python")[0], {"corfu": corfu, "log": log}
                 )

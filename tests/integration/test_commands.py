@@ -344,4 +344,4 @@ def test_readme_example_runs(cluster: str, tmp_path: Path) -> None:
     said = [
         line.split(": ")[1] for line in program_output(cluster, sys.executable, file).splitlines()
     ]
-    assert said == ["hello", "hello", "one", "two", "three"]
+    assert said == ["hello", "one", "two", "three"]
