@@ -9,11 +9,11 @@ from corfu.transactional.stream_conditions import open_stream
 
 
 class GuardedStream(Stream):
-    """A `Stream` for programs that share it with earlier versions. See `Log.stream`.
+    """A `Stream` that is created as a guarded stream. See `Log.stream`.
 
-    Its `create`, `append` and `append_many` store a missing stream as *guarded*, which earlier
-    servers and clients need for conditions. Those appends are atomic and not batched, and only
-    those that follow one another are ordered.
+    Its `create`, `append` and `append_many` store a missing stream as *guarded*, which accepts
+    conditions even if the cluster or another client supports none on plain streams. Those appends
+    are atomic and not batched, and only those that follow one another are ordered.
     """
 
     _is_guarded = True

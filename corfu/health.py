@@ -287,7 +287,7 @@ def with_lagging_replicas(health: Health, counts: Mapping[Address, Mapping[str, 
             problems.append(
                 f"replica {replica.id} at {replica.address} has been behind the leader for "
                 f"{duration_text(lag_ms / 1000)}, with {replica.answer.applied:,} of "
-                f"{health.best.applied:,} Paxos slots applied: upgrade it if it runs an older "
+                f"{health.best.applied:,} Paxos slots applied: upgrade it if it runs another "
                 "version, or else check its log, disk and network"
             )
     return replace(health, problems=tuple(problems))

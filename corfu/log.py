@@ -106,7 +106,7 @@ class Log(abc.ABC):
         """Return a handle for appending to and reading a stream: a named subset of the log.
 
         This sends no request. A name has 1 to 249 letters, digits, dots, underscores and hyphens.
-        `guarded` is needed only for conditions beside servers or clients of earlier versions.
+        `guarded` is needed only if the cluster or a client supports no conditions on plain streams.
         """
         self.internals.check()
         if guarded:
@@ -680,7 +680,7 @@ class Log(abc.ABC):
             True if no worker will start the job. False if it is running or already finished.
 
         Raises:
-            UsageError: The queue or the record does not exist, or a worker's version is too old.
+            UsageError: The queue or the record does not exist, or a worker must be upgraded.
             AppendUnknownError: The job may have been cancelled.
         """
         editor = QueueEditor(self.internals, await queue_info(self.internals, queue))
@@ -702,7 +702,7 @@ class Log(abc.ABC):
             dead: The dead-letter stream. The default is each one that the workers have recorded.
 
         Raises:
-            UsageError: The queue or a letter does not exist, or a worker's version is too old.
+            UsageError: The queue or a letter does not exist, or a worker must be upgraded.
             LogStateError: Some letters omit their jobs, which are deleted. The rest were replayed.
         """
         chosen = None if positions is None else list(map(checked_position, positions))

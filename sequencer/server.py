@@ -143,7 +143,7 @@ def parser() -> argparse.ArgumentParser:
     )
     make.add_argument("folder", type=Path, metavar="DIR")
     make.add_argument("--id", type=_replica_id, required=True, help="set the replica id, from 1")
-    add_key_argument(make.add_argument, "needed if the cluster uses keys")
+    add_key_argument(make.add_argument, "it is needed if the cluster uses keys")
     kind = make.add_mutually_exclusive_group(required=True)
     kind.add_argument(
         "--bootstrap",
@@ -224,7 +224,8 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
         "--sync",
         choices=[mode.value for mode in SyncMode],
         default=SyncMode.ALWAYS.value,
-        help="choose whether units acknowledge an entry once it is on disk, or in the page cache",
+        help="choose whether units acknowledge an entry once it is on disk (always, the "
+        "default), or in the page cache (os)",
     )
     command.add_argument(
         "--min-copies",

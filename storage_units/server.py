@@ -81,7 +81,7 @@ With keys, give both commands --key cluster.key, and leave out --cluster.
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
     occupy_standard_streams()
-    options = _parser().parse_args(arguments)
+    options = parser().parse_args(arguments)
     explain = partial(_explain, options.folder)
     if options.command == "format":
         return exit_status(_PROGRAM, partial(_format, options), explain)
@@ -106,14 +106,15 @@ def _explain(folder: Path, error: CorfuError | OSError) -> ExitError:
             return ExitError(f"{folder}: {error.strerror or error}", STATUS_FOLDER)
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+def parser() -> argparse.ArgumentParser:
+    """Return the parser of the command line."""
+    top = argparse.ArgumentParser(
         prog=_PROGRAM,
         description="Run one storage unit, which stores log entries at write-once offsets.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    commands = parser.add_subparsers(dest="command", required=True)
+    commands = top.add_subparsers(dest="command", required=True)
     make = commands.add_parser(
         "format",
         help="create the data folder of a new unit",
@@ -150,7 +151,7 @@ def _parser() -> argparse.ArgumentParser:
             "--sequencers 10.0.0.1:9700,10.0.0.2:9700,10.0.0.3:9700",
         )
     )
-    return parser
+    return top
 
 
 def _add_start(command: argparse.ArgumentParser) -> None:
@@ -212,7 +213,8 @@ def _add_start(command: argparse.ArgumentParser) -> None:
         action=argparse.BooleanOptionalAction,
         default=UnitSettings().parallel_persist,
         help="forward an entry while syncing it, so that a chain waits for only one fsync; the "
-        "units of a chain may differ, and with --sync os this applies from 64 KiB on",
+        "units of a chain may use different values, and with --sync os it applies only to entries "
+        "of at least 64 KiB (default: %(default)s)",
     )
 
 

@@ -92,6 +92,6 @@ class QueueEditor:
         """Raise UsageError if a job's slot belongs to a worker that would not notice a change."""
         if not view.is_shared(position) and self.is_held(view, position):
             raise UsageError(
-                f"queue {self.queue.name} has a worker of an older version, which would ignore the "
-                f"change of job {position}: upgrade all of its workers first"
+                f"queue {self.queue.name} has a worker that cannot notice a cancellation or replay "
+                f"of job {position}: upgrade all of its workers first"
             )

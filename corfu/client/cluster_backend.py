@@ -326,7 +326,8 @@ class ClusterBackend(Backend):
 
     async def hold_letters(self, group: str, hold: LetterHold, deadline: float) -> None:
         """See `Backend`."""
-        request, problem = self._endpoint.new_request, "upgrade the sequencer's replicas"
+        request = self._endpoint.new_request
+        problem = "the leader does not support that: upgrade the sequencer's replicas"
         # An older leader would not reply to `HoldLetters`.
         if await self._run(group_inputs(self.directory, request(), group, deadline)):
             message = HoldLetters(request(), group, hold)
@@ -735,7 +736,7 @@ class ClusterBackend(Backend):
         except OldReplicaError:
             # A cluster that is too old for streams has no tables.
             return ()
-        reason = "the leader is too old to keep them: upgrade the servers"
+        reason = "the leader runs a version whose trims cannot keep them: upgrade the servers"
         if held := tables_hold_text(streams, start, end, reason):
             raise TrimHeldError(f"the trim is {held}", start)
         return ()

@@ -198,7 +198,7 @@ def _unit_problems(
         if stage is PurgeStage.DISK_FULL:
             yield f"unit {unit.unit} has no room for two new journal files: free some of its disk"
         elif stage is None and str(unit.unit) not in wiped:
-            yield f"unit {unit.unit} is down or too old to purge: upgrade or {_WIPE}"
+            yield f"unit {unit.unit} is down or does not support purges: upgrade or {_WIPE}"
     yield from (
         f"unit {n} has left the cluster: {_WIPE}" for n in status.gone if str(n) not in wiped
     )

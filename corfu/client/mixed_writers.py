@@ -55,7 +55,7 @@ class MixedWriterClient:
             found = await self._ask(name, deadline, f"append to {name!r}")
         except OldReplicaError as error:
             raise GuardedStreamError(
-                f"the stream {name!r} {IS_GUARDED}: {error.replicas[0]} is too old for plain "
+                f"the stream {name!r} {IS_GUARDED}: {error.replicas[0]} does not support plain "
                 f"appends to it: {MIXED_WRITERS_REMEDY}"
             ) from error
         self._guarded.update(cached, found)

@@ -142,7 +142,7 @@ class LocalNames:
         self._created = dict(stored.created)
         self._stored_created = stored.created
         self._has_histories = bool(stored.created)
-        """Whether creation offsets are in use. Release 0.1.0 refuses a file that has them."""
+        """Whether creation offsets are in use. A reader without them refuses such a file."""
         self.on_dropped: list[Callable[[GuardedInfo], None]] = []
         self._worker = worker
         self._writing: asyncio.Future[OSError | None] | None = None

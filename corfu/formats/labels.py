@@ -526,7 +526,7 @@ def summary_of(headers: bytes) -> Summary:
         raise WireError(f"entry headers of {len(headers)} bytes")
     form, count, length, slots = _SUMMARY.unpack_from(headers)
     if form != _FORM:
-        raise WireError(f"entry headers of form {form}, which a later version has made")
+        raise WireError(f"entry headers of the unknown form {form}: upgrade corfu-log")
     if not _SUMMARY.size + _RUN.size * count <= length < len(headers) or count > RUNS_MAX:
         raise WireError("entry headers whose beginning is malformed")
     if not count:

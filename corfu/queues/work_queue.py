@@ -143,7 +143,7 @@ class WorkQueue:
 
         Raises:
             ChangedError: An outcome since the last call was discarded, because the queue was reset,
-                an older worker has taken the job, or a `retry` came after this worker's timeout.
+                another worker has taken the job, or a `retry` came after this worker's timeout.
             UnavailableError: The outcomes were not stored in time, and may still be.
         """
         log, context = self._log, self._context

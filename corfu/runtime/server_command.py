@@ -81,8 +81,8 @@ def add_key_argument(add_argument: Callable[..., argparse.Action], purpose: str)
         "--key",
         action=_StoreOnce,
         metavar="FILE",
-        help=f"cluster.key, made by `corfu key init`: {purpose} (default: the file that CORFU_KEY "
-        "names, then systemd's credential corfu.key)",
+        help=f"use this cluster.key from `corfu key init`; {purpose} (default: the file that "
+        "CORFU_KEY names, then systemd's credential corfu.key)",
     )
 
 
@@ -90,6 +90,7 @@ def add_cluster_argument(command: argparse.ArgumentParser) -> None:
     """Add the `--cluster` option, which `cluster_to_make` evaluates."""
     command.add_argument(
         "--cluster",
+        metavar="ID",
         type=lambda text: ClusterId(parse_hex(text, 8, "cluster id")),
         help="set the cluster id, 16 hex digits (default: the id in the cluster key)",
     )
@@ -108,7 +109,7 @@ def cluster_to_make(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -
 def add_start_arguments(command: argparse.ArgumentParser, sequencers_help: str) -> None:
     """Add the data folder, and the options that the `start` commands of both servers have."""
     command.add_argument("folder", type=Path, metavar="DIR")
-    add_key_argument(command.add_argument, "the same file on every server")
+    add_key_argument(command.add_argument, "every server needs the same file")
     command.add_argument(
         "--advertise",
         type=reachable_address,
@@ -117,10 +118,15 @@ def add_start_arguments(command: argparse.ArgumentParser, sequencers_help: str) 
         "again whenever it stops replying",
     )
     command.add_argument(
-        "--sequencers", type=server_addresses, default=(), metavar="A,B,C", help=sequencers_help
+        "--sequencers",
+        type=server_addresses,
+        default=(),
+        metavar="HOST:PORT,...",
+        help=sequencers_help,
     )
     command.add_argument(
         "--datagram-bytes",
+        metavar="BYTES",
         type=int,
         help="set the largest UDP payload (default: 1200, or 65000 on loopback)",
     )

@@ -45,7 +45,7 @@ async def test_older_leader_is_reported_at_once(world, monkeypatch):
     world.leader.process.core._handlers[AllowMixedWriters] = lambda *_: None
     with pytest.raises(OldReplicaError, match="without conditions on plain streams"):
         await log.internals.backend.require_plain_conditions(world.within(1))
-    with pytest.raises(UsageError, match=r"is guarded.*too old"):
+    with pytest.raises(UsageError, match=r"is guarded.*does not support plain"):
         await log.stream("s").submit(b"refused")
 
 

@@ -87,7 +87,7 @@ def test_systemd_restarts_only_where_a_restart_helps() -> None:
 def test_systemd_example_options_are_ones_that_the_server_takes(role: str) -> None:
     text = (DEPLOY / "systemd" / f"corfu-{role}.env").read_text()
     (options,) = re.findall(r"^CORFU_OPTIONS=(.*)$", text, re.MULTILINE)
-    parser = sequencer.parser() if role == "sequencer" else storage._parser()
+    parser = sequencer.parser() if role == "sequencer" else storage.parser()
     parsed = parser.parse_args(["start", "/var/lib/corfu/x", *options.split()])
     assert parsed.listen is not None
 

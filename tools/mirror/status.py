@@ -28,7 +28,7 @@ _FIRST_WINDOW_OFFSETS = 4
 
 _NOT_COMPARED = (
     "policies, parked jobs, Kafka groups and Pulsar's metadata may be missing: no comparison with "
-    "the source is stored, as when the mirror runs an older version"
+    "the source is stored. If a running mirror stores none, upgrade it"
 )
 
 

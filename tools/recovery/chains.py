@@ -141,7 +141,9 @@ class ChainRecovery:
                 continue
             found = await servers.ask_each(running, GetLogBounds, LogBounds)
             if old := [str(to) for to in running if to not in found]:
-                raise RecoveryError(f"upgrade the replicas at {', '.join(old)} first")
+                raise RecoveryError(
+                    f"the replicas at {', '.join(old)} do not support recovery: upgrade them first"
+                )
             if leaders := [(to, bounds) for to, bounds in found.items() if bounds.leads]:
                 return max(leaders, key=lambda leader: leader[1].layout.epoch)
             await servers.endpoint.sleep(_POLL_S)

@@ -83,7 +83,7 @@ class Servers:
         if late := [str(to) for to, reply in zip(running, replies, strict=True) if reply is None]:
             raise RecoveryError(
                 f"the units at {', '.join(late)} run, but sent no report in {self.timeout_s:g} s: "
-                "upgrade them if they are older than this program. After a power loss they first "
+                "upgrade them if they do not support recovery. After a power loss they first "
                 "read their whole journal: wait, and run this command again"
             )
         found = zip(running, replies, strict=True)

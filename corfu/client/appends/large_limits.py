@@ -12,8 +12,9 @@ from corfu.formats.labels import HEADERS_BYTES_MAX, RUNS_MAX, NewRecord, frame_b
 from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
 
 NOT_UPGRADED = (
-    "the append exceeds one entry (1 MiB, and 64 KB of keys and headers), and this cluster may "
-    "have older readers: run `corfu sequencer upgrade`, or use --large or large=True"
+    "the append exceeds one entry (1 MiB, and 64 KB of keys and headers), and this cluster has "
+    "not enabled large records. Once all readers support them, run `corfu sequencer upgrade`, or "
+    "use --large or large=True"
 )
 
 _NEEDS_LARGE = "this record needs large=True"

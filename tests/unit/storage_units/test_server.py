@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from corfu.runtime.disk import FileDisk
-from corfu.storage_units.server import STATUS_FOLDER, STATUS_USAGE, _parser, _settings, main
+from corfu.storage_units.server import STATUS_FOLDER, STATUS_USAGE, _settings, main, parser
 from corfu.storage_units.settings import UnitSettings
 
 CLUSTER = "8f3a6c11d2e94b07"
@@ -81,7 +81,7 @@ def test_wrong_arguments_are_usage_errors(arguments: list[str]) -> None:
     ],
 )
 def test_parallel_persist_is_a_start_option(more: list[str], *, wanted: bool) -> None:
-    options = _parser().parse_args(["start", "x", "--listen", "127.0.0.1:9710", *more])
+    options = parser().parse_args(["start", "x", "--listen", "127.0.0.1:9710", *more])
     assert _settings(options, options.listen).parallel_persist is wanted
 
 

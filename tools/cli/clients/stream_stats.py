@@ -273,7 +273,7 @@ class StreamMeter:
         streams = tuple(stats(name, id_) for name, id_ in sorted(ids.items()) if id_ not in hidden)
         notes = [_ESTIMATES_NOTE] if any(each.estimated for each in streams) else []
         if not whole.uncounted.keys().isdisjoint(ids.values()):
-            notes.append("Archive files of earlier versions have sizes, but no record counts.")
+            notes.append("Some archive files have sizes, but no record counts.")
         problems = [f"Some records are not counted: {whole.gap}"] if whole.gap else []
         if recent.gap not in ("", whole.gap):
             problems.append(f"Rates are incomplete: {recent.gap}")

@@ -219,7 +219,7 @@ status: 1 the units differ or one has a damaged entry, 3 a unit did not respond.
 """,
 )
 @click.argument("number", type=click.IntRange(0), metavar="[N]", required=False)
-@range_options(OFFSET, None, "closed_until")
+@range_options(OFFSET, None, "the end of the closed, fully replicated offsets")
 @common_options
 def check(
     number: int | None, start: Offset | None, end: Offset | None, opts: CommonOptions

@@ -57,11 +57,11 @@ def debug() -> None:
 Examples:
   corfu debug bundle
   corfu debug bundle --file report.tar.gz --log /var/log/corfu/unit-1.log
-  corfu debug bundle --json | jq -r .file        print only the archive's path
+  corfu debug bundle --json | jq -r .file        print only the bundle's path
 
-The archive contains the output of `status`, `unit ls`, `sequencer status`, `layout history`,
+The bundle contains the output of `status`, `unit ls`, `sequencer status`, `layout history`,
 `holes` and `top`, the local software versions, and the last {_LOG_BYTES >> 20} MiB of each --log.
-It contains addresses, but no records or keys. If the cluster does not respond, the archive is still
+It contains addresses, but no records or keys. If the cluster does not respond, the bundle is still
 written and includes the errors.
 """
 )
@@ -72,7 +72,7 @@ written and includes the errors.
     aliases=["-o", "--output"],
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Write the archive to FILE.  [default: corfu-bundle-TIME.tar.gz]",
+    help="Write the bundle to FILE.  [default: corfu-bundle-TIME.tar.gz]",
 )
 @click.option(
     "--log",
@@ -85,7 +85,7 @@ written and includes the errors.
 @json_option
 @cluster_option
 def bundle(output: Path | None, logs: tuple[Path, ...], as_json: bool, cluster: str) -> None:
-    """Write an archive that describes the state of a cluster and contains no records."""
+    """Write a tar file that describes the state of a cluster and contains no records."""
     target = output or Path(f"corfu-bundle-{time.strftime('%Y%m%dT%H%M%S')}.tar.gz")
     parts = {"about.json": json.dumps(_versions(), indent=2).encode()}
     for number, log in enumerate(logs):

@@ -73,7 +73,7 @@ _CODECS = {
 
 _FIRST_OFFSET = Offset(0)
 
-_NO_CLIENT = "unknown: the entry was written by an older release"
+_NO_CLIENT = "unknown: the entry has no client id"
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,9 +74,10 @@ Examples:
 
 States: hole (empty on all units), half-written (the head has it, a later unit does not yet),
 damaged (a unit's copy is damaged or in doubt), unknown (the head does not respond). The age is the
-time since the offset was granted; "at least" means that an earlier leader granted it. Offsets below
-closed_until are final, so only those above it are searched, at most 262,144 per run. Writes in
-flight also appear briefly. Readers and the leader close holes automatically.
+time since the offset was granted; "at least" means that an earlier leader granted it. The leader
+closes the offsets that it has confirmed as fully replicated. Only the open offsets above those are
+searched, at most 262,144 per run. Writes in flight also appear briefly. Readers and the leader
+close holes automatically.
 
 The clients that held offsets longest in the last five minutes are listed too, the slowest first.
 """
@@ -88,7 +89,7 @@ The clients that held offsets longest in the last five minutes are listed too, t
     metavar="SECONDS",
     help="List only offsets granted at least this long ago.",
 )
-@range_options(OFFSET, "closed_until", "the tail")
+@range_options(OFFSET, "the first open offset", "the tail")
 @click.option("-n", "count", type=click.IntRange(1), metavar="N", help="Print at most N lines.")
 @common_options
 def holes(

@@ -182,7 +182,7 @@ Offsets that may have been acknowledged, and that no unit has, become LOST.
 @replicas_option(required=True)
 @online_options
 def chains(cluster: str, options: OnlineOptions) -> None:
-    """Bring back the chains all of whose units have lost power with --sync os."""
+    """Recover each chain whose units have all lost power while running with --sync os."""
     addresses = parse_addresses(cluster)
     with progress_line() as progress:
 

@@ -114,7 +114,7 @@ def online_options(command: _Command) -> _Command:
         multiple=True,
         type=click.IntRange(1),
         metavar="ID",
-        help="Go on although this unit is missing; repeatable.",
+        help="Continue although this unit is missing; repeatable.",
     )
     @click.option(
         "--key",

@@ -197,10 +197,10 @@ Examples:
   corfu status                 has a note until this is done
 
 Run this command after you have upgraded all replicas, and while all of them run. It enables the
-changes to failover and repair that older replicas cannot follow, such as failover while a chain is
-down. It cannot be undone: older replicas can no longer start. A new cluster does not need it.
+features that every replica must support, such as failover while a chain is down. It cannot be
+undone: a replica without these features cannot start afterwards. A new cluster does not need it.
 
-Records above 1 MiB then need no option. Readers of release 0.1.0 cannot read such records.
+It also enables records above 1 MiB, so upgrade the readers first. See docs/operate/upgrades.md.
 """,
 )
 @common_options

@@ -45,7 +45,8 @@ def compression_options(command: Command) -> Command:
         "--level",
         type=click.IntRange(1, max(LEVELS_MAX.values())),
         metavar="N",
-        help="Set the level: zstd 1 to 22, lz4 1 to 12.  [default: 1 for zstd, fast mode for lz4]",
+        help="Set the compression level: zstd 1 to 22, lz4 1 to 12.  "
+        "[default: 1 for zstd, fast mode for lz4]",
     )
     return codec(level(command))
 

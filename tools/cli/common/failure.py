@@ -42,7 +42,7 @@ STATUS_HELP = """\
 \b
 Exit statuses:
   0    success
-  1    a definite no: nothing at that position, not appended, cluster degraded
+  1    a negative result, such as a missing record, a failed append or a degraded cluster
   2    invalid usage: an option, an argument, the cluster string or the key
   3    timed out, and the operation was not applied
   4    timed out, and the operation may have been applied

@@ -107,7 +107,11 @@ replaces the stream or table of every record.
 @click.option("--binary", is_flag=True, help="Split at LF, and store every other byte unchanged.")
 @click.option("--frames", is_flag=True, help="Read the output of `corfu read -o frames`.")
 @click.option("--jsonl", is_flag=True, help="Read the output of `corfu read -o jsonl`.")
-@click.option("--large", is_flag=True, help="Allow records above 1 MiB in an older cluster too.")
+@click.option(
+    "--large",
+    is_flag=True,
+    help="Allow records above 1 MiB even if the cluster has not enabled them.",
+)
 @compression_options
 @dictionary_option
 @common_options

@@ -49,13 +49,14 @@ Examples:
   corfu read --stream orders --record-key order-7            the records of one key
   corfu read --stream orders --record-key order-7 --last 1   its last record
 
---from and --to take an offset (17) or a position (17.3); --to and --to-time are exclusive. Times
-are ISO 8601, in the local zone by default, or relative: -30s, -5m, -2h, -1d. They are compared with
-the append times, not event times, so the result is exact if the appending clients' clocks agree.
+--from and --to take the offset of an entry (17), or the position of a record (17.3 is the record
+with index 3 in entry 17). --to and --to-time are exclusive. Times are ISO 8601, in the local zone
+by default, or relative: -30s, -5m, -2h, -1d. They are compared with the append times, not event
+times, so the result is exact if the appending clients' clocks agree.
 
 With --group, a record is committed once it has been written to standard output, which includes a
-pipe's buffer: use -n, not `| head`. The command ends when the group has reached the tail, unless it
-follows. --stream and the start are needed only to create the group.
+pipe's buffer: use -n, not `| head`. The command ends when the group has reached the tail, unless
+--follow is given. --stream, --from and --from-time are needed only to create the group.
 
 \b
 Output (-o): text     the data, each record ended by --delimiter
@@ -69,8 +70,8 @@ Fields (-f): %s data  %S its length  %p position  %o offset  %i index in the ent
              a null value prints as nothing, and its length as -1
 
 On a terminal, control characters other than tab and newline are printed as escapes such as \\x1b.
-Only --raw prints the internal records of queues, groups, mirrors and gateways.
-A pipe or file gets the exact bytes, and those rows too.
+A pipe or file gets the exact bytes. Only --raw prints the internal records of queues, groups,
+mirrors and gateways.
 
 If a majority of the replicas is down, everything that the units have is printed. If a whole chain
 is down, the records before its first entry are printed. In both cases, exit status 3 indicates that
@@ -252,7 +253,10 @@ Example:
 )
 @common_options
 def tail(opts: CommonOptions) -> None:
-    """Print the tail: the first offset not yet granted, confirmed by a majority of replicas."""
+    """Print the tail of the log, which is the offset that the next entry will get.
+
+    A majority of the replicas confirms the result.
+    """
     found = opts.run(lambda log: log.tail())
     opts.report({"tail": found}, str(found))
 
@@ -270,7 +274,7 @@ Readers fill holes automatically. This command is for investigating one by hand.
 @click.argument("offset", type=OFFSET)
 @common_options
 def fill(offset: int, opts: CommonOptions) -> None:
-    """Fill OFFSET with junk permanently, if it is unwritten.
+    """Permanently mark an unwritten OFFSET as junk, which readers skip.
 
     Prints the resulting state of the offset. An offset at or above the tail is rejected.
     """

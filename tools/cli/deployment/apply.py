@@ -84,7 +84,7 @@ responds.
     type=TIME,
     default="30m",
     show_default=True,
-    help="Stop if a server, a leader or a rebuild is awaited for this long without progress.",
+    help="Stop after waiting this long without progress for a server, a leader or a rebuild.",
 )
 @ignore_option
 @click.option("--dry-run", is_flag=True, help="Print the plan, and change nothing.")

@@ -199,7 +199,10 @@ class Applier:
             )
         is_old_leader = status.has_archive is not None and status.can_upgrade is None
         if is_old_leader or status.wanted.min_replicas is None:
-            raise UsageError("the servers are too old: upgrade them with corfu deploy restart")
+            raise UsageError(
+                "the servers do not support corfu deploy apply: upgrade them with "
+                "corfu deploy restart"
+            )
         servers = with_joined(self.inventory.servers, status)
         self.inventory = replace(self.inventory, servers=servers)
         # A joining replica may be the only member by the next query.

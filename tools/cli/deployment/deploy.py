@@ -180,7 +180,7 @@ def init(
     restore_end: RestoreEnd | None,
     as_json: bool,
 ) -> None:
-    """Validate a cluster description and write the files that each machine needs."""
+    """Validate a cluster file and write the files that each machine needs."""
     check_restore_options(restore_url, restore_end)
     folder = output or file.with_suffix("")
     plan, placement = load_cluster_file(file, how, folder.name)

@@ -222,9 +222,10 @@ Examples:
   corfu gateway upgrade
   corfu status                 shows the gateway level
 
-Gateways keep to the cluster's level, so that old and new versions can run together. Run this
-command after you have upgraded all of them, to enable the features of the new level. It refuses
-while an older gateway runs. It cannot be undone: older gateways can no longer start.
+The gateway level is the set of features that the cluster's Kafka gateways may use, so that
+different versions can run together. Run this command after you have upgraded all gateways. It is
+refused while a gateway runs that does not support the new level. It cannot be undone: such a
+gateway cannot start afterwards.
 """
 )
 @common_options

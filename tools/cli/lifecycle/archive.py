@@ -46,7 +46,7 @@ from .erasure_progress import erasure_client, wiped_option
 _EVERY_STREAM = "*"
 
 _WARNING = (
-    "the archive cannot be turned off again, and clients of earlier versions cannot read "
+    "the archive cannot be turned off again, and clients without archive support cannot read "
     "the offsets that the storage units have dropped"
 )
 
@@ -85,11 +85,11 @@ Examples:
   corfu archive on --hot 10m --copies 2       change an archive that is on
   corfu archive on --when-needed --store s3://bucket/shop
 
-A new cluster turns its archive on when that is first needed, and then applies the retention of
-existing topics. After this command without --when-needed, they keep their records instead: see
-`corfu archive adopt`.
+The cluster turns its archive on by itself when a policy or a deletion first needs it, and then
+applies the retention configs of existing Kafka topics. If you turn it on with this command instead,
+those topics keep their records until you run `corfu archive adopt`.
 
-Upgrade every server and gateway, and start the archivers, before you turn the archive on. Each
+Start the archivers before you turn the archive on. All servers and gateways must support it. Each
 archiver first writes, reads and deletes a file in the store. Nothing changes if that fails.
 
 The archive cannot be turned off, and its store cannot be changed. If it is already on, an omitted
@@ -107,7 +107,7 @@ option keeps its value, and retention and compaction resume if a restore has pau
 @click.option(
     "--when-needed",
     is_flag=True,
-    help="Only store the settings, and leave a new cluster's archive idle until it is needed.",
+    help="Only store the settings, and leave the archive idle until it is needed.",
 )
 @click.option("--dry-run", is_flag=True, help="Run the checks, and change nothing.")
 @yes_option

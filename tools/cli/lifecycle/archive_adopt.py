@@ -28,7 +28,7 @@ Examples:
   corfu archive adopt clicks prices --dry-run
   corfu archive adopt clicks prices
 
-The configs of a topic that existed before the archive was turned on only protect its records from
+The configs of a topic that existed before you ran `corfu archive on` only protect its records from
 the log's retention. After this command, its retention.ms, retention.bytes and cleanup.policy also
 delete records, and so do Kafka's DeleteRecords and DeleteTopics. This replaces a policy that was
 set with `corfu retention set --stream`.

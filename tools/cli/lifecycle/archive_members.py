@@ -44,9 +44,9 @@ Examples:
   corfu archive rebalance
   corfu archive rebalance --copies 3    keep three copies of each file
 
-An archive from an earlier version keeps every file on every archiver until you run this command.
-Upgrade all replicas and archivers first. From then on, and in a new cluster, files move by
-themselves when archivers are added or lost, and this command only waits for that.
+Files move by themselves when archivers are added or lost, so this command usually only waits for
+that. If the archive keeps every file on every archiver, the command turns spreading on, which all
+replicas and archivers must support.
 
 If a problem stops the move for --timeout seconds, the command exits with status 4. After that, or
 after Ctrl-C, the files still move.

@@ -43,8 +43,7 @@ status is 1 if a file is still missing. An interrupted rebuild can be repeated.
 @click.option(
     "--assume-complete",
     is_flag=True,
-    help="Mark no offsets as lost if the files cannot be checked, because an earlier version wrote "
-    "the manifest.",
+    help="Mark no offsets as lost if the command cannot check that the files are complete.",
 )
 @click.option("--dry-run", is_flag=True, help="Check the files, and change nothing.")
 @click.option("--yes", is_flag=True, help="Accept that records may be lost or may return.")

@@ -32,10 +32,9 @@ Examples:
   corfu archive start --data /data/archive --key cluster.key
   corfu archive start --data /data/archive --listen 0.0.0.0:9900 --advertise archiver1:9900
 
-An archiver waits until the archive is first needed or, in a cluster that an earlier version has
-created, until `corfu archive on`. It then keeps its share of the archive in its
-folder, unless the archive is in S3; it takes the credentials for S3 from the AWS_* environment
-variables. Clients and the other archivers must be able to reach its UDP port.
+An archiver copies nothing until the archive is on (see `corfu archive on`). It then keeps its share
+of the archive in its folder, unless the archive is in S3; it takes the credentials for S3 from the
+AWS_* environment variables. Clients and the other archivers must be able to reach its UDP port.
 
 The archiver logs to stderr, and prints a line that begins with "ready" once a leader has replied.
 On Ctrl-C or SIGTERM it exits with status 0. Status 2 means a wrong option or key, and status 5 a

@@ -73,9 +73,9 @@ AWS_* variables. Run one backup for a URL at a time. An interrupted backup leave
 restore points valid, and the next run continues with what was copied. Key files and compression
 dictionaries are not backed up. Only --keep needs the right to delete.
 
-A backup holds back no trim. If a trim or a retention has deleted records before they were
-copied, the command adds the new point, names those offsets, and exits with 1. With --follow
-it goes on, and also waits through outages of the cluster and the store.
+Trims and retention do not wait for a backup. If they have deleted records before they were copied,
+the command adds the new point, names those offsets, and exits with 1. With --follow it goes on, and
+also waits through outages of the cluster and the store.
 """
 )
 @click.argument("url")
@@ -85,7 +85,8 @@ it goes on, and also waits through outages of the cluster and the store.
     "keep_s",
     type=TIME,
     metavar="TIME",
-    help="Delete what only restores to earlier times need, such as 7d.  [default: keep all]",
+    help="Keep the restore points of this period, such as 7d, and delete the files that only "
+    "older ones need.  [default: keep all]",
 )
 @click.option(
     "--recheck",

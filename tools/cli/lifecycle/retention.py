@@ -43,10 +43,10 @@ Examples:
 def retention() -> None:
     """Delete old entries automatically, by age and by size.
 
-    The limits wait for the unfinished jobs of queues, but not for consumer groups. Each stream can
-    have its own policy, and the log's retention covers all other streams together. Policies need an
-    archiver (see corfu archive), and so does a retention beside tables, or beside Kafka topics that
-    keep more.
+    Retention keeps the unfinished jobs of queues, but does not wait for consumer groups. Each
+    stream can have its own policy, and the log's retention covers all other streams together.
+    Policies need a running archiver (see corfu archive). So does the log's retention if there are
+    tables, or Kafka topics that keep their records longer.
     """
 
 

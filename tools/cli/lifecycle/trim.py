@@ -57,7 +57,7 @@ that space afterwards. `corfu stream trim` deletes from one stream only.
 def trim(offset: Offset, force: bool, opts: CommonOptions) -> None:
     """Permanently delete the records below OFFSET, except the rows of tables.
 
-    An OFFSET above the tail is rejected. The trim mark never moves backwards.
+    An OFFSET above the tail is rejected. An OFFSET that is already trimmed changes nothing.
     """
     if opts.dry_run:
         status = cluster_health(opts).best

@@ -104,7 +104,7 @@ it. Later runs start the folder's archivers, if it has any.
     help="Use UDP ports from N upwards, for replicas and then units.  [default: 9700]",
 )
 @click.option(
-    "--sequencers", type=int, metavar="N", help="Run N replicas: 1, 3 or 5.  [default: 3]"
+    "--sequencers", type=int, metavar="N", help="Run N sequencer replicas: 1, 3 or 5.  [default: 3]"
 )
 @click.option("--chains", type=int, metavar="N", help="Create N chains.  [default: 2]")
 @click.option(
@@ -114,7 +114,7 @@ it. Later runs start the folder's archivers, if it has any.
     aliases=["--replicas"],
     type=int,
     metavar="N",
-    help="Put N units in each chain.  [default: 3]",
+    help="Put N storage units in each chain.  [default: 3]",
 )
 @click.option(
     "--spares",
@@ -132,7 +132,7 @@ it. Later runs start the folder's archivers, if it has any.
     "--journal-mb",
     type=int,
     metavar="MB",
-    help="Set the size of journal files in MiB. An empty unit uses three.  [default: 8]",
+    help="Set the size of journal files in MiB. An empty unit uses three files.  [default: 8]",
 )
 @click.option("--keys", is_flag=True, help="Create a cluster that requires keys (see corfu key).")
 @click.option("--kafka", is_flag=True, help=f"Run a Kafka gateway too; sets {KAFKA_VARIABLE}.")

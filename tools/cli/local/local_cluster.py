@@ -544,7 +544,9 @@ def _read_shape(folder: Path) -> Shape | None:
         stored = json.loads(path.read_text())
         if stored["format"] != FORMAT:
             raise CommandError(
-                f"{path} has format {stored['format']}, this version knows {FORMAT}", Status.LOCAL
+                f"{path} has format {stored['format']}, and this program knows {FORMAT}: "
+                "upgrade corfu-log",
+                Status.LOCAL,
             )
         if not stored["formatted"]:
             return None

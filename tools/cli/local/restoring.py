@@ -137,7 +137,10 @@ async def report_access(restorer: Restorer, *, has_keys: bool, remedy: str) -> N
             err=True,
         )
     elif await restorer.lacks_rights():
-        warn("an older version made this restore point, without the rules and quotas of tenants")
+        warn(
+            "this restore point lacks the rules and quotas of tenants: set them again "
+            "with corfu key allow and corfu key quota"
+        )
 
 
 async def restore_archive_into(restorer: Restorer, url: str, cluster: ClusterId) -> None:

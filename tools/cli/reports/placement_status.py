@@ -114,7 +114,7 @@ def _disabled_reason(health: Health, counts: Counts) -> str | None:
     for replica in health.replicas:
         counters = counts.get(replica.address)
         if counters and REPAIR_COUNTER not in counters:
-            return f"replica {replica.id} is too old to repair that: upgrade it"
+            return f"replica {replica.id} runs a version without placement repair: upgrade it"
         if counters and not counters[REPAIR_COUNTER]:
             return f"replica {replica.id} runs with repair_placement=false: remove that setting"
     return None

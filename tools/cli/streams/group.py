@@ -79,7 +79,7 @@ Examples:
   corfu group skip recommender 1742.3
 
 A group is created by its first member: log.group(NAME, streams=[...]).
-ls and show also cover the groups of Kafka consumers.
+`ls` and `show` also cover the groups of Kafka consumers.
 """,
 )
 def group() -> None:
@@ -304,7 +304,7 @@ Examples:
 def reset(name: str, to: ResetTarget, opts: CommonOptions) -> None:
     """Move all cursors of a group backwards or forwards.
 
-    Members can keep running: they continue from the new position, under a new fence.
+    Members can keep running: they continue from the new position.
     """
 
     async def plan(groups: GroupClient) -> tuple[GroupIs, Position, PassedStart | None]:
@@ -386,8 +386,8 @@ Examples:
 def skip(name: str, position: PlaceArgument, with_earlier: bool, opts: CommonOptions) -> None:
     """Skip one record on which a group hangs or crashes.
 
-    The record's hash slot continues after it, and other slots are not affected. Members can keep
-    running.
+    A group divides its records by key into hash slots. The cursor of this record's slot moves past
+    the record, and other slots are not affected. Members can keep running.
     """
     at = position_of(position)
 
@@ -417,7 +417,7 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, opts: CommonOpt
 @click.argument("name", shell_complete=complete_group)
 @change_options
 def drop(name: str, opts: CommonOptions) -> None:
-    """Remove a group that has no members, and its cursors. No records are deleted."""
+    """Delete a group that has no members, with its cursors. The records stay."""
     info = run_with_groups(opts, lambda groups: _native_group(groups, name)).summary
     if info.members:
         raise CommandError(

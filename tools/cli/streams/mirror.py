@@ -74,34 +74,40 @@ def _names(text: str | None) -> tuple[str, ...]:
     epilog="""\
 \b
 Examples:
-  corfu mirror start east --from 10.1.0.1:9700 --streams carts     copies to east.carts
+  corfu mirror start east --from 10.1.0.1:9700 --streams carts   copies to east.carts
   corfu mirror start east --from 10.1.0.1:9700 --streams carts --prefix ""
-  corfu mirror start east --from 10.1.0.1:9700                     continues the mirror
-  corfu mirror start west --from 10.2.0.1:9700 --failback east     reverses mirror east
+  corfu mirror start east --from 10.1.0.1:9700                   continues the mirror
+  corfu mirror start west --from 10.2.0.1:9700 --failback east   reverses mirror east
 """,
 )
 @click.argument("name")
 @click.option(
-    "--from", "source", required=True, metavar="HOST:PORT,...", help="The source's replicas."
+    "--from",
+    "source",
+    required=True,
+    metavar="HOST:PORT,...",
+    help="Copy from the cluster that has these replicas.",
 )
 @click.option(
     "--from-key",
     cls=SingleOption,
     metavar="FILE",
-    help=f"A reader key of the source.  [default: the systemd credential {SOURCE_CREDENTIAL}]",
+    help=f"Read the source with this key.  [default: the systemd credential {SOURCE_CREDENTIAL}]",
 )
-@click.option("--streams", metavar="NAME,...", help="The streams and tables to copy.")
+@click.option("--streams", metavar="NAME,...", help="Copy these streams and tables.")
 @click.option(
-    "--groups", metavar="NAME,...", help="The groups to copy. A queue's group is QUEUE.queue."
+    "--groups",
+    metavar="NAME,...",
+    help="Copy these groups. A queue's group is QUEUE.queue.",
 )
-@click.option("--prefix", help="The prefix of the names in this cluster.  [default: NAME.]")
+@click.option("--prefix", help="Put this prefix before the copied names.  [default: NAME.]")
 @click.option(
     "--skip-lost",
     "skip",
     cls=AliasedOption,
     aliases=["--skip"],
     is_flag=True,
-    help="Skip the trimmed, lost and oversized records so far.",
+    help="Skip the records that the source has trimmed or lost so far, and oversized ones.",
 )
 @click.option(
     "--failback",
@@ -116,17 +122,17 @@ Examples:
 @click.option(
     "--policies/--no-policies",
     default=None,
-    help="Copy the streams' policies and Kafka configs.  [default: as before, at first yes]",
+    help="Copy the streams' policies and Kafka configs.  [default: unchanged; on for a new mirror]",
 )
 @click.option(
     "--deletions/--no-deletions",
     default=None,
-    help="Delete what the source trims or deletes.  [default: as before, at first no]",
+    help="Delete what the source trims or deletes.  [default: unchanged; off for a new mirror]",
 )
 @click.option(
     "--kafka-groups/--no-kafka-groups",
     default=None,
-    help="Copy the offsets of Kafka groups.  [default: as before, at first yes]",
+    help="Copy the offsets of Kafka groups.  [default: unchanged; on for a new mirror]",
 )
 @dictionary_option
 @cluster_option
@@ -146,11 +152,14 @@ def run_mirror(
     timeout: float,
     **choices: bool | None,
 ) -> None:
-    """Copy records exactly once and in order, until Ctrl-C. Run it near this cluster.
+    """Run a mirror, which copies records exactly once and in order, until Ctrl-C.
 
-    It waits while a cluster is down. It exits with 1 at a gap in the source, or once promoted.
-    With a writer key, policies only keep records longer until the promotion. Exact policies and
-    --deletions need an admin key.
+    --cluster names the destination; run the mirror near it. The mirror waits while either cluster
+    is down. It exits with 1 if the source lacks records that are not copied yet, or once it is
+    promoted.
+
+    With a writer key, a copied policy can keep records longer, but deletes none until the
+    promotion. Applying policies at once, and --deletions, need an admin key.
     """
     if not _names(streams) and (streams, groups, prefix) != (None, None, None):
         raise click.UsageError("--streams must name at least one stream")

@@ -271,9 +271,9 @@ def rm(name: str, opts: CommonOptions) -> None:
 @click.argument("name", shell_complete=complete_queue)
 @change_options
 def drop(name: str, opts: CommonOptions) -> None:
-    """Remove a queue that has no workers, or was removed before, and drop its table.
+    """Delete a queue that has no workers, with the state of its jobs.
 
-    This frees its place in the limit of tables. No records are deleted.
+    The records of its streams stay. The queue's table is dropped, which needs an admin key.
     """
 
     async def plan(groups: GroupClient) -> GroupIs | None:

@@ -107,7 +107,7 @@ Examples:
 def replay(
     name: str, places: tuple[PlaceArgument, ...], dead: str | None, opts: CommonOptions
 ) -> None:
-    """Make a queue's dead letters waiting jobs again, with no tries used.
+    """Run the jobs of a queue's dead letters again, each with all its tries.
 
     Each letter is replayed only once, so you can repeat the command after Ctrl-C or a failure. A
     job that fails again gets a new letter. Other queues and groups of the streams are not affected.

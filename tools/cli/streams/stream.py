@@ -67,7 +67,12 @@ stream.add_command(erase)
 
 @stream.command(epilog="\b\nExamples:\n  corfu stream create clicks orders")
 @click.argument("names", nargs=-1, required=True)
-@click.option("--guarded", is_flag=True, help="Let earlier versions use conditions on it too.")
+@click.option(
+    "--guarded",
+    is_flag=True,
+    help="Create guarded streams, for a cluster or a client that supports no conditional "
+    "appends on plain streams.",
+)
 @common_options
 def create(names: tuple[str, ...], guarded: bool, opts: CommonOptions) -> None:
     """Create streams, so that they can be read before their first append.

@@ -28,9 +28,10 @@ from corfu.types import Offset
 from .deletion_warnings import deletion_warnings
 
 _EPILOG = """\
-The archive must be on. The command returns once the storage units have evicted those offsets, so
-that no reader gets the records any more. A file of the archive is rewritten once half of it is
-deleted; `corfu archive run --purge NAME` rewrites all that have deleted records of the stream.
+This needs a running archiver. The command returns once the storage units have evicted those
+offsets, so that no reader gets the records any more. A file of the archive is rewritten once half
+of it is deleted; `corfu archive run --purge NAME` rewrites all files that have deleted records of
+the stream.
 """
 
 
@@ -60,7 +61,7 @@ Examples:
   corfu stream drop scratch              asks first on a terminal
   corfu stream drop scratch --dry-run    show the effect without applying it
 
-This is refused while a group or a queue reads the stream. A later append brings the name back.
+This is refused while a group or a queue reads the stream. A later append creates it again.
 
 {_EPILOG}"""
 )

@@ -99,7 +99,11 @@ def get(name: str, row: str | None, prefix: str, skip_lost: bool, opts: CommonOp
 @click.argument("name")
 @click.argument("row", metavar="KEY")
 @click.argument("value")
-@click.option("--large", is_flag=True, help="Allow a value above 1 MiB in an older cluster too.")
+@click.option(
+    "--large",
+    is_flag=True,
+    help="Allow a value above 1 MiB even if the cluster has not enabled large records.",
+)
 @common_options
 def put(name: str, row: str, value: str, large: bool, opts: CommonOptions) -> None:
     """Set a row, and create the table if necessary. A VALUE of - is read from stdin."""

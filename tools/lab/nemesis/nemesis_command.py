@@ -98,7 +98,10 @@ history are then kept.
     help="Inject faults for N minutes, or until --cycles is reached.",
 )
 @click.option(
-    "--seed", type=click.IntRange(0), metavar="N", help="Draw the faults from this seed.  [random]"
+    "--seed",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Draw the faults from this seed.  [default: random]",
 )
 @click.option(
     "--kind",
@@ -167,7 +170,7 @@ history are then kept.
     "--base-port",
     type=click.IntRange(1, 65535),
     metavar="N",
-    help="Use UDP ports from N upwards.  [free ports]",
+    help="Use UDP ports from N upwards.  [default: free ports]",
 )
 @click.option("--keys", is_flag=True, help="Create keys for the cluster and require them.")
 @click.option("--kafka", is_flag=True, help="Also run two Kafka gateways, with confluent-kafka.")
@@ -195,7 +198,7 @@ history are then kept.
     "folder",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="Create the cluster in DIR and keep it.  [a temporary folder]",
+    help="Create the cluster in DIR and keep it.  [default: a temporary folder]",
 )
 @click.option(
     "--history",
@@ -253,7 +256,7 @@ def nemesis(
     kept: Path | None,
     output: str,
 ) -> None:
-    """Inject kills, pauses and disk wipes into a loaded local cluster, and check the result."""
+    """Kill, pause and wipe the servers of a local cluster under load, and check the log."""
     if kept is not None:
         # A nemesis history is always checked strictly, whatever options the file records.
         sys.exit(

@@ -21,6 +21,7 @@ import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import output_option
 from corfu.tools.cli.common.tables import new_console
 from corfu.tools.cli.gateways.gateway import require_extra
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
@@ -199,22 +200,35 @@ lowered limits and settings that still fail.
 
 {STATUS_HELP}"""
 )
-@click.option("--seeds", type=click.IntRange(1), help="Run this many seeds (default: 100).")
 @click.option(
-    "--start", type=click.IntRange(0), default=0, show_default=True, help="Start at this seed."
+    "--seeds", metavar="N", type=click.IntRange(1), help="Run this many seeds.  [default: 100]"
 )
 @click.option(
-    "--hours", type=click.FloatRange(0, min_open=True), help="Run for this many hours instead."
+    "--start",
+    metavar="N",
+    type=click.IntRange(0),
+    default=0,
+    show_default=True,
+    help="Start at this seed.",
 )
 @click.option(
-    "--jobs", type=click.IntRange(1), help="Use this many processes (default: one per CPU)."
+    "--hours",
+    metavar="N",
+    type=click.FloatRange(0, min_open=True),
+    help="Run for this many hours, instead of a number of seeds.",
+)
+@click.option(
+    "--jobs",
+    metavar="N",
+    type=click.IntRange(1),
+    help="Use this many processes.  [default: one per CPU]",
 )
 @click.option(
     "--mode",
     type=click.Choice(["safety", "liveness", "both"]),
     default="both",
     show_default=True,
-    help="Choose the final check of each run (see below).",
+    help="Choose the final check of each run (see Modes).",
 )
 @click.option(
     "--set",
@@ -232,14 +246,16 @@ lowered limits and settings that still fail.
     "--conditions", is_flag=True, help="Add plain, Kafka and conditional writers of one stream."
 )
 @click.option("--backup", is_flag=True, help="Add backups, and restore them after the run.")
-@click.option("--mixed", is_flag=True, help="Let each seed add a random subset of those seven.")
+@click.option(
+    "--mixed", is_flag=True, help="Let each seed add a random subset of the features above."
+)
 @click.option(
     "--disasters", is_flag=True, help="Lose most replicas or a chain's power, and recover."
 )
 @click.option("--shrink", "to_shrink", type=int, metavar="SEED", help="Minimize a failing seed.")
 @click.option("--no-shrink", is_flag=True, help="Do not minimize a failing seed.")
 @click.option("--trace", is_flag=True, help="Print every run's event list and trace hash.")
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text")
+@output_option
 def simulate(
     seeds: int | None,
     start: int,
@@ -254,7 +270,7 @@ def simulate(
     mixed: bool,
     **features: bool,
 ) -> None:
-    """Simulate whole clusters with faults in virtual time, and check the log's guarantees."""
+    """Simulate clusters with faults in virtual time, and check the log's guarantees."""
     if seeds is not None and hours is not None:
         raise click.UsageError("--seeds and --hours cannot be used together")
     if mixed or features["kafka"] or features["conditions"]:

@@ -47,8 +47,8 @@ others append during the run are read too, and must never change. The appends, r
 follows, tails and fills of all clients are checked together. A cancelled or unanswered call may or
 may not take effect.
 
---transactions creates two tables (`verify.accounts-...`), which cannot be dropped. Without the
-archive, a log with tables can have no retention.
+--transactions creates two tables (`verify.accounts-...`), which stay until you delete them with
+`corfu table drop`.
 
 Ctrl-C ends the workload early and checks the history so far; the exit status is then 130 if no
 rule was violated. Status 1 means that a rule was violated, or that a client or its follower did
@@ -122,7 +122,10 @@ transactions_option = click.option(
 )
 @transactions_option
 @click.option(
-    "--seed", type=click.IntRange(0), metavar="N", help="Draw the calls from this seed.  [random]"
+    "--seed",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Draw the calls from this seed.  [default: random]",
 )
 @click.option(
     "--history",

@@ -108,7 +108,7 @@ SOUND = encode_headers([Label(StreamId(7), 3, b"key"), Label(StreamId(7), 3, is_
     ("headers", "reason"),
     [
         (SOUND[:11], "11 bytes"),
-        (b"\x02" + SOUND[1:], "a later version"),
+        (b"\x02" + SOUND[1:], "unknown form"),
         (SOUND[:1] + b"\x02" + SOUND[2:], "malformed"),
         (SOUND[:19] + b"\x01" + SOUND[20:], "streams"),
         (SOUND[:11] + b"\x02" + SOUND[12:], "slots"),

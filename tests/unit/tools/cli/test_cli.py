@@ -164,7 +164,7 @@ def test_help_of_every_command_has_examples(
     assert "...\n" not in out.partition("Commands:")[2].partition("\n\n")[0]
 
 
-@pytest.mark.parametrize("server", [sequencer.parser, storage._parser])
+@pytest.mark.parametrize("server", [sequencer.parser, storage.parser])
 def test_help_of_every_command_of_the_servers_has_an_example(
     server: Callable[[], argparse.ArgumentParser],
 ) -> None:

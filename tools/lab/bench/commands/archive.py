@@ -54,7 +54,7 @@ Workloads:
   backup      the lag of `corfu backup --follow` at {LOAD_MB_PER_S} MB/s
 
 Each runs on a new temporary cluster, whose archive is in folders and evicts at once (--hot 0). A
-missed goal does not change the exit status. That is 1 if an append fails or a record is missing.
+missed goal does not change the exit status, which is 1 if an append fails or a record is missing.
 
 {STATUS_HELP}"""
 

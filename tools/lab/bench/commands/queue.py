@@ -49,7 +49,7 @@ Workloads:
   mixed     {WORKERS} workers run {JOBS} jobs of 10 ms to 10 s, compared with one queue in memory
 
 They share one temporary cluster. The time runs from the first job until all acknowledgements are
-stored. A missed goal does not change the exit status. That is 1 if a job is missing.
+stored. A missed goal does not change the exit status, which is 1 if a job is missing.
 
 {STATUS_HELP}"""
 

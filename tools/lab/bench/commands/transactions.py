@@ -52,7 +52,7 @@ Workloads:
   load        the first read of a large table
   mirror      a mirror's throughput and lag over an emulated link (needs Linux and root)
 
-Each runs on a new temporary cluster. A missed goal does not change the exit status. That is 1 if a
+Each runs on a new temporary cluster. A missed goal does not change the exit status, which is 1 if a
 call fails or a record is missing.
 
 {STATUS_HELP}"""

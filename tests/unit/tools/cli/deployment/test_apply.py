@@ -114,7 +114,7 @@ def test_change_that_cannot_be_applied_is_refused_by_name(start, how, setting):
 def test_cluster_of_an_older_release_is_refused_until_it_is_upgraded(start):
     site = start(three())
     site.cluster.can_upgrade = None
-    assert "too old" in refusal(site, three(d="units = 1"))
+    assert "do not support corfu deploy apply" in refusal(site, three(d="units = 1"))
 
 
 def test_folder_of_another_cluster_is_refused(start):

@@ -98,7 +98,7 @@ def test_descriptions_in_the_docs_make_clusters():
 
 def started(command):
     """Read the command line of a server as the server does."""
-    parser = sequencer.parser() if command[0] == "corfu-sequencer" else storage._parser()
+    parser = sequencer.parser() if command[0] == "corfu-sequencer" else storage.parser()
     return parser.parse_args(command[1:])
 
 
