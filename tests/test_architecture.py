@@ -105,7 +105,7 @@ LAYERS = {
     "corfu": ("formats", "scans", "client.appends", "client.reads", "groups"),
     "corfu.tools.cli": (
         *("common", "clients", "completion", "reports", "data", "lifecycle", "streams", "cluster"),
-        *("gateways", "local", "keys", "deployment", "main"),
+        *("gateways", "local", "keys", "deployment", "command_list", "main"),
     ),
 }
 """Layers of each package, lowest first. A module imports only from its own and lower layers."""

@@ -1,4 +1,4 @@
-"""The `corfu` command: its subcommands, and the mapping of errors to exit statuses.
+"""The `corfu` command: the loading of subcommands, and the mapping of errors to exit statuses.
 
 A subcommand's module is imported only when it is used, so that `corfu tail` does not pay for the
 imports of `corfu dev`.
@@ -14,65 +14,15 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 import click
+from click.shell_completion import CompletionItem
 
 from corfu.errors import CorfuError
 from corfu.runtime.startup import imports_without_gc
 from corfu.version import installed_version
 
+from .command_list import COMMANDS, SECTIONS
 from .common.aliases import AliasedGroup
 from .common.failure import STATUS_HELP, CommandError, SilentExit, Status, status_of, text_of
-
-SECTIONS: dict[str, dict[str, str]] = {
-    "Records": {
-        "append": "corfu.tools.cli.data.append_command:append",
-        "read": "corfu.tools.cli.data.records:read",
-        "tail": "corfu.tools.cli.data.records:tail",
-        "trim": "corfu.tools.cli.lifecycle.trim:trim",
-        "fill": "corfu.tools.cli.data.records:fill",
-        "stream": "corfu.tools.cli.streams.stream:stream",
-        "table": "corfu.tools.cli.streams.table:table",
-        "group": "corfu.tools.cli.streams.group:group",
-        "queue": "corfu.tools.cli.streams.queue:queue",
-        "retention": "corfu.tools.cli.lifecycle.retention:retention",
-        "archive": "corfu.tools.cli.lifecycle.archive:archive",
-        "backup": "corfu.tools.cli.lifecycle.backup:backup",
-        "mirror": "corfu.tools.cli.streams.mirror:mirror",
-        "dict": "corfu.tools.cli.data.dictionary:dictionary_group",
-    },
-    "Cluster": {
-        "dev": "corfu.tools.cli.local.dev:dev",
-        "deploy": "corfu.tools.cli.deployment.deploy:deploy",
-        "key": "corfu.tools.cli.keys.key:key",
-        "status": "corfu.tools.cli.cluster.status:status",
-        "alive": "corfu.tools.cli.cluster.alive:alive",
-        "top": "corfu.tools.cli.cluster.top:top",
-        "console": "corfu.tools.console.command:console",
-        "gateway": "corfu.tools.cli.gateways.gateway:gateway",
-        "entry": "corfu.tools.cli.cluster.entry:entry",
-        "holes": "corfu.tools.cli.cluster.holes:holes",
-        "unit": "corfu.tools.cli.cluster.unit:unit",
-        "maintenance": "corfu.tools.cli.cluster.maintenance:maintenance",
-        "chain": "corfu.tools.cli.cluster.chain:chain",
-        "layout": "corfu.tools.cli.cluster.layout:layout",
-        "sequencer": "corfu.tools.cli.cluster.sequencer:sequencer",
-        "recover": "corfu.tools.cli.cluster.recover:recover",
-        "scrub": "corfu.tools.cli.cluster.scrub:scrub",
-        "debug": "corfu.tools.cli.cluster.debug:debug",
-    },
-    "Shell": {"completion": "corfu.tools.cli.completion:completion"},
-}
-"""Commands by help section, each with its location as `module:attribute`."""
-
-LAB: dict[str, str] = {
-    "bench": "corfu.tools.lab.bench.bench_command:bench",
-    "verify": "corfu.tools.lab.workload.verify_command:verify",
-    "check": "corfu.tools.lab.history.check_command:check_command",
-    "simulate": "corfu.tools.lab.sim.simulate_command:simulate",
-    "nemesis": "corfu.tools.lab.nemesis.nemesis_command:nemesis",
-}
-"""Commands that benchmark and test the log itself."""
-
-COMMANDS = {name: where for each in (*SECTIONS.values(), LAB) for name, where in each.items()}
 
 
 class LazyGroup(AliasedGroup):
@@ -113,17 +63,16 @@ class Commands(LazyGroup):
     """The top-level command group, whose help lists the commands in sections."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the everyday commands in sections, and the lab commands on one line."""
+        """List the commands in sections, without importing them."""
         for title, commands in SECTIONS.items():
-            rows = []
-            for name in commands:
-                command = self.get_command(ctx, name)
-                assert command is not None
-                rows.append((name, command.get_short_help_str()))
             with formatter.section(title):
-                formatter.write_dl(rows)
-        with formatter.section("Benchmarks and tests"):
-            formatter.write_text(", ".join(LAB) + " (each has --help)")
+                formatter.write_dl([(name, each.summary) for name, each in commands.items()])
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Complete the name of a command or an option, without importing the commands."""
+        names = [name for name in COMMANDS if name.startswith(incomplete)]
+        options = click.Command.shell_complete(self, ctx, incomplete)
+        return [CompletionItem(name, help=COMMANDS[name].summary) for name in names] + options
 
     def invoke(self, ctx: click.Context) -> object:
         """Run a command, overriding click's own handling of Ctrl-C and broken pipes."""
@@ -144,7 +93,7 @@ def _show_version(context: click.Context, _option: click.Parameter, wanted: bool
 
 @click.command(
     cls=Commands,
-    locations=COMMANDS,
+    locations={name: each.location for name, each in COMMANDS.items()},
     aliases={"explain": "entry"},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\

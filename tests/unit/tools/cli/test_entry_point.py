@@ -1,5 +1,6 @@
-"""Loading the `corfu` command: Ctrl-C exits silently, and the garbage collector is only paused."""
+"""Loading the `corfu` command: its imports, Ctrl-C, and the garbage collector."""
 
+import os
 import subprocess
 import sys
 
@@ -49,3 +50,35 @@ def test_garbage_collector_runs_again_after_loading_but_skips_the_modules() -> N
     script = "import gc, corfu.tools.__main__ as m; n = gc.get_freeze_count(); m.load(); "
     script += "print(gc.isenabled(), gc.get_freeze_count() > n)"
     assert subprocess.check_output([sys.executable, "-c", script], timeout=60) == b"True True\n"
+
+
+LISTING_IMPORTS = """
+import atexit, sys
+atexit.register(lambda: print(*sys.modules, file=sys.stderr))
+from corfu.tools.__main__ import main
+main()
+"""
+HELP_MODULES = """
+aliases errors escaping types version runtime runtime.startup runtime.standard_streams tools
+tools.cli tools.cli.main tools.cli.command_list tools.cli.common tools.cli.common.aliases
+tools.cli.common.failure tools.__main__
+"""
+COMPLETION = {"_CORFU_COMPLETE": "zsh_complete", "COMP_WORDS": "corfu ", "COMP_CWORD": "1"}
+
+
+@pytest.mark.parametrize("variables", [{}, COMPLETION], ids=["help", "completion"])
+def test_list_of_commands_imports_no_command_and_no_client(variables) -> None:
+    result = subprocess.run(
+        [sys.executable, "-c", LISTING_IMPORTS, "--help"],
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    )
+    assert "Print records in log order" in result.stdout
+    assert ("Usage:" in result.stdout) == (not variables)
+    modules = set(result.stderr.split())
+    own = {each.removeprefix("corfu.") for each in modules if each.startswith("corfu.")}
+    assert own <= set(HELP_MODULES.split())
+    assert not modules & {"asyncio", "msgspec", "rich", "importlib.metadata"}
