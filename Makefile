@@ -20,7 +20,7 @@ SAMPLE_SEED ?= $(shell git rev-parse HEAD 2>/dev/null)
 .DEFAULT_GOAL := help
 # The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help setup wheel image docs test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example kinesis-example pulsar-example clean
+.PHONY: help setup wheel image docs commands test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example kinesis-example pulsar-example clean
 
 # Creates the virtual environment $(1) unless it exists. If its creation was interrupted, it still lacks pip.
 define create-venv
@@ -88,6 +88,9 @@ $(DOCS_TOOLS)/.installed: pyproject.toml
 docs: $(DOCS_TOOLS)/.installed ## Build the docs and the API reference into build/docs/site; fails on a broken link
 	$(DOCS_TOOLS)/bin/python docs/site/build.py
 	@echo "To read and search the site, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs/site"
+
+commands: $(INSTALLED) ## Generate docs/reference/commands.md from the help of the commands
+	$(BIN)/python docs/site/command_reference.py
 
 check: $(INSTALLED) ## Check formatting, lint and types
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync check-python \

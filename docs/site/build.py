@@ -1,11 +1,12 @@
-"""`make docs`: builds the README, the guides and the references into build/docs/site.
+"""`make docs`: builds the README and the manual into build/docs/site.
 
 The pages are copied to build/docs/pages in the repository's layout, so their links work in both
-places. The navigation follows the README's tables of pages, and the API reference follows
+places. The navigation follows the tables of docs/README.md, and the API reference follows
 `__all__`. A broken link or anchor fails the build.
 """
 
 import json
+import posixpath
 import re
 import shutil
 import subprocess
@@ -18,6 +19,8 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "docs"
 PAGES = BUILD / "pages"
 
+CONTENTS = "docs/README.md"
+OVERVIEW = ("README.md", CONTENTS)
 PUBLIC_MODULES = ("corfu", "corfu.sync")
 IMAGE_SUFFIXES = (".png", ".svg")
 LARGE_CLASS_METHODS_MIN = 5
@@ -59,14 +62,14 @@ def replace_source_links(page: Path, published: set[Path]) -> str:
 
 
 def page_sections(pages: list[str]) -> dict[str, list[str]]:
-    """Group the pages under the README's headings. Unlisted pages go into the last section."""
-    index = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Documentation\n")[2]
+    """Group the pages under the headings of the contents, which must list all of them."""
     sections = {}
-    for section in index.partition("\n## ")[0].split("\n### ")[1:]:
+    for section in (ROOT / CONTENTS).read_text(encoding="utf-8").split("\n## ")[1:]:
         title, _, table = section.partition("\n")
-        sections[title] = [path for _, path in LINK.findall(table)]
-    listed = {"README.md"}.union(*sections.values())
-    [*sections.values()][-1].extend(page for page in pages if page not in listed)
+        rows = re.findall(rf"^\| {LINK.pattern}", table, re.MULTILINE)
+        sections[title] = [posixpath.normpath(f"docs/{path}") for _, path in rows]
+    if unlisted := set(pages).difference(OVERVIEW, *sections.values()):
+        sys.exit(f"{CONTENTS}: add a row for {', '.join(sorted(unlisted))}")
     return sections
 
 
@@ -109,7 +112,7 @@ def main() -> int:
     if BUILD.exists():
         shutil.rmtree(BUILD)
     sections = {**page_sections(copy_pages()), "Python API": write_api_pages()}
-    navigation = [{"Overview": "README.md"}, *({title: each} for title, each in sections.items())]
+    navigation = [{"Overview": OVERVIEW}, *({title: each} for title, each in sections.items())]
     settings = Path(__file__).with_name("mkdocs.yml").read_text(encoding="utf-8")
     (BUILD / "mkdocs.yml").write_text(f"{settings}nav: {json.dumps(navigation)}\n")
     return subprocess.call([sys.executable, "-m", "zensical", "build", "--strict"], cwd=BUILD)

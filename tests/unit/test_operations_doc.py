@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
-from corfu.tools.cli.common.failure import Status
 
 ROOT = Path(__file__).parents[2]
 LOG_MESSAGES = (ROOT / "docs" / "reference/log-messages.md").read_text()
@@ -128,5 +127,3 @@ def test_every_exit_status_is_explained() -> None:
     section = LOG_MESSAGES.partition("## Server exit statuses")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (\d+) \|", section, re.MULTILINE)
     assert [int(each) for each in rows] == sorted(servers)
-    page = (ROOT / "docs" / "reference/api.md").read_text()
-    assert all(re.search(rf"^\|[ 0-9,]*\b{status.value}\b", page, re.M) for status in Status)

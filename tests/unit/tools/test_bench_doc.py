@@ -12,7 +12,7 @@ from corfu.tools.lab.bench.bench_command import COMMANDS, bench
 ROOT = Path(__file__).parent.parent.parent.parent
 PAGES = ("performance/results.md", "performance/methods.md", "performance/results.md")
 TEXT = "\n".join((ROOT / "docs" / page).read_text() for page in PAGES)
-COMMAND_REFERENCE = (ROOT / "docs" / "reference/api.md").read_text()
+COMMAND_REFERENCE = (ROOT / "docs" / "reference/commands.md").read_text()
 
 
 def _options(name: str) -> set[str]:

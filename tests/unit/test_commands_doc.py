@@ -1,0 +1,80 @@
+"""The command reference and the list in `corfu --help` agree with the commands."""
+
+import re
+import runpy
+import shlex
+from pathlib import Path
+
+import click
+import pytest
+
+from corfu.tools.cli.command_list import COMMANDS
+from corfu.tools.cli.common.failure import Status
+from corfu.tools.cli.main import cli
+
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "reference/commands.md").read_text(encoding="utf-8")
+
+
+def listed(path, command):
+    yield path, command
+    if isinstance(command, click.Group):
+        for name in command.list_commands(None):
+            if not (each := command.get_command(None, name)).hidden:
+                yield from listed(f"{path} {name}", each)
+
+
+def option_names(command):
+    options = [each for each in command.params if isinstance(each, click.Option)]
+    return {name for each in options for name in (*each.opts, *each.secondary_opts)}
+
+
+@pytest.mark.parametrize("columns", ["40", "200"])
+def test_page_is_current_in_any_terminal_and_environment(columns, monkeypatch):
+    monkeypatch.setenv("COLUMNS", columns)
+    monkeypatch.setenv("CORFU_CLUSTER", f"127.0.0.1:{columns}")
+    generated = runpy.run_path(DOCS / "site/command_reference.py")["page_text"]()
+    assert generated.splitlines() == PAGE.splitlines(), "run `make commands`"
+
+
+def test_summaries_in_the_list_are_those_of_the_commands():
+    for name, each in COMMANDS.items():
+        assert each.summary == cli.get_command(None, name).short_help
+
+
+def test_page_has_every_command_with_its_options():
+    for path, command in list(listed("corfu", cli))[1:]:
+        assert f"`{path}`" in PAGE
+        if not path.startswith("corfu bench "):
+            section = PAGE.split(f"# {path}\n")[1].partition("\n##")[0]
+            assert option_names(command) - {"--output"} <= set(re.findall(r"`(-[\w-]+)", section))
+
+
+def test_headings_have_distinct_anchors():
+    anchors = [each.lower().replace(" ", "-") for each in re.findall(r"(?m)^##+ (.*)", PAGE)]
+    assert len(anchors) == len(set(anchors))
+    assert set(re.findall(r"\]\(#(.*?)\)", PAGE)) <= set(anchors)
+
+
+def test_page_explains_every_exit_status():
+    assert [int(each) for each in re.findall(r"(?m)^\| (\d+) \|", PAGE)] == list(Status)
+
+
+def test_examples_use_only_listed_commands_and_options():
+    commands = dict(listed("corfu", cli))
+    text = "\n".join(each.epilog for each in commands.values())
+    examples = re.findall(r"(?m)^  (corfu .*?)(?:  | [|&]| -- |$)", text)
+    assert len(examples) > 400
+    for example in examples:
+        path = max((each for each in commands if f"{example} ".startswith(f"{each} ")), key=len)
+        command = commands["corfu backup create" if path == "corfu backup" else path]
+        assert not isinstance(command, click.Group), example
+        used = {word for word in shlex.split(example.rstrip("\\")) if re.match("--?[a-z]", word)}
+        assert used <= option_names(command), example
+
+
+def test_help_names_no_earlier_release():
+    history = r"\b0\.1\.\d\b(?!\.\d)|(older|earlier|old) (version|release|client|gateway|worker)"
+    for path, command in listed("corfu", cli):
+        text = " ".join(command.get_help(click.Context(command)).split())
+        assert not re.search(history, text), path
