@@ -66,7 +66,8 @@ def test_read_selects_by_record_key(cluster, tmp_path):
 @pytest.mark.long
 def test_examples_of_the_reference_page_run(cluster, tmp_path):
     printed = shell("".join(blocks("clients/command-line.md", "sh")), cluster, tmp_path)
-    assert "user-9 source=web lamp\n" in printed
+    [first_output] = blocks("clients/command-line.md", "text")
+    assert first_output + "mug\nlamp\nlamp\n" in printed
     assert (tmp_path / "clicks.txt").read_text() == "mug\ntent\nlamp\n" * 2
 
 

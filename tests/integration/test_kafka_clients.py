@@ -40,7 +40,8 @@ def cluster(tmp_path_factory):
 
 @pytest.mark.more
 def test_first_steps_of_the_manual_work_as_documented(cluster):
-    [program], [commands] = blocks("clients/kafka.md", "python"), blocks("clients/kafka.md", "sh")
+    [program] = blocks("clients/kafka.md", "python")
+    [commands] = (each for each in blocks("clients/kafka.md", "sh") if "corfu read" in each)
     program = program.replace("127.0.0.1:9092", cluster.kafka)
     assert program_output(cluster, sys.executable, "-c", program) == "0 b'user-9' b'mug'\n"
     assert program_output(cluster, "sh", "-ec", commands).startswith("mug\n")

@@ -3,6 +3,7 @@
 import asyncio
 import re
 import subprocess
+import sys
 
 import pytest
 from confluent_kafka import KafkaError, Producer
@@ -73,13 +74,17 @@ async def check_console(site, profile):
 
 
 def test_commands_of_the_manual_add_a_tenant_whose_usage_the_console_shows(site, tmp_path):
-    (script,) = (each for each in blocks("operate/security.md", "sh") if "create tenant" in each)
+    (script,) = (each for each in blocks("operate/tenants.md", "sh") if "create tenant" in each)
     env = environment(site.cluster) | {"CORFU_KEY": str(site.key_file("admin"))}
     with start_gateway(site) as (_, address):
+        site.as_admin("key gateway add gateway")
         shown = subprocess.check_output(["sh", "-ec", script], env=env, cwd=site.folder, text=True)
-        (expected,) = blocks("operate/security.md", "text")
+        (expected,) = blocks("operate/tenants.md", "text")
         assert " ".join(shown.split()).endswith(" ".join(expected.split()))
-        assert produce(site, address, "ads", "ads.clicks") is None
+        (program,) = blocks("operate/tenants.md", "python")
+        argv = sys.executable, "-c", program.replace("127.0.0.1:9092", address)
+        printed = subprocess.check_output(argv, cwd=site.folder, text=True, timeout=DEADLINE_S)
+        assert printed.startswith("stored\nKafkaError{code=TOPIC_AUTHORIZATION_FAILED")
         assert produce(site, address, "ads", "prices") == KafkaError.TOPIC_AUTHORIZATION_FAILED
         asyncio.run(check_console(site, tmp_path / "profile"))
     listed = {each["name"]: each for each in site.as_admin("key ls")["keys"]}

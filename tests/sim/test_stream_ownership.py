@@ -34,15 +34,17 @@ OPERATIONS = {
 }
 """The arguments of each operation, the call that shows its effect, and that call's new result."""
 
+ROW_TITLES = dict(zip(OPERATIONS, ("Set retention", "Repartition", "Trim", "Delete"), strict=True))
+
 
 def documented(operation):
     """Return the effects in the page's table, by actor and creator."""
     lines = PAGE.read_text().splitlines()
     rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("| ")]
     return {
-        (row[1], creator): effect
+        (row[1], creator.removesuffix(" owner")): effect
         for row in rows
-        if row[0] == operation
+        if row[0] == ROW_TITLES[operation]
         for creator, effect in zip(rows[0][3:], row[3:], strict=True)
     }
 
@@ -79,8 +81,8 @@ def test_each_actor_has_the_documented_effect_on_the_streams_of_each_creator(ope
             await site.pulsar.unload(parse_topic(name))
             outcome = is_accepted[name], await site.ask_all(call, name)
             known = {
-                "all": (True, dict.fromkeys(INTERFACES, result)),
-                "own": (True, before[name] | {actor: result}),
+                "all clients": (True, dict.fromkeys(INTERFACES, result)),
+                f"only {actor} clients": (True, before[name] | {actor: result}),
                 "refused": (False, before[name]),
             }
             effects[actor, creator] = next((e for e in known if known[e] == outcome), outcome)
