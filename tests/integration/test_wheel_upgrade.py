@@ -280,7 +280,8 @@ def old_read_of(site, stream, action):
 
 def require_documented(error):
     """Check that the guide has the text of an old client's error, so that a search finds it."""
-    assert any(text in error for text in re.findall(r"`([^`]*)` \|$", UPGRADES, re.M)), error
+    section = UPGRADES.partition("\n## Old clients\n")[2].partition("\n## ")[0]
+    assert any(text in error for text in re.findall(r"`([^`]*)` \|$", section, re.M)), error
 
 
 def add_archive(site, load):
