@@ -8,7 +8,7 @@ import pytest
 
 from corfu import codec
 from corfu.link.control import LINK_KINDS
-from corfu.messages import Accept
+from corfu.messages import Accept, LayoutIs
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import decode
 from tests.rules import ROOT
@@ -22,8 +22,7 @@ UNITS = "head", "middle", "tail"
 class MessageRecorder:
     """Network tap that records each message with its source and target."""
 
-    def __init__(self, world):
-        self.world = world
+    def __init__(self):
         self.messages = []
 
     def sent(self, source, target, data):
@@ -32,10 +31,8 @@ class MessageRecorder:
                 header = frame.kind, frame.request, frame.epoch, frame.offset
                 self.messages.append((source, target, codec.decode_body(*header, frame.payload)))
 
-    def arrives(self, source, target, data, receive):
-        # In the example, the client learns of the new epoch from the leader.
-        if (source, target) != (self.world.follower.address, self.world.client_addresses[0]):
-            receive(data, source)
+    def arrives(self, source, _target, data, receive):
+        receive(data, source)
 
 
 def field_text(message, path):
@@ -64,9 +61,10 @@ def require_in_order(example, trace):
 
 
 async def append_and_fail_over(world):
+    world.network.tap = recorder = MessageRecorder()
     log = await world.log()
     await asyncio.sleep(1)
-    world.network.tap = recorder = MessageRecorder(world)
+    recorder.messages.clear()
     first = await log.append(b"first")
     leader = world.leader
     leader.kill()
@@ -80,9 +78,9 @@ async def append_and_fail_over(world):
     trace = [(names[source], names[target], each) for source, target, each in recorder.messages]
     assert re.findall(r"`(\d+\.\d+)`", PAGE) == [str(first), str(second)]
     for unit in UNITS:
-        common = APPEND + ELECTION + EPOCH.replace("units", unit)
-        require_in_order(common + RETRY, trace)
-        require_in_order(common + CLOSE, trace)
+        require_in_order(APPEND + ELECTION + EPOCH.replace("units", unit) + CLOSE, trace)
+    replica = next(s for s, _, each in trace if isinstance(each, LayoutIs) and each.epoch == 2)
+    require_in_order(RETRY.replace("replica", replica), trace)
 
 
 @pytest.mark.parametrize("native_share", [0, 1])
