@@ -50,7 +50,7 @@ def run_step(step, east, west):
     output = b""
     for line in step.replace("$EAST", east.cluster).replace("$WEST", west.cluster).splitlines():
         argv = command(*shlex.split(line)[1:])
-        if " run " in line:
+        if " start " in line:
             with background(argv, stderr=subprocess.PIPE) as mirror:
                 while b"caught up; following" not in (text := mirror.stderr.readline()):
                     assert text, output

@@ -1,4 +1,4 @@
-"""docs/operate/resize.md runs as written under load. Each machine is a loopback address."""
+"""The last example of docs/operate/resize.md runs under load, on loopback addresses."""
 
 import asyncio
 import re
@@ -33,7 +33,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses"),
 ]
 
-FIRST, START, FORMAT, COPIES, GROW, SHRINK = blocks("operate/resize.md", "sh")
+*_, FIRST, START, FORMAT, COPIES, GROW, SHRINK = blocks("operate/resize.md", "sh")
 PAUSE_S_MAX = 2.0
 
 

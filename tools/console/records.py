@@ -31,7 +31,7 @@ def _position(text: str) -> Position:
 async def records_json(log: LogClient, query: Mapping[str, str]) -> dict[str, object]:
     """Return records from a position or time, before a position, or at the end of the log.
 
-    The parameters are listed in docs/operate/monitor.md.
+    The parameters are listed in docs/reference/admin-api.md.
 
     Raises:
         ValueError: A query parameter is invalid.
