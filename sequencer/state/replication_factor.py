@@ -83,11 +83,9 @@ class CopiesRules(GoalRules):
         previous_least = min(state.active.min_replicas, state.wanted_replicas)
         stored = replace(goal, parameters=(copies, least, state.wanted_replicas, previous_least))
         goals = [each for each in earlier if each.goal.kind is not goal.kind]
-        # This text is replicated state, so replicas of all releases must produce the same words.
-        reason = f"replaced by the {goal}".replace("min_copies", "min_replicas")
         # The previous change stays known, for a command that waits for it or undoes it.
         for each in [each for each in earlier if each.goal.kind is goal.kind][-1:]:
-            replaced = GoalRecord(each.goal, GoalStatus.CANCELLED, reason)
+            replaced = GoalRecord(each.goal, GoalStatus.CANCELLED, f"replaced by the {goal}")
             goals.append(replaced if each.status is GoalStatus.ACTIVE else each)
         goals.append(replace(added, goal=stored))
         wanted = max(state.wanted_replicas, copies)

@@ -1,7 +1,7 @@
 """Hidden aliases of commands and options. They work, but the help and completion omit them.
 
-A renamed command or option keeps its previous name as an alias. Generated deployment files and
-commands for other machines use that name, because every release accepts it, also after a rollback.
+A renamed command or option keeps its previous name as an alias. Generated deployment files use that
+name, because every release accepts it, also after a rollback.
 """
 
 from __future__ import annotations

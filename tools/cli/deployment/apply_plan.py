@@ -283,7 +283,7 @@ def _change_replicas(staying: Sequence[Server], status: ClusterStatus) -> Step |
         words = f"add {' '.join(each.address for each in new)}"
     elif old:
         text = f"remove {counted(len(old), 'replica')}"
-        words = f"remove {' '.join(str(each.id) for each in old)}"
+        words = f"rm {' '.join(str(each.id) for each in old)}"
     else:
         return None
     replicas = (*(each for each in status.replicas if each not in old), *new)
@@ -476,8 +476,7 @@ class _ChainPlanner:
         least = self._plan.chain_units_min
         return _command(
             f"store each entry on {counted(copies, 'unit')}",
-            # On Kubernetes this runs in a pod, whose release may know only the alias.
-            f"chain copies {copies} --min-replicas {least}",
+            f"chain copies {copies} --min-copies {least}",
             self._with_chains(chains, replicas=copies, min_replicas=least),
         )
 

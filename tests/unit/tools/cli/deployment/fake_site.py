@@ -99,7 +99,7 @@ class FakeCluster:
             case ["chain", "retire", *ids, "--move"]:
                 self.chains.remove(ids)
                 self.drained.update(ids)
-            case ["chain", "copies", copies, "--min-replicas", least]:
+            case ["chain", "copies", copies, "--min-copies", least]:
                 # These choices differ from the planner's predictions.
                 for chain in self.chains:
                     chain[:] = chain[-copies:] + [spares.pop() for _ in range(copies - len(chain))]

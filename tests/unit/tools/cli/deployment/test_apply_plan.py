@@ -88,7 +88,7 @@ def test_chain_that_an_operator_has_retired_is_moved_only_if_its_units_leave():
 def test_copies_are_lowered_if_no_spare_can_replace_a_failed_unit():
     status = running(described([1, 1, 1], 1))
     status = replace(status, units=status.units[:2], chains=((1, 2),), segments=())
-    assert commands(status, described([1, 1], 1, 2)) == ["chain copies 2 --min-replicas 2"]
+    assert commands(status, described([1, 1], 1, 2)) == ["chain copies 2 --min-copies 2"]
 
 
 def test_unit_that_has_just_left_its_chain_is_drained_before_it_stops():
