@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 
 from corfu.errors import UsageError
 from corfu.types import Address
@@ -117,24 +118,25 @@ UDP_HINT = (
 
 def is_name(address: Address) -> bool:
     """Return True if the host is a name that must be resolved."""
-    return _numeric(address) is None
+    return _numeric(address.host) is None
 
 
 def is_loopback(address: Address) -> bool:
     """Return True if the host is a numeric loopback address."""
-    numeric = _numeric(address)
+    numeric = _numeric(address.host)
     return numeric is not None and numeric.is_loopback
 
 
 def is_unspecified(address: Address) -> bool:
     """Return True if the host is a wildcard address: 0.0.0.0 or ::."""
-    numeric = _numeric(address)
+    numeric = _numeric(address.host)
     return numeric is not None and numeric.is_unspecified
 
 
-def _numeric(address: Address) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+@lru_cache(maxsize=256)
+def _numeric(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
-        return ipaddress.ip_address(address.host)
+        return ipaddress.ip_address(host)
     except ValueError:
         return None
 

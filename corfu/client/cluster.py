@@ -65,6 +65,12 @@ _SEED_CHECK_S = 0.2
 _HOLE_WAIT_S_MAX = 10.0
 """Upper bound of the wait at a hole, well below the default timeout of a read."""
 
+NEW_CLIENT_S = 0.1
+"""Time for which a client that has not appended sends keep-alives only to the servers of reads.
+
+Each keep-alive starts an address validation, and those would compete with the first read for CPUs.
+"""
+
 _LATENCY_REPORT_S = 5.0
 """Interval at which a client reports its write latency to the leader."""
 
@@ -208,6 +214,8 @@ class Cluster:
         self._late_until = 0.0
         self._ask_first: Address | None = None
         self._keeps_all_alive = False
+        self.is_new_reader = True
+        """Whether only the leader and the tail units get keep-alives: see `NEW_CLIENT_S`."""
         self._silent_times = 0
         self._foreign_clusters: dict[Address, ClusterId] = {}
         """Replica addresses at which a different cluster replies."""
@@ -295,6 +303,8 @@ class Cluster:
 
     async def _poll_layout(self) -> None:
         """Learn of new replicas while the known ones still run: rule `clients-know-a-replica`."""
+        await self.endpoint.sleep(NEW_CLIENT_S)
+        self.keep_alive_heads_and_replicas()
         for turn in itertools.count():
             await self.endpoint.sleep(LAYOUT_POLL_S)
             self._has_reply = False
@@ -645,14 +655,23 @@ class Cluster:
             return ""
         return f"; this client has never reached {', '.join(unreached)}: {UDP_HINT}"
 
+    def keep_alive_heads_and_replicas(self) -> None:
+        """From now on, also send keep-alives to the servers that appends and failovers need."""
+        if self.is_new_reader:
+            self.is_new_reader = False
+            self._update_keep_alives()
+
     def keep_alive_all_units(self) -> None:
         """From now on, also send keep-alives to the units in the middle of chains."""
         if not self._keeps_all_alive:
-            self._keeps_all_alive = True
+            self._keeps_all_alive, self.is_new_reader = True, False
             self._update_keep_alives()
 
     def _update_keep_alives(self) -> None:
-        self.endpoint.keep_alive(_reply_sources(self.layout, middle=self._keeps_all_alive))
+        if self.is_new_reader:
+            self.endpoint.keep_alive(_read_servers(self.layout))
+        else:
+            self.endpoint.keep_alive(_reply_sources(self.layout, middle=self._keeps_all_alive))
 
     def _record_refusal(self, replica: Address, error: OtherClusterError | DeniedError) -> None:
         """Record that a replica refused this client. A single one may only be out of date."""
@@ -741,6 +760,13 @@ class Cluster:
         self._learn_closed_until(reply.closed_until, reply.epoch)
         self.trim_mark = max(self.trim_mark, reply.trim_mark)
         self.learn_write_times(reply.write_p99_us, reply.lost_permille)
+
+
+def _read_servers(layout: Layout) -> tuple[Address, ...]:
+    """Return the addresses of the leader and the tail units."""
+    tails = {chain[-1] for segment in layout.segments for chain in segment.chains if chain}
+    leader = [each.address for each in layout.replicas if each.id == layout.leader.replica]
+    return (*leader, *[unit.address for unit in layout.units if unit.id in tails])
 
 
 def _reply_sources(layout: Layout, *, middle: bool) -> tuple[Address, ...]:

@@ -48,7 +48,7 @@ from corfu.client.reads.cache import ValueCache
 from corfu.client.reads.filtered import FilteredReader
 from corfu.client.reads.follow import follow
 from corfu.client.reads.internal_streams import InternalEntryFilter
-from corfu.client.reads.interrupts import FollowerInterrupter
+from corfu.client.reads.interrupts import ReadInterrupter
 from corfu.client.reads.last_match import read_last
 from corfu.client.reads.poll import HeadPoller
 from corfu.client.reads.read import Reader
@@ -188,7 +188,7 @@ class ClusterBackend(Backend):
         self._end_error: UsageError | None = None
         """Error with which pending calls end after `close` or `fail`."""
         self._calls: set[asyncio.Task[object]] = set()
-        self._followers = FollowerInterrupter()
+        self._reads = ReadInterrupter()
         self._work: set[asyncio.Task[None]] = set()
 
     async def open(self, timeout_s: float) -> None:
@@ -205,7 +205,7 @@ class ClusterBackend(Backend):
         tasks = [*self._calls, *self._work]
         for task in tasks:
             task.cancel()
-        waits = self._followers.interrupt(self._end_error)
+        waits = self._reads.interrupt(self._end_error)
         await asyncio.gather(*tasks, *waits, return_exceptions=True)
         self.cluster.close()
         if self._on_close is not None:
@@ -217,7 +217,7 @@ class ClusterBackend(Backend):
         self._commits.refuse(str(why))
         self.appender.fail(str(why))
         self._marks.give_up()
-        asyncio.get_running_loop().call_soon(self._followers.interrupt, why)
+        asyncio.get_running_loop().call_soon(self._reads.interrupt, why)
         for task in (*self._calls, *self._work):
             task.cancel()
 
@@ -230,7 +230,7 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         if not linearizable:
             return await self._run(self._unconfirmed_edges(deadline))
-        tail = await self._run(self.cluster.confirmed_tail(deadline))
+        tail = await self._reads.run(self.cluster.confirmed_tail(deadline))
         return Edges(max(tail.trim_mark, self.cluster.trim_mark), tail.tail)
 
     async def stream_ids(
@@ -239,7 +239,8 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         if stale := [n for n in names if is_droppable(self.guarded.get(n)) or self.is_expired(n)]:
             await self.refresh_guarded(stale, deadline)
-        return await self._run(self.directory.stream_ids(names, deadline, create=create))
+        run = self._run if create else self._reads.run
+        return await run(self.directory.stream_ids(names, deadline, create=create))
 
     async def list_streams(self, deadline: float) -> dict[StreamId, str]:
         """See `Backend`."""
@@ -486,7 +487,7 @@ class ClusterBackend(Backend):
         self, only: Filter, start: Offset, end: Offset, deadline: float
     ) -> Suffix | None:
         """See `Backend`."""
-        return await self._run(read_last(self._filtered, only, Range(start, end), deadline))
+        return await self._reads.run(read_last(self._filtered, only, Range(start, end), deadline))
 
     async def read_ranges(
         self, ranges: Sequence[IndexRange], flags: int, deadline: float
@@ -622,7 +623,8 @@ class ClusterBackend(Backend):
                 return self._shared_follows.follow(first, only, own_scan)
             return own_scan()
 
-        until_closed = self._followers.follow if end is None else self._until_closed
+        is_by_key = only is not None and bool(only.keys)
+        until_closed = self._reads.iterate if end is None or is_by_key else self._until_closed
         if only is not None and only.whole is not None:
             return until_closed(self._tiers.scan_units(start, end, units))
         return until_closed(self._tiers.scan(start, end, units, timeout_s, only, rules))

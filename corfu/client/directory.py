@@ -62,6 +62,7 @@ from corfu.messages import (
 )
 from corfu.ports import Network, UnansweredError
 from corfu.refusals import GuardedStreamError, error_of
+from corfu.runtime.event_loop import with_late_check
 from corfu.runtime.loggers import LOG
 from corfu.types import Address, StreamId
 
@@ -406,14 +407,11 @@ class DirectoryClient:
         if self.known and not opens_gateways:
             return await self._ask(message, deadline, doing, budget_s)
         versions = VersionSurvey(GATEWAYS_VERSION if opens_gateways else DIRECTORY_VERSION)
-        loop = asyncio.get_running_loop()
-        asking = loop.create_task(self._ask(message, deadline, doing, budget_s))
-        surveying = loop.create_task(self._raise_if_old(versions))
+        asking = self._ask(message, deadline, doing, budget_s)
         try:
-            await asyncio.wait((asking, surveying), return_when=asyncio.FIRST_COMPLETED)
-            if not asking.done():
-                surveying.result()
-            return await asking
+            return await with_late_check(
+                asking, _SURVEY_AFTER_S, lambda: self._raise_if_old(versions)
+            )
         except UnavailableError as error:
             most_answer = 2 * len(versions.silent) < len(self._cluster.layout.replicas)
             if versions.is_open or versions.old or not versions.silent or not most_answer:
@@ -423,9 +421,6 @@ class DirectoryClient:
                 f"{doing}: no answer from {' and '.join(replica_names(versions.silent))}. The "
                 f"first {first} needs every replica: start or replace it"
             ) from error
-        finally:
-            asking.cancel()
-            surveying.cancel()
 
     async def _ask(
         self, message: Message, deadline: float, doing: str, budget_s: float | None
@@ -455,9 +450,8 @@ class DirectoryClient:
                 raise UnavailableError(f"{doing}: the leader is not ready: {reply.detail}")
 
     async def _raise_if_old(self, versions: VersionSurvey) -> None:
-        """After a delay, check for old replicas: an old leader simply does not reply."""
+        """Check for old replicas, because an old leader simply does not reply."""
         cluster = self._cluster
-        await cluster.endpoint.sleep(_SURVEY_AFTER_S)
         await versions.survey(cluster.endpoint, cluster.layout.replicas)
         if versions.old and versions.version == GATEWAYS_VERSION:
             raise OldReplicaError(replica_names(versions.old), ClusterFeature.GATEWAYS.title)

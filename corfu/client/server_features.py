@@ -18,7 +18,7 @@ from msgspec import Struct, field
 
 from corfu.messages import DirectoryIs, FeaturesAre, GetDirectory, GetFeatures, Message
 from corfu.ports import Clock, Network, UnansweredError
-from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
+from corfu.runtime.event_loop import background_task, with_late_check
 from corfu.types import Address
 
 WAIT_S = 0.1
@@ -37,6 +37,10 @@ class ResolvingEndpoint(Network, Clock, Protocol):
     def resolve(self, to: Address) -> Address | None:
         """Return the numeric address of a process, or None if its name is not resolved."""
         ...
+
+
+class _MissingFeatureError(Exception):
+    """A server has reported that it lacks the feature of an optimistic request."""
 
 
 class _Server(Struct):
@@ -116,15 +120,16 @@ class ServerFeatures:
         Returns None if the server lacks the feature. Raises UnansweredError.
         """
         server = self._server(address)
-        asking = asyncio.ensure_future(self._endpoint.ask(address, message, budget_s))
-        asking.add_done_callback(retrieve_error)
+
+        async def require_feature() -> None:
+            if not await self.query(address, budget_s) & feature:
+                raise _MissingFeatureError
+
+        asking = self._endpoint.ask(address, message, budget_s)
         try:
-            is_late = not await wait_until_done(asking, QUERY_AFTER_S)
-            if is_late and not await self.query(address, budget_s) & feature:
-                return None
-            reply = await asking
-        finally:
-            asking.cancel()
+            reply = await with_late_check(asking, QUERY_AFTER_S, require_feature)
+        except _MissingFeatureError:
+            return None
         server.flags |= feature
         return reply
 

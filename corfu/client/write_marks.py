@@ -9,8 +9,6 @@ from collections.abc import Collection
 from itertools import accumulate, islice
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from corfu.backend import RowMarks
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.guarded_directory import GuardedDirectory
@@ -126,9 +124,7 @@ class WriteMarkClient:
         features = self._cluster.features
         is_supported = features.supports(to, FEATURE_WRITE_MARKS)
         if is_supported is None:
-            # A retry may begin before this request's cancellation, so it needs its own request id.
-            first = replace(message, request=endpoint.new_request())
-            reply = await features.ask_optimistically(to, first, FEATURE_WRITE_MARKS, budget_s)
+            reply = await features.ask_optimistically(to, message, FEATURE_WRITE_MARKS, budget_s)
             if reply is not None:
                 return reply
         if not is_supported:

@@ -166,6 +166,8 @@ class StallMonitor:
             self._busy_since = now
             if self._timer is None and not self._is_closed:
                 self._arm(now)
+                if self._cluster.is_new_reader:
+                    self._cluster.keep_alive_heads_and_replicas()
 
     def on_completed(self, *, is_idle: bool) -> None:
         """Record that an append has ended, and whether it was the last one."""

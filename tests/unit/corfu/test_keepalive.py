@@ -6,6 +6,7 @@ import itertools
 
 import pytest
 
+from corfu.client.cluster import NEW_CLIENT_S
 from corfu.layout import Segment
 from corfu.link.control import FRAGMENT_PROBE
 from corfu.link.keepalive import KEEPALIVE_RETRY_S, KEEPALIVE_S, Keepalives
@@ -94,13 +95,17 @@ def test_removed_target_gets_no_more_keepalives() -> None:
 
 
 @pytest.mark.rule("greet-through-firewalls")
-def test_client_sends_keepalives_to_replicas_heads_and_tail_units() -> None:
-    async def keepalive_targets(cluster: FakeCluster, _: object) -> tuple[Address, ...]:
-        return cluster.greeted
-
+@pytest.mark.parametrize("appends", [False, True])
+def test_client_adds_keepalives_to_replicas_and_heads_soon_or_at_its_first_append(appends):
     chains = ((UnitId(1), UnitId(2), UnitId(3)), (UnitId(4),))
     layout = make_layout(segments=(Segment(Offset(0), None, chains),))
-    assert set(run(keepalive_targets, FakeCluster(layout))) == {
-        *REPLICAS,
-        *map(address_of, (1, 3, 4)),
-    }
+    leader = next(each.address for each in layout.replicas if each.id == layout.leader.replica)
+
+    async def scenario(cluster, log):
+        assert set(cluster.greeted) == {leader, *map(address_of, (3, 4))}
+        started = cluster.now()
+        await (log.append(b"x") if appends else cluster.sleep(1.1 * NEW_CLIENT_S))
+        assert (cluster.now() - started < NEW_CLIENT_S) == appends
+        assert set(cluster.greeted) == {*REPLICAS, *map(address_of, (1, 3, 4))}
+
+    run(scenario, FakeCluster(layout))
