@@ -16,8 +16,8 @@ import pytest
 from corfu.tools.lab.bench import trials
 from corfu.tools.lab.bench.comparison import Comparison, ComparisonPlan, ComparisonResults, Side
 from corfu.tools.lab.bench.peers.base import PeerError, PeerJob, Setup
-from corfu.tools.lab.bench.peers.nats import SYNC_VERSION_MIN, server_version
-from corfu.tools.lab.bench.peers.processes import find_program
+from corfu.tools.lab.bench.peers.nats import SYNC_VERSION_MIN
+from corfu.tools.lab.bench.peers.processes import find_program, server_version
 from corfu.tools.lab.bench.peers.registry import CONTENDERS
 from corfu.tools.lab.bench.peers.runner import run_client
 from corfu.tools.lab.bench.shared_workloads import WORKLOADS
@@ -273,18 +273,15 @@ def test_wrong_usage_is_one_line(arguments: tuple[str, ...], output: str) -> Non
 
 
 @pytest.mark.long
-def test_parallel_latency_runs_at_half_of_the_top_rate(tmp_path):
+def test_parallel_latency_runs_at_the_given_rate_and_measures_the_load(tmp_path):
     cases = (trials.Case("parallel-latency", 100, 0.4),)
     sides = tuple(Side(name, name, Setup(), cases) for name in ("gateway", "corfu"))
-    results, status = ComparisonResults(), []
-    asyncio.run(
-        Comparison(ComparisonPlan(sides=sides, folder=tmp_path), results, status.append).run()
-    )
+    plan = ComparisonPlan(sides=sides, folder=tmp_path, parallel_rate=200)
+    results = ComparisonResults()
+    asyncio.run(Comparison(plan, results, print).run())
     assert not results.failed
-    rates = [line.split()[3].replace(",", "") for line in status if line.startswith("  parallel,")]
-    half = sorted(map(float, rates))[1] / 2
-    paced = [trial.records_per_s for trial in results.trials if trial.work == "parallel-latency"]
-    assert paced == [pytest.approx(half, abs=25)] * 2
+    assert [trial.records_per_s for trial in results.trials] == [200, 200]
+    assert all(0 < trial.fixed_load.busy_percent <= 100 for trial in results.trials)
 
 
 @pytest.mark.long(cpu_s=4)

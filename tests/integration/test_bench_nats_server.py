@@ -28,7 +28,7 @@ def program(tmp_path, monkeypatch):
 
 
 def test_missing_server_is_reported_with_ways_to_install_it(program):
-    with pytest.raises(CommandError, match=r"no nats-server in PATH.*conda-forge.*apt install"):
+    with pytest.raises(CommandError, match=r"no nats-server in PATH.*conda-forge.*go install"):
         unavailable(["nats"], is_required=True)
 
 

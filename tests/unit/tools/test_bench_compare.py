@@ -26,7 +26,15 @@ from corfu.tools.lab.bench.comparison import (
 )
 from corfu.tools.lab.bench.comparison_command import unavailable
 from corfu.tools.lab.bench.comparison_report import Spread, note_lines, summarize
-from corfu.tools.lab.bench.peers.base import PeerClient, PeerError, PeerJob, PeerServers, Setup
+from corfu.tools.lab.bench.peers.base import (
+    LoadResult,
+    PeerClient,
+    PeerError,
+    PeerJob,
+    PeerServers,
+    Setup,
+)
+from corfu.tools.lab.bench.peers.kafka import release_of
 from corfu.tools.lab.bench.peers.meters import (
     EVENT_BYTES,
     DeliveryMeter,
@@ -232,19 +240,28 @@ async def test_warm_up_that_is_cut_short_is_not_called_stable(tmp_path, options,
 
 
 @pytest.mark.usefixtures("events")
-async def test_paced_rate_is_half_of_kafkas_top_rate_also_in_the_warm_up(tmp_path, monkeypatch):
-    top_rates, paced = {"kafka": iter([20, 40, 90, 60, 80])}, []
+@pytest.mark.parametrize("overload", [LoadResult(0.3, 50), LoadResult(0.0, 90)])
+async def test_all_sides_get_the_fixed_load_and_an_overloaded_one_is_reported(
+    tmp_path, monkeypatch, overload
+):
+    easy = LoadResult(0.01, 40)
+    loads = iter([easy, overload, easy, easy])
 
     async def run_trial(_testbed, job, case):
-        if case.work == "parallel":
-            return trial(0, "", next(top_rates[job.peer]), case.work)
-        paced.append((job.peer, job.rate))
-        return trial(0, "", job.rate, case.work)
+        return msgspec.structs.replace(trial(0, "", job.rate, case.work), fixed_load=next(loads))
 
     monkeypatch.setattr(comparison, "run_trial", run_trial)
-    results = await compare(tmp_path, ["corfu", "kafka"], ("parallel-latency",), warmup_rounds=2)
-    assert paced == [("kafka", 10), ("kafka", 20), *[("corfu", 40), ("kafka", 40)] * 2]
-    assert any(line.endswith(" B: at 40 records/s") for line in note_lines(results))
+    options = {"warmup_rounds": 0, "parallel_rate": 40}
+    results = await compare(tmp_path, ["corfu", "kafka"], ("parallel-latency",), **options)
+    assert [each.records_per_s for each in results.trials] == [40] * 4
+    notes = "\n".join(note_lines(results))
+    assert "at 40 records/s\n  corfu sustained it: CPUs up to 40 % busy" in notes
+    assert "kafka did not sustain it in 1 of 2 rounds" in notes
+
+
+def test_kafkas_release_is_taken_from_its_jar(tmp_path):
+    (tmp_path / "kafka_2.13-4.1.0.jar").touch()
+    assert release_of(("java", "-cp", f"{tmp_path}/*")) == "4.1.0"
 
 
 async def test_kills_follow_all_other_rounds(tmp_path, events):

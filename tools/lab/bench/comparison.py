@@ -24,7 +24,7 @@ from msgspec import Struct, structs
 from corfu.types import SyncMode
 
 from .emulated_hosts import Network
-from .peers.base import FSYNC_WORKLOADS, PeerError, PeerJob, Setup
+from .peers.base import FSYNC_WORKLOADS, PARALLEL_RATE, PeerError, PeerJob, Setup
 from .peers.processes import keep_logs
 from .peers.registry import CONTENDERS
 from .stats.machine import machine
@@ -35,8 +35,6 @@ STABLE_ROUNDS = 3
 
 STABLE_GAIN_MEAN, STABLE_GAIN_MAX = 1.03, 1.15
 """Figures are stable if they improve less than this on average, and each less than the second."""
-
-_TOP_RATE_TRIALS = 3
 
 _WARMUP_SERIAL_S = 5.0
 """Duration of a warm-up's serial trials, since a JIT compiles code after many requests."""
@@ -65,6 +63,7 @@ class ComparisonPlan:
 
     Attributes:
         job: The settings that all clients share.
+        parallel_rate: Records per second of all producers in `parallel-latency`.
         warmup_rounds: Number of warm-up rounds, or None to continue until the figures are stable.
         warmup_s_max: Time after which no further warm-up round begins, if the number is None.
         folder: Parent of the servers' data folders, or None for the system's temporary folder.
@@ -72,6 +71,7 @@ class ComparisonPlan:
 
     sides: tuple[Side, ...]
     job: PeerJob = field(default_factory=PeerJob)
+    parallel_rate: int = PARALLEL_RATE
     rounds: int = 1
     warmup_rounds: int | None = None
     warmup_s_max: float = 600.0
@@ -90,6 +90,7 @@ class ComparisonResults(Struct, kw_only=True):
     """Results of a comparison so far. The field names are JSON keys.
 
     Attributes:
+        versions: The release of each peer whose servers were started here.
         left_out: Peers that cannot run on this machine, with the reason.
         failed: Sides that failed, with the error. They are skipped in later rounds.
         load: The load average at the start and at the end.
@@ -97,6 +98,7 @@ class ComparisonResults(Struct, kw_only=True):
 
     trials: list[Trial] = []
     durability: dict[str, str] = {}
+    versions: dict[str, str] = {}
     warmups: dict[str, Warmup] = {}
     left_out: dict[str, str] = {}
     failed: dict[str, str] = {}
@@ -121,11 +123,6 @@ def is_stable(rounds: Sequence[Sequence[Trial]]) -> bool:
     return statistics.geometric_mean(gains) < STABLE_GAIN_MEAN and max(gains) < STABLE_GAIN_MAX
 
 
-def _unpaced(case: Case) -> Case:
-    """Return the case that measures the top rate for a case of `parallel-latency`."""
-    return replace(case, work="parallel", seconds=case.seconds / 2)
-
-
 def _warmup_cases(case: Case) -> list[Case]:
     """Return what a warm-up round runs for a case."""
     match case.work:
@@ -135,7 +132,8 @@ def _warmup_cases(case: Case) -> list[Case]:
             seconds = max(case.seconds, min(_WARMUP_SERIAL_S, 5 * case.seconds))
             return [replace(case, seconds=seconds)]
         case "parallel-latency":
-            return [_unpaced(case), case]
+            # The fixed load alone sends too few requests for the JIT compiler.
+            return [replace(case, work="parallel", seconds=case.seconds / 2), case]
         case _:
             return [case]
 
@@ -148,8 +146,6 @@ class Comparison:
     results: ComparisonResults
     show_status: Callable[[str], None]
     _warm: dict[str, Testbed] = field(default_factory=dict)
-    _top_rates: dict[int, float] = field(default_factory=dict)
-    """The reference side's rate in `parallel`, by record size."""
 
     async def run(self) -> None:
         """Warm up the sides that need it, and run all rounds."""
@@ -161,7 +157,6 @@ class Comparison:
                     with self._recording_failure(side):
                         self._warm[side.name] = await stack.enter_async_context(self._serve(side))
                         await self._warm_up(side)
-                await self._find_top_rates()
                 # All rounds of `kill` come last, because a restarted JVM is slow again.
                 rounds = range(1, plan.rounds + 1)
                 for is_kill, number, side in itertools.product((False, True), rounds, plan.sides):
@@ -182,45 +177,26 @@ class Comparison:
             else len(warmup.rounds) < plan.warmup_rounds
         ):
             self.show_status(f"warm-up round {len(warmup.rounds) + 1}: {side.name}")
-            trials = []
-            for case in cases:
-                trials.append(await self._measure(side, self._warm[side.name], case, 0))
-                if case.work == "parallel":
-                    self._top_rates[case.size] = trials[-1].speed
+            trials = [await self._measure(side, self._warm[side.name], case, 0) for case in cases]
             warmup.rounds.append(trials)
             warmup.seconds = time.monotonic() - started
             warmup.is_stable = is_stable(warmup.rounds)
-
-    async def _find_top_rates(self) -> None:
-        """Measure the top rates for `parallel-latency` on Kafka, or else on the first side."""
-        self._top_rates.clear()
-        for side in sorted(self.plan.sides, key=lambda side: side.contender != "kafka"):
-            for case in side.cases:
-                is_needed = case.work == "parallel-latency" and case.size not in self._top_rates
-                if is_needed and side.name not in self.results.failed:
-                    self.show_status(f"top rate: {side.name}")
-                    trials: list[Trial] = []
-                    with self._recording_failure(side):
-                        await self._run_cases(side, [_unpaced(case)] * _TOP_RATE_TRIALS, 0, trials)
-                        self._top_rates[case.size] = statistics.median(t.speed for t in trials)
 
     async def _take_turn(self, side: Side, cases: Sequence[Case], number: int) -> None:
         self.show_status(f"round {number} of {self.plan.rounds}: {side.name}")
         for syncs, some in itertools.groupby(cases, lambda case: case.work in FSYNC_WORKLOADS):
             setup = replace(side.setup, sync=SyncMode.ALWAYS) if syncs else side.setup
-            await self._run_cases(replace(side, setup=setup), [*some], number, self.results.trials)
+            await self._run_cases(replace(side, setup=setup), [*some], number)
 
-    async def _run_cases(
-        self, side: Side, cases: Sequence[Case], number: int, trials: list[Trial]
-    ) -> None:
-        """Run cases on one set of servers, and add each result to `trials` at once."""
+    async def _run_cases(self, side: Side, cases: Sequence[Case], number: int) -> None:
+        """Run cases on one set of servers, and record each result at once."""
         async with AsyncExitStack() as stack:
             testbed = self._warm.get(side.name) or await stack.enter_async_context(
                 self._serve(side)
             )
             for case in cases:
                 trial = await self._measure(side, testbed, case, number)
-                trials.append(trial)
+                self.results.trials.append(trial)
 
     async def _measure(self, side: Side, testbed: Testbed, case: Case, number: int) -> Trial:
         if self._warm:
@@ -228,7 +204,7 @@ class Comparison:
             await asyncio.to_thread(os.sync)
         job = structs.replace(self.plan.job, peer=side.contender)
         if case.work == "parallel-latency":
-            job = structs.replace(job, rate=round(self._top_rates[case.size] / 2))
+            job = structs.replace(job, rate=self.plan.parallel_rate)
         try:
             trial = await run_trial(testbed, job, case)
         except PeerError as error:
@@ -250,6 +226,8 @@ class Comparison:
                     )
                     if side in self.plan.sides or side.name not in self.results.durability:
                         self.results.durability[side.name] = testbed.servers.durability
+                    if testbed.servers.version:
+                        self.results.versions[side.contender] = testbed.servers.version
                     yield testbed
         finally:
             if side.name not in failed:

@@ -11,7 +11,7 @@ from rich.table import Table
 from corfu.tools.cli.common.tables import counted, plain_table
 
 from .comparison import ComparisonResults
-from .peers.base import FSYNC_WORKLOADS, Workload
+from .peers.base import BUSY_PERCENT_MAX, DRAIN_S_MAX, FSYNC_WORKLOADS, Workload
 from .peers.registry import PEERS
 from .trials import RATE, Trial, value_text
 
@@ -88,7 +88,7 @@ def summary_table(trials: Sequence[Trial]) -> Table:
             ratios = {ratio.peer: ratio.spread for ratio in row.ratios if ratio.ours == name}
             table.add_row(
                 *(("", "") if at else (f"{row.work}, {row.size:,} B", row.what)),
-                name,
+                f"{name} (not sustained)" if any(t.is_overloaded for t in own) else name,
                 value_text(row.what, spread.median),
                 f"{value_text(row.what, spread.least)} to {value_text(row.what, spread.most)}",
                 f"{spread.median * row.size / 1e6:,.1f}" if row.what == RATE else "",
@@ -108,6 +108,25 @@ def _workload_notes(trials: Sequence[Trial]) -> Iterator[str]:
             yield f"{work}, {size:,} B: with --sync always, or flush.messages=1 in Kafka"
         elif work == "parallel-latency":
             yield f"{work}, {size:,} B: at {trial.records_per_s:,.0f} records/s"
+            yield from _load_notes([each for each in trials if each.size == size])
+
+
+def _load_notes(trials: Sequence[Trial]) -> Iterator[str]:
+    """Yield a line for each side that has run a fixed load, with its worst figures."""
+    for name in dict.fromkeys(each.contender for each in trials if each.fixed_load):
+        loads = [each.fixed_load for each in trials if each.contender == name and each.fixed_load]
+        figures = (
+            f"CPUs up to {max(each.busy_percent for each in loads):.0f} % busy, "
+            f"last record up to {max(each.drain_s for each in loads):.2f} s late"
+        )
+        if failed := sum(not each.is_sustained for each in loads):
+            yield (
+                f"  {name} did not sustain it in {failed} of {counted(len(loads), 'round')}: "
+                f"{figures}. The limits are {BUSY_PERCENT_MAX} % and {DRAIN_S_MAX} s: "
+                "lower --parallel-rate, or stop other programs"
+            )
+        else:
+            yield f"  {name} sustained it: {figures}"
 
 
 def note_lines(results: ComparisonResults) -> list[str]:

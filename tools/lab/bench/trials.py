@@ -16,6 +16,7 @@ from .peers.base import (
     PARALLEL_PARTITIONS,
     PARALLEL_WORKLOADS,
     ClientReport,
+    LoadResult,
     PeerError,
     PeerJob,
     PeerServers,
@@ -79,6 +80,7 @@ class Trial(Struct, frozen=True, kw_only=True):
         cpu_us: CPU time per record of the client, and of each role of the servers started here.
         idle_percent: CPU usage of the busiest server in `idle`.
         idle_packets_s: Packets per second between emulated hosts in `idle`.
+        fixed_load: Whether the side has sustained the load of `parallel-latency`.
     """
 
     round: int = 0
@@ -92,6 +94,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     cpu_us: dict[str, float] = {}
     idle_percent: float | None = None
     idle_packets_s: float | None = None
+    fixed_load: LoadResult | None = None
 
     @property
     def metrics(self) -> tuple[str, ...]:
@@ -103,6 +106,11 @@ class Trial(Struct, frozen=True, kw_only=True):
         """The main metric, inverted if lower is better."""
         return self.value(self.metrics[0]) ** (1 if self.metrics[0] == RATE else -1)
 
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether the side has failed to sustain a fixed load."""
+        return self.fixed_load is not None and not self.fixed_load.is_sustained
+
     def value(self, metric: str) -> float:
         """Return the value of one of `metrics`. Latencies are in microseconds."""
         if metric == IDLE:
@@ -111,7 +119,10 @@ class Trial(Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         values = (f"{value_text(each, self.value(each))} ({each})" for each in self.metrics)
-        return f"{self.work}, {self.size:,} B: {', '.join(values)}"
+        text = f"{self.work}, {self.size:,} B: {', '.join(values)}"
+        if (load := self.fixed_load) is not None:
+            text += f", CPUs {load.busy_percent:.0f} % busy"
+        return text + (", not sustained" if self.is_overloaded else "")
 
 
 def value_text(metric: str, value: float) -> str:
@@ -167,6 +178,7 @@ async def run_trial(testbed: Testbed, common: PeerJob, case: Case) -> Trial:
         records_per_s=round(report.records / report.seconds, 3),
         latency_us=latency_json(report.latency),
         cpu_us={role: round(used * 1e6 / report.total, 3) for role, used in spent.items()},
+        fixed_load=report.fixed_load,
     )
 
 

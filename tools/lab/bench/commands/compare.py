@@ -33,6 +33,7 @@ from corfu.tools.lab.bench.options import (
 )
 from corfu.tools.lab.bench.peers.base import (
     FSYNC_WORKLOADS,
+    PARALLEL_RATE,
     PARALLEL_WORKLOADS,
     PeerJob,
     Setup,
@@ -75,7 +76,7 @@ Workloads:
   latency    from producer to consumer at --rate records/s: p50, p99, p99.9
   parallel   8 producers with keys, and a group of 8 consumers on 100 partitions: records/s
   parallel-latency
-             the same at half of Kafka's top rate (without Kafka, of this log's): p99, p50
+             the same at --parallel-rate records/s: p99, p50, and whether it was sustained
   serial-fsync, producer-fsync
              serial and producer with --sync always, for this log and Kafka
 
@@ -139,6 +140,9 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @warmup_rounds_option
 @option("--inflight", help="Keep N records in flight.  [default: each system's best value]")
 @number_option("--rate", 1_000_000, 1000, "Send N records per second in the latency workload.")
+@number_option(
+    "--parallel-rate", 1_000_000, PARALLEL_RATE, "Send N records per second in parallel-latency."
+)
 @compared_sync_option
 @number_option("--chains", 8, 1, "Start N chains of 3 units.")
 @libs_option
@@ -213,6 +217,7 @@ def _plan(options: dict[str, Any], results: ComparisonResults) -> ComparisonPlan
             if name not in results.left_out
         ),
         job=PeerJob(warm_s=options["warmup"], inflight=options["inflight"], rate=options["rate"]),
+        parallel_rate=options["parallel_rate"],
         rounds=options["rounds"],
         warmup_rounds=options["warmup_rounds"],
         folder=options["data"],

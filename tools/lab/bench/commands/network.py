@@ -138,6 +138,7 @@ def network(
     results = ComparisonResults()
 
     def report() -> None:
+        settings.update({f"{name}_version": each for name, each in results.versions.items()})
         _print([row for pair in pairs for row in _rows(*pair, results.trials)], settings, output)
 
     plan = ComparisonPlan(sides=sides, job=PeerJob(warm_s=settings["warm_s"]))

@@ -73,6 +73,7 @@ def shared(wanted: list[str], sync: str, data: Path | None, output: str, **optio
     """Compare small programs on a shared cluster with NATS JetStream."""
     unavailable(["nats"], is_required=True)
     sizes = SharedSizes(**options)
+    settings = asdict(sizes)
     spec = ClusterSpec(cluster=None, chains=1, sync=SyncMode(sync), parent=data)
     bulk_bytes = int(sizes.megabytes * MB) if "quiet" in wanted else 0
 
@@ -81,9 +82,10 @@ def shared(wanted: list[str], sync: str, data: Path | None, output: str, **optio
             show_status("starting NATS")
             nats = NatsServers(Setup(sync=spec.sync), folder)
             await nats.start(stack)
+            settings["nats_version"] = nats.version
             systems = System("corfu", running.cluster), System("nats", ",".join(nats.addresses))
             return {work: await compare(work, systems, sizes, show_status) for work in wanted}
 
     with temporary_folder(data, bulk_bytes * (spec.replicas + SERVERS)) as folder:
         results = run_with_status(measure)
-    print_goals("shared", asdict(sizes), spec, results, GOALS, output)
+    print_goals("shared", settings, spec, results, GOALS, output)

@@ -30,6 +30,15 @@ PARALLEL_WORKLOADS: tuple[Workload, ...] = ("parallel", "parallel-latency")
 PARALLEL_CLIENTS, PARALLEL_PARTITIONS = 8, 100
 """Number of producers, and of consumers, in those workloads, and the partitions of their topic."""
 
+PARALLEL_RATE = 400
+"""Default records per second in `parallel-latency`, which is meant to leave two CPUs partly idle.
+
+With 100 partitions, librdkafka sends each record in its own request until requests queue up.
+"""
+
+DRAIN_S_MAX, BUSY_PERCENT_MAX = 0.25, 85
+"""Limits of a sustained load: see `LoadResult`."""
+
 INSTALL_HINT = "pip install 'corfu-log[bench]'"
 """Command that installs the peers' client libraries and servers."""
 
@@ -105,6 +114,21 @@ class PeerJob(Struct, frozen=True, kw_only=True):
     """Settings of a Kafka producer that override the defaults."""
 
 
+class LoadResult(Struct, frozen=True):
+    """How a system handled a fixed load. The field names are JSON keys."""
+
+    drain_s: float
+    """Time from the scheduled end of the load until all its records were delivered."""
+
+    busy_percent: float
+    """Utilization of the usable CPUs by all processes of the machine."""
+
+    @property
+    def is_sustained(self) -> bool:
+        """Whether the system kept up with the load, with CPU time to spare."""
+        return self.drain_s <= DRAIN_S_MAX and self.busy_percent <= BUSY_PERCENT_MAX
+
+
 class ClientReport(Struct, frozen=True, kw_only=True):
     """Measurements of one client process: `records` completed in `seconds` after the warm-up."""
 
@@ -119,6 +143,8 @@ class ClientReport(Struct, frozen=True, kw_only=True):
     cpu_s: float
     """CPU time that the client used for those `total` records."""
 
+    fixed_load: LoadResult | None = None
+
 
 @dataclass
 class PeerServers:
@@ -128,6 +154,9 @@ class PeerServers:
     folder: Path
     durability: str = ""
     """Durability of an acknowledged record, in terms of the contender's own settings."""
+
+    version: str = field(default="", kw_only=True)
+    """The release of a peer's servers, if they were started here."""
 
     target: dict[str, Any] = field(default_factory=dict)
     """The client's connection parameters, as JSON data."""

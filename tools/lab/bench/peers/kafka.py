@@ -53,6 +53,12 @@ def java_for(libs: Path) -> tuple[str, ...]:
     return (java, *_JVM_OPTIONS.split(), "-cp", f"{libs.resolve()}/*")
 
 
+def release_of(java: Sequence[str]) -> str:
+    """Return the Kafka release in the class path of a command from `java_for`."""
+    jars = sorted(Path(java[-1]).parent.glob("kafka_*.jar"))
+    return jars[0].stem.partition("-")[2] if jars else "unknown"
+
+
 class KafkaServers(PeerServers):
     """Three Kafka servers, each both broker and controller, or brokers that are already running.
 
@@ -73,6 +79,8 @@ class KafkaServers(PeerServers):
         if setup.java:
             await self._start_brokers(await self._format())
             self.durability = f"3 servers, 3 replicas, min.insync.replicas=2, {flushed}"
+            self.version = release_of(setup.java)
+            self.durability += f", version {self.version}"
             return
         self.target = {"brokers": setup.kafka, "topic": setup.kafka_topic}
         stack.push_async_callback(self._delete_topic)

@@ -34,7 +34,8 @@ _PRODUCER_SETTINGS: dict[str, dict[str, Any]] = {
     "everyday": {**_BULK, "compression.type": "zstd", "enable.idempotence": True},
     # A broker serves one request per connection at a time, so records that wait are best batched.
     "paced": {"linger.ms": 0, "max.in.flight": 1},
-    **dict.fromkeys(PARALLEL_WORKLOADS, _BULK | {"enable.idempotence": True}),
+    "parallel": {**_BULK, "enable.idempotence": True},
+    "parallel-latency": {**_BULK, "enable.idempotence": True, "linger.ms": 0},
     "kill": {"linger.ms": 5, "enable.idempotence": True},
 }
 """Settings by workload. The others send each record at once, with `linger.ms=0`."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
-import subprocess
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -15,7 +13,7 @@ from corfu.types import SyncMode
 
 from .base import TIMEOUT_S, PeerClient, PeerError, PeerJob, PeerServers
 from .meters import DeliveryMeter, PeerMeter, RecordPool, ScanMeter
-from .processes import PeerProcess, find_program, free_ports, wait_until
+from .processes import PeerProcess, find_program, free_ports, server_version, wait_until
 
 if TYPE_CHECKING:
     from nats.aio.msg import Msg
@@ -34,21 +32,6 @@ SYNC_VERSION_MIN = (2, 10)
 _CONNECT_S_MAX = 10.0
 
 
-def server_version(binary: str) -> tuple[int, ...]:
-    """Return the version of a `nats-server` program, such as `(2, 10, 4)`.
-
-    Raises:
-        PeerError: The program does not run, or prints no version.
-    """
-    try:
-        output = subprocess.check_output([binary, "--version"], text=True, timeout=TIMEOUT_S)  # noqa: S603
-    except (OSError, subprocess.SubprocessError) as error:
-        raise PeerError(f"cannot run {binary}: {error}") from error
-    if (found := re.search(r"(\d+)\.(\d+)\.(\d+)", output)) is None:
-        raise PeerError(f"{binary} --version printed {output.strip()!r}: expected a version")
-    return tuple(map(int, found.groups()))
-
-
 class NatsServers(PeerServers):
     """Three NATS servers that form a JetStream cluster, with an empty stream."""
 
@@ -57,7 +40,7 @@ class NatsServers(PeerServers):
         binary = find_program("nats-server")
         assert binary is not None
         version = await asyncio.to_thread(server_version, binary)
-        release = ".".join(map(str, version))
+        release = self.version = ".".join(map(str, version))
         always = self.setup.sync is SyncMode.ALWAYS
         if always and version < SYNC_VERSION_MIN:
             raise PeerError(

@@ -9,6 +9,7 @@ its input with one line. It runs until it is killed, so that no exit delays the 
 from __future__ import annotations
 
 import asyncio
+import operator
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -18,14 +19,23 @@ from msgspec import json
 
 from corfu.histogram import Histogram
 from corfu.tools.lab.bench.children import Child, run_module
+from corfu.tools.lab.bench.stats.usage import machine_ticks
 
-from .base import PARALLEL_CLIENTS, TIMEOUT_S, ClientReport, PeerClient, PeerError, PeerJob
+from .base import (
+    PARALLEL_CLIENTS,
+    TIMEOUT_S,
+    ClientReport,
+    LoadResult,
+    PeerClient,
+    PeerError,
+    PeerJob,
+)
 from .meters import DeliveryMeter, PeerMeter, RecordPool, stamped
 from .pacing import ticks
 from .runner import new_client, report_of, run_or_exit
 
-_TICK_NS = 5_000_000
-"""A paced producer sends its records at this interval. The producers' turns are evenly spaced."""
+_TICK_NS_MIN = 5_000_000
+"""Least interval at which a paced producer sends. The producers' turns are evenly spaced."""
 
 _GROUP = 100
 """Records per clock read at the top rate."""
@@ -49,6 +59,12 @@ async def run_parallel(job: PeerJob) -> ClientReport:
         raise PeerError(f"its records were not delivered within {budget_s:.0f} s") from None
 
 
+def _tick_ns(job: PeerJob) -> int:
+    if job.work == "parallel":
+        return _TICK_NS_MIN
+    return max(_TICK_NS_MIN, PARALLEL_CLIENTS * 10**9 // job.rate)
+
+
 async def _start(job: PeerJob, role: str, stack: AsyncExitStack) -> list[Child]:
     children = [
         await stack.enter_async_context(run_module(__name__, json.encode(job).decode(), role))
@@ -64,8 +80,11 @@ async def _measure(job: PeerJob, producers: list[Child], consumers: list[Child])
     await _wait_for_delivery(consumers, first)
     start_ns = time.monotonic_ns() + _START_DELAY_NS
     for at, producer in enumerate(producers):
-        producer.send_line(str(start_ns + at * _TICK_NS // PARALLEL_CLIENTS))
+        producer.send_line(str(start_ns + at * _tick_ns(job) // PARALLEL_CLIENTS))
+    await asyncio.sleep(_START_DELAY_NS / 1e9 + job.warm_s)
+    ticks_before = machine_ticks()
     sent = [json.decode(await _reply(each), type=ClientReport) for each in producers]
+    busy, all_ticks = map(operator.sub, machine_ticks(), ticks_before)
     total = sum(each.total for each in sent)
     await _wait_for_delivery(consumers, first + total)
     elapsed_s = (time.monotonic_ns() - start_ns) / 1e9
@@ -73,12 +92,16 @@ async def _measure(job: PeerJob, producers: list[Child], consumers: list[Child])
     latency = Histogram()
     for each in received:
         latency.merge(each.latency)
+    # The last producer starts almost a tick late, and ends at the first tick after its time.
+    drain_s = max(0.0, elapsed_s - job.warm_s - job.seconds - 2 * _tick_ns(job) / 1e9)
+    load = LoadResult(drain_s, 100 * busy / max(1, all_ticks))
     return ClientReport(
         records=latency.count,
         seconds=elapsed_s if job.work == "parallel" else job.seconds,
         latency=latency,
         total=total,
         cpu_s=sum(each.cpu_s for each in (*sent, *received)),
+        fixed_load=None if job.work == "parallel" else load,
     )
 
 
@@ -118,6 +141,7 @@ def _answer(line: bytes) -> None:
 
 async def _produce(client: PeerClient) -> None:
     job, records = client.job, RecordPool.random(client.job.size)
+    tick_ns = _tick_ns(job)
 
     async def send(count: int, stamp_ns: int) -> None:
         pairs = records.keyed(count)
@@ -129,14 +153,14 @@ async def _produce(client: PeerClient) -> None:
         start_ns, cpu_s, records.taken = int(request), time.process_time(), 0
         measured_ns = start_ns + round(job.warm_s * 1e9)
         end_ns = measured_ns + round(job.seconds * 1e9)
-        async with aclosing(ticks(start_ns, _TICK_NS)) as times:
+        async with aclosing(ticks(start_ns, tick_ns)) as times:
             now_ns = await anext(times)
             while now_ns < end_ns:
                 if job.work == "parallel":
                     await send(_GROUP, now_ns)
                     now_ns = time.monotonic_ns()
                 else:
-                    due = (now_ns + _TICK_NS - start_ns) * job.rate // (PARALLEL_CLIENTS * 10**9)
+                    due = (now_ns + tick_ns - start_ns) * job.rate // (PARALLEL_CLIENTS * 10**9)
                     await send(due - records.taken, now_ns if now_ns >= measured_ns else 0)
                     now_ns = await anext(times)
         await client.flush()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import re
 import shutil
 import socket
 import subprocess
@@ -14,7 +15,7 @@ from pathlib import Path
 
 from corfu.tools.cli.local.processes import exit_text, last_line, terminate_with_parent
 
-from .base import INSTALL_HINT, PeerError
+from .base import INSTALL_HINT, TIMEOUT_S, PeerError
 
 HOST = "127.0.0.1"
 START_S_MAX = 120.0
@@ -103,6 +104,21 @@ def find_program(name: str) -> str | None:
     """Return a program's path, searching PATH and then next to this Python interpreter."""
     beside = Path(sys.executable).parent
     return shutil.which(name) or shutil.which(name, path=beside)
+
+
+def server_version(binary: str) -> tuple[int, ...]:
+    """Return the version of a server program, such as `(2, 10, 4)`.
+
+    Raises:
+        PeerError: The program does not run, or prints no version.
+    """
+    try:
+        output = subprocess.check_output([binary, "--version"], text=True, timeout=TIMEOUT_S)  # noqa: S603
+    except (OSError, subprocess.SubprocessError) as error:
+        raise PeerError(f"cannot run {binary}: {error}") from error
+    if (found := re.search(r"(\d+)\.(\d+)\.(\d+)", output)) is None:
+        raise PeerError(f"{binary} --version printed {output.strip()!r}: expected a version")
+    return tuple(map(int, found.groups()))
 
 
 def missing_package(module: str, package: str) -> str | None:

@@ -11,7 +11,7 @@ from corfu.types import SyncMode
 
 from .base import PeerClient, PeerError, PeerJob, PeerServers
 from .meters import PeerMeter, RecordPool, ScanMeter
-from .processes import PeerProcess, find_program, wait_until
+from .processes import PeerProcess, find_program, server_version, wait_until
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -39,6 +39,8 @@ class RedisServers(PeerServers):
         self.target["socket"] = str(self.folder / "redis.sock")
         binary = find_program("redis-server")
         assert binary is not None
+        self.version = ".".join(map(str, await asyncio.to_thread(server_version, binary)))
+        self.durability += f", version {self.version}"
         settings = {
             "port": "0",
             # Give only the file name, since a socket path has at most 107 bytes.

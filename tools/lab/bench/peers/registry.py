@@ -58,8 +58,8 @@ CONTENDERS = {
         ("nats", "nats-py"),
         (
             "nats-server",
-            ": run `conda install -c conda-forge nats-server`, "
-            "or `apt install nats-server` and add /usr/sbin to PATH",
+            ": run `conda install -c conda-forge nats-server`, or "
+            "`go install github.com/nats-io/nats-server/v2@v2.15.3` and add ~/go/bin to PATH",
         ),
     ),
     "redis": Contender(

@@ -63,6 +63,18 @@ class RoleUsage:
         return RoleUsage(self.role, self.processes + 1, self.cpu_s + cpu_s, drops)
 
 
+def machine_ticks() -> tuple[int, int]:
+    """Return the busy and the total clock ticks of the CPUs that this process may use."""
+    names = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+    busy = total = 0
+    for name, *fields in map(str.split, (PROC / "stat").read_text().splitlines()):
+        if name in names:
+            user, nice, system, idle, iowait, irq, softirq, steal = map(int, fields[:8])
+            busy += (used := user + nice + system + irq + softirq + steal)
+            total += used + idle + iowait
+    return busy, total
+
+
 def cpu_s(pid: int) -> float | None:
     """Return a process's CPU time in seconds, or None if it has exited or this is not Linux.
 
