@@ -10,7 +10,7 @@ import click
 from corfu.tools.lab.bench.bench_command import COMMANDS, bench
 
 ROOT = Path(__file__).parent.parent.parent.parent
-PAGES = ("performance/results.md", "performance/methods.md", "performance/results.md")
+PAGES = ("performance/results.md", "performance/methods.md")
 TEXT = "\n".join((ROOT / "docs" / page).read_text() for page in PAGES)
 COMMAND_REFERENCE = (ROOT / "docs" / "reference/commands.md").read_text()
 
@@ -28,7 +28,7 @@ def test_every_command_appears_in_the_document_and_the_reference() -> None:
 
 
 def test_commands_quoted_in_the_document_have_the_options_quoted_with_them() -> None:
-    quoted = re.findall(r"`corfu bench ([a-z]+)([^`]*)`", TEXT)
+    quoted = re.findall(r"`corfu bench ([a-z-]+)([^`]*)`", TEXT)
     assert len(quoted) >= len(COMMANDS)
     for name, rest in quoted:
         options = set(re.findall(r"--[a-z-]+", rest))
