@@ -74,6 +74,11 @@ def _resolve(waiter: asyncio.Future[bool], is_in_time: bool) -> None:
         waiter.set_result(is_in_time)
 
 
+async def _no_chunks() -> AsyncGenerator[Any, None]:
+    return
+    yield
+
+
 class ResumableIterator(AsyncGenerator[T, None]):
     """Iterates over the items of chunks. After a cancelled wait, it continues with the next item.
 
@@ -152,7 +157,8 @@ class ResumableIterator(AsyncGenerator[T, None]):
     async def aclose(self) -> None:
         """Stop reading, and end the iteration."""
         task, chunks = self.fetcher.task, self.fetcher.chunks
-        self.fetcher, self._items = ChunkFetcher(chunks), iter(())
+        # A concurrent reader must not resume `chunks` while its cleanup is awaited.
+        self.fetcher, self._items = ChunkFetcher(_no_chunks()), iter(())
         if task is not None and task.cancel():
             await asyncio.wait((task,))
         await chunks.aclose()

@@ -60,8 +60,11 @@ class _ChunkFetcher(Generic[T]):
         thread = self._thread
         if not (thread.closed or thread.is_forked or thread.is_current):
             thread.call(self._source.aclose())
-        self.queue.clear()
-        self.queue.append(None)
+        # Another thread may be reading, so the queue must never be empty: the first None ends the
+        # iteration, and the second prevents a further fetch.
+        self.queue.extendleft((None, None))
+        while self.queue[-1] is not None:
+            self.queue.pop()
 
 
 class _Iterator(chain[T], Generator[T, None, None]):

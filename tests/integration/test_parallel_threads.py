@@ -117,8 +117,9 @@ def test_each_thread_may_have_an_event_loop_and_a_client(cluster):
     assert len(lines) == 50 * THREADS
 
 
-def test_free_threaded_follow_may_be_closed_while_another_thread_reads_it(tmp_path, monkeypatch):
-    monkeypatch.setattr("corfu.sync.iterators.is_free_threaded", lambda: True)
+@pytest.mark.parametrize("is_locked", sorted({is_free_threaded(), True}))
+def test_follow_may_be_closed_while_another_thread_reads_it(tmp_path, monkeypatch, is_locked):
+    monkeypatch.setattr("corfu.sync.iterators.is_free_threaded", lambda: is_locked)
     with corfu.sync.local(tmp_path, file_bytes=4 << 20) as log:
         for _ in range(20):
             log.append_many([b""] * 1_000)

@@ -1,12 +1,15 @@
 """Iterators after a cancelled or interrupted wait, and their idle timeout."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import corfu
 from corfu.scans.iterators import ResumableIterator
 from corfu.sync import thread
+from corfu.sync.iterators import blocking
 from tests.sim.members import join, simulated
 
 
@@ -104,3 +107,27 @@ def test_blocking_follower_continues_after_ctrl_c_and_idle_timeout(tmp_path, mon
         assert data_of(found) == [b"1", b"2", b"3"]
         with pytest.raises(corfu.UsageError, match="idle_timeout must be above 0"):
             log.follow(idle_timeout=0)
+
+
+def test_blocking_iterator_ends_for_a_reader_while_another_thread_closes_it():
+    is_closing, may_finish = threading.Event(), asyncio.Event()
+
+    async def chunks():
+        try:
+            yield [1]
+        finally:
+            is_closing.set()
+            await may_finish.wait()
+
+    log_thread = thread.LogThread()
+    items = blocking(log_thread, ResumableIterator(chunks()))
+    assert next(items) == 1
+    with ThreadPoolExecutor(1) as pool:
+        closing = pool.submit(items.close)
+        try:
+            assert is_closing.wait(60)
+            assert list(items) == []
+        finally:
+            log_thread.loop.call_soon_threadsafe(may_finish.set)
+            closing.result()
+            log_thread.stop()
