@@ -9,7 +9,14 @@ from __future__ import annotations
 
 import re
 
-from corfu.errors import CorfuError, LimitError, NotMarkedError, TableDroppedError, UsageError
+from corfu.errors import (
+    CorfuError,
+    LimitError,
+    NotAppendedError,
+    NotMarkedError,
+    TableDroppedError,
+    UsageError,
+)
 from corfu.messages import (
     IS_GUARDED,
     NOT_MARKED,
@@ -21,6 +28,7 @@ from corfu.messages import (
     Rejected,
 )
 from corfu.trim_holds import HELD_BACK
+from corfu.types import StreamId
 
 
 class RetentionSetError(UsageError):
@@ -47,7 +55,20 @@ class TrimLimitError(UsageError):
     """A trim would exceed the gateways' trim limit."""
 
 
-_CODES: dict[str, type[CorfuError]] = {"retention-set": RetentionSetError}
+class NameReleasedError(NotAppendedError):
+    """An append used the cached id of a deleted stream whose name a table has taken."""
+
+    @property
+    def stream(self) -> StreamId | None:
+        """The id, which the text must always give in the form "(id 7)"."""
+        found = re.search(r"\(id (\d+)\)", str(self))
+        return StreamId(int(found[1])) if found else None
+
+
+_CODES: dict[str, type[CorfuError]] = {
+    "retention-set": RetentionSetError,
+    "name-released": NameReleasedError,
+}
 """Exceptions by code. Never change or reuse a code. The text before it may be reworded."""
 
 _UNCODED: dict[str, type[CorfuError]] = {
@@ -67,6 +88,15 @@ def with_code(kind: type[CorfuError], text: str) -> str:
     """Return the detail of a refusal for which clients raise `kind(text)`."""
     (code,) = (code for code, each in _CODES.items() if each is kind)
     return f"{text} [{code}]"
+
+
+def released_refusal(name: str, stream: StreamId) -> str:
+    """Return the detail of the refusal of a token for a stream whose name a table has taken."""
+    return with_code(
+        NameReleasedError,
+        f"the stream {name} (id {stream}) was deleted, and a table has taken its name: "
+        "write to the table, or append to another stream",
+    )
 
 
 def error_of(rejected: Rejected) -> CorfuError:

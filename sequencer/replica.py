@@ -541,6 +541,7 @@ class ReplicaCore:
         )  # fmt: skip
         self._token_handler = TokenHandler(granted, self._settings)
         self._token_handler.expect_plain_writers(with_plain_writers(self.directory))
+        self._token_handler.refuse_released(self.directory)
         self._token_handler.refuse_tables(dropped_tables(self.directory))
         self._relay_handler = None
         if self._settings.carries:
@@ -617,6 +618,7 @@ class ReplicaCore:
         if handler is not None:
             handler.grants.forget_below(self.state.closed_until)
             handler.expect_plain_writers(with_plain_writers(self.directory))
+            handler.refuse_released(self.directory)
             handler.refuse_tables(dropped_tables(self.directory))
         if handler is not None and self.state.active.epoch != handler.epoch:
             # The epoch is over, and the units are sealed against its tokens. Waiting requests are

@@ -200,6 +200,8 @@ class DirectoryClient:
         """Called once, when the first stream is cached that is not a table."""
         self.on_cached: Callable[[str], None] = lambda name: None
         """Called when a plain stream enters `known`, or its name gets another id."""
+        self.expire_guarded_id: Callable[[StreamId], None] = lambda stream: None
+        """`GuardedDirectory.expire_id`."""
         self.on_ids_expired: list[Callable[[], None]] = []
         """Called after ids have left `permanent`."""
         self._reshaped = 0
@@ -581,6 +583,11 @@ class DirectoryClient:
                 del self.permanent[name]
             for callback in self.on_ids_expired:
                 callback()
+
+    def expire_released(self, stream: StreamId) -> None:
+        """Make the next append look up the name of a stream whose id the leader has refused."""
+        self.expire_ids([name for name, id_ in self.permanent.items() if id_ == stream])
+        self.expire_guarded_id(stream)
 
     def expire_all_ids(self) -> None:
         """Assume that any stream may be removed, until the leader reports its count again."""

@@ -48,6 +48,7 @@ class GuardedDirectory:
         """All guarded streams up to this id are cached."""
         self._valid_until: dict[StreamId, float] = {}
         directory.find_guarded = self.find
+        directory.expire_guarded_id = self.expire_id
         directory.on_dropped.append(lambda stream: self.expire_id(stream.id))
 
     def is_expired(self, name: str) -> bool:

@@ -19,12 +19,15 @@ from corfu.messages import (
     GetToken,
     GetTokenIf,
 )
-from corfu.types import Offset, StreamId
+from corfu.types import Offset, RequestId, StreamId
 
 _HASHES_PER_S, _HASHES_BURST, _HASHES_PER_REQUEST = 500_000, 50_000, 30
 """While plain tokens are requested too, conditions get about a tenth of the leader's time."""
 
 _PLAIN_RECENT_S = 1.0
+
+_REFUSED_MAX = 4096
+"""The number of refused requests at which `ReleasedStreams` forgets them."""
 
 _NAMED = GetStreamToken, GetStreamTokenIf
 
@@ -130,6 +133,26 @@ class WriteMarks:
             self._new.update(zip(locked, self.get(locked), strict=True))
             self._floor, self._old_until = self._old_until, after
             self._new, self._old = {}, self._new
+
+
+class ReleasedStreams:
+    """The deleted streams whose names tables have taken (rule `released-id-is-refused`)."""
+
+    def __init__(self) -> None:
+        self.ids: set[StreamId] = set()
+        self._refused: dict[RequestId, StreamId] = {}
+        """The stream of each refused request, which a client may also send without its streams."""
+
+    def find(self, request: RequestId, streams: TokenStreams) -> StreamId | None:
+        """Return a released stream that a request names, or named when it was last sent."""
+        if streams is None:
+            return self._refused.get(request)
+        stream = next(filter(self.ids.__contains__, streams), None)
+        if stream is not None:
+            if len(self._refused) >= _REFUSED_MAX:
+                self._refused.clear()
+            self._refused[request] = stream
+        return stream
 
 
 class ConditionBudget:

@@ -20,7 +20,7 @@ from corfu.sequencer.settings import STEADY_S, SequencerSettings
 from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, StreamId
 
-from .conditions import ConditionBudget, PlainMarks, WriteMarks
+from .conditions import ConditionBudget, PlainMarks, ReleasedStreams, WriteMarks
 from .open_tokens import OpenGrant, OpenTokens
 
 if TYPE_CHECKING:
@@ -233,6 +233,7 @@ class Grants:
         self._budget = ConditionBudget()
         self._locked: set[int] = set()
         self._dropped: set[int] = set()
+        self._released = ReleasedStreams()
         self._granted = self._granted_conditionally = 0
 
     def handler(self) -> FastPathHandler | None:
@@ -307,6 +308,14 @@ class Grants:
     def watch_dropped(self, added: list[int]) -> None:
         """Add hashes of dropped tables. The fast path leaves their requests to Python."""
         self._dropped.update(added)
+
+    def watch_released(self, added: list[StreamId]) -> None:
+        """Add streams whose names tables have. The fast path leaves their requests to Python."""
+        self._released.ids.update(added)
+
+    def find_released(self, request: RequestId, streams: TokenStreams) -> StreamId | None:
+        """See `ReleasedStreams.find`."""
+        return self._released.find(request, streams)
 
     def is_watched(self, request: GetTokenIf) -> bool:
         """Return True if a well-formed request writes a locked row, or uses a dropped table."""

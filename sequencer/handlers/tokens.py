@@ -31,7 +31,10 @@ from corfu.messages import (
     RowsLocked,
     TokenRange,
 )
+from corfu.refusals import released_refusal
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
+from corfu.sequencer.state.deleted_streams import released_streams
+from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.dropped_tables import DroppedTable
 from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.transactional.lock_queue import RowHashes
@@ -77,6 +80,8 @@ class TokenHandler:
         self._ran_out = False
         self.locks = RowLocks(grants)
         self._dropped: set[int] = set()
+        self._released: dict[StreamId, str] = {}
+        self._renames_seen: int | None = None
         self._with_plain_writers: set[StreamId] = set()
         self.outage = NO_OUTAGE
         """The chains that accept no appends."""
@@ -257,6 +262,13 @@ class TokenHandler:
             self._dropped.update(hashes)
             self.grants.watch_dropped(list(hashes))
 
+    def refuse_released(self, directory: Directory) -> None:
+        """Grant no tokens for streams whose names tables have (rule `released-id-is-refused`)."""
+        if directory.renames != self._renames_seen:
+            self._renames_seen = directory.renames
+            self._released.update(released_streams(directory))
+            self.grants.watch_released(list(self._released))
+
     def expect_plain_writers(self, latest_first: Iterable[StreamId]) -> None:
         """Check the conditions on these guarded streams against plain tokens too."""
         for stream in latest_first:
@@ -297,6 +309,11 @@ class TokenHandler:
     def _grant(self, request: GetToken, sender: Address, now: float) -> TokenReply:
         offsets = self.outage.next_range(self.next, request.count)
         # Rule `checked-at-grant`: a request may have waited, while others were granted.
+        if self._released and (
+            stream := self.grants.find_released(request.request, named_streams(request))
+        ):
+            detail = released_refusal(self._released[stream], stream)
+            return self._reject(request, sender, Rejection.MALFORMED, detail)
         if isinstance(request, GetTokenIf):
             if self._uses_dropped_table(request):
                 return self._reject(request, sender, Rejection.MALFORMED, TABLE_WAS_DROPPED)

@@ -6,6 +6,8 @@ A deleted stream keeps its name and id at first, because writers cache ids (rule
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
 from corfu.messages import (
@@ -67,6 +69,18 @@ def deleted_state(directory: Directory, name: str) -> StreamState | None:
 def released_name(name: str, stream: StreamId) -> str:
     """Return the valid name that a deleted stream gets when a table takes its own."""
     return f"{name[:230]}.deleted-{stream}"
+
+
+def released_streams(directory: Directory) -> Iterator[tuple[StreamId, str]]:
+    """Yield the id and the former name of each stream that `RenameDeleted` has renamed."""
+    rows = *directory.entries(Kind.STREAM), *directory.entries(Kind.GUARDED)
+    for name in [each for each in map(bytes.decode, rows) if ".deleted-" in each]:
+        former, stream = name.rpartition(".")[0], readable_id(directory, name)
+        if stream is not None and name == released_name(former, stream):
+            # A copy from another cluster can have such a name, but was never deleted.
+            state = state_of(directory, stream)
+            if state.is_hidden or state.start:
+                yield stream, former
 
 
 class RenameDeleted(DirectoryCommand, frozen=True):

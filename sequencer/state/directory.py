@@ -104,6 +104,8 @@ class Directory:
         """The same rows, packed, so that a leader can write them out without delaying tokens."""
         self.digest = 0
         """The XOR of the xxh3_64 hashes of all packed rows."""
+        self.renames = 0
+        """The number of rows that this object has renamed. It is not stored."""
 
     def get(self, kind: Kind, name: bytes) -> bytes | None:
         """Return the value of a name; None if there is none."""
@@ -137,6 +139,7 @@ class Directory:
         if (value := self.get(kind, old)) is None:
             return
         later = list(dropwhile(old.__ne__, values := self._values[kind]))[1:]
+        self.renames += 1
         self.remove(kind, old)
         self.put(kind, new, value)
         for name in later:

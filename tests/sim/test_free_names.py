@@ -5,7 +5,12 @@ import asyncio
 import pytest
 
 from corfu.client import guarded_directory, id_expiry
-from corfu.errors import UsageError
+from corfu.client.appends.stream_naming import StreamNaming
+from corfu.errors import NotAppendedError, UsageError
+from corfu.formats.batches import make_batch
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.topics import discover_topics
+from corfu.gateway.kafka.state.errors import Code
 from tests.sim.archive import archive_test
 from tests.sim.interfaces import PROTOCOLS, site_test
 from tests.sim.name_uses import NATIVE_USES, delete, read, write
@@ -56,7 +61,8 @@ async def test_name_of_a_topic_that_was_created_again_is_not_free(site):
 
 @pytest.mark.parametrize("use", ["stream", "guarded"])
 @archive_test()
-async def test_append_with_the_old_id_is_no_row_and_is_not_lost(scenario, use, monkeypatch):
+async def test_token_without_streams_writes_no_row_and_loses_nothing(scenario, use, monkeypatch):
+    monkeypatch.setattr(StreamNaming, "is_supported", lambda *_: False)
     for module in (id_expiry, guarded_directory):
         monkeypatch.setattr(module, "ID_VALID_S", 30)
     admin, writer = await scenario.archive_on(), await scenario.log()
@@ -77,3 +83,75 @@ async def test_append_with_the_old_id_is_no_row_and_is_not_lost(scenario, use, m
     with pytest.raises(UsageError, match="table"):
         await write(writer, use, "s", b"refused")
     assert await read(writer, "s") == [b"row"]
+
+
+REFUSAL = r"the stream s \(id \d+\) was deleted, and a table has taken its name"
+
+APPENDS = {
+    "plain": lambda log: log.stream("s").append(b"late"),
+    "submit": lambda log: log.stream("s").submit(b"late"),
+    "large": lambda log: log.stream("s").append(bytes(1_100_000)),
+    "guarded": lambda log: log.stream("s", guarded=True).append(b"late"),
+    "transaction": lambda log: log.transact(lambda tx: tx.append("s", b"late")),
+}
+
+
+async def replace_with_table(admin):
+    await delete(admin, "stream", "s")
+    await admin.table("s").put("key", b"row")
+
+
+@pytest.mark.rule("released-id-is-refused")
+@pytest.mark.parametrize(("use", "fails_over"), [*((e, False) for e in APPENDS), ("plain", True)])
+@archive_test()
+async def test_append_with_the_old_id_is_refused(scenario, use, fails_over):
+    admin, writer = await scenario.archive_on(), await scenario.log()
+    await write(writer, use, "s", b"old")
+    old_id = writer.directory.known["s"]
+    await replace_with_table(admin)
+    if fails_over:
+        next(each for each in scenario.replicas if each.process.core.leads).crash()
+    with pytest.raises(NotAppendedError, match=REFUSAL):
+        await APPENDS[use](writer)
+    with pytest.raises(UsageError, match="table"):
+        await APPENDS[use](writer)
+    assert await read(writer, "s") == [b"row"]
+    assert await read(admin, f"s.deleted-{old_id}") == []
+
+
+@pytest.mark.rule("released-id-is-refused")
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("size", [1, 600_000], ids=["one entry", "several entries"])
+@archive_test()
+async def test_refusal_fails_later_appends_only_in_ordered_mode(scenario, ordered, size):
+    admin, writer = await scenario.archive_on(), await scenario.client(ordered=ordered)[0].open()
+    for name in "sab":
+        await writer.stream(name).create()
+    await replace_with_table(admin)
+    appends = [writer.stream(name).append(name * size) for name in "sab"]
+    results = await asyncio.gather(*appends, return_exceptions=True)
+    assert [isinstance(each, NotAppendedError) for each in results] == [True, ordered, ordered]
+    for name, position in zip("ab", results[1:], strict=True):
+        found = [(e.position, e.data.decode()) async for e in admin.stream(name).scan()]
+        assert found == ([] if ordered else [(position, name * size)])
+
+
+@pytest.mark.rule("released-id-is-refused")
+@archive_test(gateways=1)
+async def test_kafka_gateway_refuses_only_the_batches_of_the_old_topic(scenario):
+    async def produce():
+        kind = m.ProduceRequest
+        parts = [kind.Partition(0, memoryview(make_batch([(None, b"x", (), 0)])))]
+        reply = await scenario.ask(kind(None, -1, 30_000, [kind.Topic(e, parts) for e in "sa"]))
+        return [each.partition_responses[0].error_code for each in reply.responses]
+
+    admin = await scenario.archive_on()
+    for name in "sa":
+        await admin.stream(name).create()
+    await discover_topics(scenario.gateways[0].gateway.broker)
+    assert await produce() == [Code.NONE, Code.NONE]
+    await replace_with_table(admin)
+    async with asyncio.timeout(1):
+        assert await produce() == [Code.UNKNOWN_TOPIC_OR_PARTITION, Code.NONE]
+    await scenario.run_archive(admin)
+    assert [await read(admin, name) for name in "sa"] == [[b"row"], [b"x", b"x"]]

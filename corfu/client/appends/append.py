@@ -61,8 +61,9 @@ from corfu.errors import (
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES, contents_of, encode_entry
 from corfu.formats.entry_ids import EntryIds
-from corfu.formats.labels import HEADERS_BYTES_MAX, encode_new_headers, slot_of
+from corfu.formats.labels import HEADERS_BYTES_MAX, NewRecord, encode_new_headers, slot_of
 from corfu.formats.large import LargeAppend
+from corfu.refusals import NameReleasedError
 from corfu.runtime.event_loop import background_task, shielded
 from corfu.runtime.loggers import LOG
 from corfu.stats import AppendStats, ThroughputCounter
@@ -159,7 +160,7 @@ class Appender:
         self._tasks: set[asyncio.Task[None]] = set()
         self.barrier = WriteBarrier(self._on_barrier_change)
         self._relay_wait: asyncio.Task[None] | None = None
-        self._tokens = TokenFetcher(cluster, self._spawn, self._fill_unused)
+        self._tokens = TokenFetcher(cluster, self._spawn, self._fill_unused, self._remove_released)
         self._features = FeatureCache(cluster, self._spawn, self._update_fast_path_relay)
         self._stalls = StallMonitor(
             cluster, process, self._spawn, self._update_fast_path_relay, self._sync_fast_path
@@ -936,6 +937,32 @@ class Appender:
         if self._settings.ordered and not entry.failed:
             entry.failed = True
             self._fail_queued(None)
+
+    def _remove_released(self, entry: OutgoingEntry, error: NameReleasedError) -> bool:
+        """Fail an entry's calls that use a refused stream (rule `released-id-is-refused`).
+
+        Returns True if the entry now lacks that stream, and False if it must fail as a whole.
+        """
+        stream, names, codec = error.stream, self._names, self._cluster.codec
+        if stream is None:
+            return False
+        if stream not in (entry.streams(codec) or (stream,)):
+            return True
+        names.expire_released(stream)
+        # The remaining calls are encoded again, so all their streams need valid ids.
+        refused = [
+            call
+            for call in entry.calls
+            if any(
+                isinstance(e, NewRecord) and e.stream not in names.permanent for e in call.records
+            )
+        ]
+        if entry.ordered or len(refused) in (0, len(entry.calls)):
+            return False
+        for call in refused:
+            call.fail(NameReleasedError(str(error)))
+        entry.remove_abandoned_calls(self._new_entry_id, self._wall_us, self._encode)
+        return stream not in (entry.streams(codec) or ())
 
     def _fail_queued(self, behind: Call | None) -> None:
         """Fail the queued calls after a failed append, as ordered mode requires."""

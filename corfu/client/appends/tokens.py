@@ -36,7 +36,7 @@ from corfu.messages import (
     RelayAppend,
     RelayAppendIf,
 )
-from corfu.refusals import error_of
+from corfu.refusals import NameReleasedError, error_of
 from corfu.types import Offset, RequestId, Token
 
 _SAMPLES_MAX = 256
@@ -106,7 +106,11 @@ class TokenFetcher:
     """Gets a token of the newest epoch for each complete entry, batching the requests."""
 
     def __init__(
-        self, cluster: Cluster, spawn: Spawn, fill: Callable[[GrantedToken], None]
+        self,
+        cluster: Cluster,
+        spawn: Spawn,
+        fill: Callable[[GrantedToken], None],
+        remove_released: Callable[[OutgoingEntry, NameReleasedError], bool],
     ) -> None:
         """Create a token fetcher.
 
@@ -115,12 +119,15 @@ class TokenFetcher:
             spawn: Starts a background task.
             fill: Fills the offset of an unused token in the background. It is also available to
                 other classes as `give_back`.
+            remove_released: Removes the calls of a refused stream from an entry, and returns False
+                if the whole entry must fail instead.
         """
         self.statistics = WriteStatistics()
         self.naming = StreamNaming(cluster)
         self._cluster = cluster
         self._spawn = spawn
         self.give_back = fill
+        self._remove_released = remove_released
         self.oldest_fast_path_request: Callable[[], int | None] = lambda: None
         """Returns the sequence number of the fast path's oldest request in flight."""
         self._waiting: deque[_Waiter] = deque()
@@ -279,9 +286,8 @@ class TokenFetcher:
                     await self._cluster.endpoint.sleep(backoff.next_s())
                 continue
             if isinstance(grant, Rejected):
-                if not waiters[0][1].done():
-                    waiters[0][1].set_exception(TableDroppedError("a table was dropped"))
-                return
+                self._refuse(waiters, error_of(grant))
+                continue
             if isinstance(grant, MayHaveChanged):
                 if not waiters[0][1].done():
                     waiters[0][1].set_exception(_MayHaveChangedError(grant.until))
@@ -297,6 +303,16 @@ class TokenFetcher:
                     waiters[number][1].set_result(granted)
                 else:
                     self.give_back(granted)
+
+    def _refuse(self, waiters: list[_Waiter], error: CorfuError) -> None:
+        """Fail the waiters that use a dropped table or a released stream. The others ask again."""
+        for entry, future in waiters:
+            if future.done():
+                continue
+            if not isinstance(error, NameReleasedError):
+                future.set_exception(TableDroppedError("a table was dropped"))
+            elif not self._remove_released(entry, error):
+                future.set_exception(NameReleasedError(str(error)))
 
     def _still_waiting(self, waiters: list[_Waiter]) -> list[_Waiter]:
         """Return the waiters that still need a token, and resolve expired ones with None.
@@ -344,7 +360,10 @@ class TokenFetcher:
                 return reply
             last_error = "the leader sent an unexpected reply"
             if isinstance(reply, Rejected):
-                if condition is not None and isinstance(error_of(reply), TableDroppedError):
+                kind = type(error_of(reply))
+                if kind is NameReleasedError or (
+                    kind is TableDroppedError and condition is not None
+                ):
                     return reply
                 last_error = (
                     f"the leader refused tokens: {reply.reason.name} {reply.detail}".rstrip()

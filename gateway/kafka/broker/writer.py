@@ -49,6 +49,7 @@ from corfu.gateway.kafka.state.commands import (
     SERIAL,
     AppliedEntry,
     CommandChunk,
+    DeleteTopic,
     GatewayCommand,
     encode_command,
 )
@@ -57,6 +58,7 @@ from corfu.gateway.kafka.state.errors import Code, LevelTooLowError
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import Partition
 from corfu.gateway.kafka.state.topic_changes import is_topic_change
+from corfu.refusals import NameReleasedError
 from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, Position, State
 
@@ -361,6 +363,8 @@ class LogWriter:
         try:
             try:
                 await sending
+            except NameReleasedError as error:
+                await self._delete_released_topic(sent, error)
             except AppendError as error:
                 if self._full_disk.record_failure(error, self._now()):
                     return sent.results or [Code.KAFKA_STORAGE_ERROR] * len(sent.batches)
@@ -393,6 +397,11 @@ class LogWriter:
             results = await self._send_commands([each.record for each in commands], serial)
             for queued, result in zip(commands, results, strict=True):
                 _resolve(queued, result)
+
+    async def _delete_released_topic(self, sent: _InFlightEntry, error: NameReleasedError) -> None:
+        """Delete the topic whose name a table has taken, so that a retry omits its batches."""
+        for generation in {each.generation for each in sent.batches if each.stream == error.stream}:
+            await retry_until_available(self._log, partial(self.write, DeleteTopic(generation)))
 
     async def _send_commands(self, records: list[bytes], serial: int) -> list[object]:
         stream = self._replayer.state.streams.notes

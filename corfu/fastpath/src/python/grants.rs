@@ -321,6 +321,14 @@ impl Grants {
         self.0.with(|grants| grants.watched.dropped.extend(added));
     }
 
+    fn watch_released(&self, added: Vec<u32>) {
+        self.0.with(|grants| grants.watched.released.ids.extend(added));
+    }
+
+    fn find_released(&self, request: RequestId, streams: Option<Vec<u32>>) -> Option<u32> {
+        self.0.with(|grants| grants.watched.released.find(request.into(), &streams))
+    }
+
     fn is_watched(&self, request: ConditionFields) -> PyResult<bool> {
         let condition = request.checked()?;
         Ok(self.0.with(|grants| grants.watched.matches(&condition)))

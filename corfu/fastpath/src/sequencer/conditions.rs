@@ -3,6 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use crate::link::frame::Request;
 use crate::link::token_messages::Condition;
 use crate::planted::planted;
 use crate::token_streams::TokenStreams;
@@ -71,6 +72,8 @@ pub struct WatchedHashes {
     pub dropped: HashSet<u64>,
     /// A plain write of one of these streams may have to wait.
     pub paused: HashSet<u32>,
+    /// A request that names one of these streams is refused.
+    pub released: ReleasedStreams,
 }
 
 impl WatchedHashes {
@@ -84,6 +87,36 @@ impl WatchedHashes {
     pub fn matches(&self, condition: &Condition<&[u8]>) -> bool {
         condition.writes().any(|hash| self.locked.contains(&hash))
             || condition.reads().chain(condition.writes()).any(|hash| self.dropped.contains(&hash))
+    }
+}
+
+/// The number of refused requests at which they are forgotten.
+const REFUSED_MAX: usize = 4096;
+
+/// The deleted streams whose names tables have taken (rule `released-id-is-refused`).
+#[derive(Debug, Default)]
+pub struct ReleasedStreams {
+    /// The ids of the streams.
+    pub ids: HashSet<u32>,
+    /// The stream of each refused request, which a client may also send without its streams.
+    refused: HashMap<Request, u32>,
+}
+
+impl ReleasedStreams {
+    /// Returns a released stream that a request names, or named when it was last sent.
+    pub fn find(&mut self, request: Request, streams: &TokenStreams) -> Option<u32> {
+        if self.ids.is_empty() {
+            return None;
+        }
+        let Some(streams) = streams else {
+            return self.refused.get(&request).copied();
+        };
+        let stream = *streams.iter().find(|id| self.ids.contains(id))?;
+        if self.refused.len() >= REFUSED_MAX {
+            self.refused.clear();
+        }
+        self.refused.insert(request, stream);
+        Some(stream)
     }
 }
 

@@ -327,10 +327,11 @@ impl Grants {
 }
 
 impl Grants {
-    /// Marks all writes of the next `count` tokens, unless a stream is paused or `check_and_mark`
-    /// fails. This then changes nothing and returns false.
+    /// Marks all writes of the next `count` tokens, unless a stream is paused or released, or
+    /// `check_and_mark` fails. This then changes nothing and returns false.
     fn try_mark(
         &mut self,
+        request: Request,
         condition: Option<Condition<&[u8]>>,
         streams: &TokenStreams,
         count: u64,
@@ -338,7 +339,8 @@ impl Grants {
     ) -> bool {
         let unlisted = condition.map(|condition| plain_writes(&condition, streams));
         let plain = unlisted.as_ref().unwrap_or(streams);
-        if self.watched.has_paused(plain)
+        if self.watched.released.find(request, streams).is_some()
+            || self.watched.has_paused(plain)
             || condition.is_some_and(|condition| !self.check_and_mark(&condition, now))
         {
             return false;
@@ -392,7 +394,7 @@ impl Grants {
             return false;
         }
         let streams = streams_of_entry(append.entry);
-        if !self.try_mark(append.condition, &streams, 1, now) {
+        if !self.try_mark(request, append.condition, &streams, 1, now) {
             return false;
         }
         self.record_request(&append.token_request, now);
@@ -441,7 +443,7 @@ impl FastPathHandler for Grants {
             None => {
                 // Rule `checked-at-grant`: there is no cached grant, and nothing else can prevent
                 // this one.
-                if !self.try_mark(condition, &streams, token_request.count, now) {
+                if !self.try_mark(request, condition, &streams, token_request.count, now) {
                     return false;
                 }
                 self.record_request(&token_request, now);

@@ -8,6 +8,9 @@ from corfu import messages as m
 from corfu.formats.conditions import Condition
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.deleted_streams import RenameDeleted
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.policies import store_state
 from corfu.types import Address, RequestId
 from tests.unit.sequencer.fast_path_front import FastPathFront
 
@@ -34,6 +37,10 @@ class Leader:
     def plain(self, *streams, tokens=1):
         fields = self._request("p"), 1, tokens, 0, 0, 0, 0
         return self._ask(m.GetStreamToken(*fields, streams) if streams else m.GetToken(*fields))
+
+    def both_forms(self, stream):
+        fields = self._request("p"), 1, 1, 0, 0, 0, 0
+        return self._ask(m.GetStreamToken(*fields, (stream,))) + self._ask(m.GetToken(*fields))
 
     def commit(self, client, snapshot, stream=STREAM, key=b"k", also=()):
         fields = self._request(client), 1, 1, 0, 0, 0, 0, snapshot, *update(stream, key)
@@ -128,3 +135,16 @@ def test_earlier_of_two_holders_that_write_each_others_streams_commits(leader):
     assert leader.commit("b", 0, OTHER, also=[STREAM]) == ""
     assert leader.commit("a", 0, also=[OTHER]) == "a"
     assert leader.commit("b", 1, OTHER, also=[STREAM]) == "b"
+
+
+@pytest.mark.rule("released-id-is-refused")
+def test_released_stream_gets_no_token_in_either_form_of_a_request(leader):
+    directory = Directory()
+    directory.add_streams(["s", f"copy.deleted-{OTHER}"])
+    store_state(directory, m.StreamState(STREAM, is_hidden=True))
+    leader.tokens.refuse_released(directory)
+    assert leader.plain(STREAM) == "p"
+    RenameDeleted(m.DeletedStream("s", STREAM, 1)).apply(directory)
+    leader.tokens.refuse_released(directory)
+    assert leader.plain(STREAM, OTHER) + leader.commit("a", 1) + leader.both_forms(STREAM) == ""
+    assert leader.plain(OTHER) + leader.plain() + leader.both_forms(OTHER) == "pppp"
