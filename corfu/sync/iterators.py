@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Generator, Iterable
-from itertools import chain
+from itertools import chain, compress, repeat
 from typing import Any, Generic, NoReturn, Self, TypeVar, cast
 
 from corfu.runtime.portability import is_free_threaded
@@ -41,6 +41,11 @@ class _ChunkFetcher(Generic[T]):
         self.queue: deque[Iterable[T] | None] = deque()
         self._thread = thread
         self._source = source
+        self._is_open = [True]
+        """Emptied by `close`, so that the reader itself skips the rest of its chunk.
+
+        A chunk decodes its records lazily, so the closing thread must not iterate over it too.
+        """
 
     def __iter__(self) -> Self:
         return self
@@ -54,9 +59,13 @@ class _ChunkFetcher(Generic[T]):
         # The log's thread fills the queue, so that no chunk is lost if the caller is interrupted.
         if not self.queue:
             chunk = await self._source.next_chunk()
-            self.queue.extend((None,) if chunk is None else (chunk, self))
+            if chunk is None:
+                self.queue.append(None)
+            else:
+                self.queue.extend((compress(chunk, repeat(self._is_open)), self))
 
     def close(self) -> None:
+        self._is_open.clear()
         thread = self._thread
         if not (thread.closed or thread.is_forked or thread.is_current):
             thread.call(self._source.aclose())
@@ -81,8 +90,6 @@ class _Iterator(chain[T], Generator[T, None, None]):
         fetcher, self.fetcher = self.fetcher, None
         if fetcher is not None:
             fetcher.close()
-            # Discard the rest of the current chunk.
-            deque(self, 0)
 
     def __del__(self) -> None:
         if self.fetcher is not None:

@@ -131,3 +131,21 @@ def test_blocking_iterator_ends_for_a_reader_while_another_thread_closes_it():
             log_thread.loop.call_soon_threadsafe(may_finish.set)
             closing.result()
             log_thread.stop()
+
+
+def test_blocking_iterator_may_be_closed_while_another_thread_decodes_a_record():
+    def decode():
+        yield 1
+        pool.submit(items.close).result(60)
+        yield from (2, 3)
+
+    async def chunks():
+        yield decode()
+
+    log_thread = thread.LogThread()
+    items = blocking(log_thread, ResumableIterator(chunks()))
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            assert list(items) == [1]
+    finally:
+        log_thread.stop()
