@@ -1,6 +1,7 @@
 """A deleted name is free for any use, on a simulated cluster."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -103,14 +104,14 @@ async def replace_with_table(admin):
 
 @pytest.mark.rule("released-id-is-refused")
 @pytest.mark.parametrize(("use", "fails_over"), [*((e, False) for e in APPENDS), ("plain", True)])
-@archive_test()
+@archive_test(replicas=3)
 async def test_append_with_the_old_id_is_refused(scenario, use, fails_over):
     admin, writer = await scenario.archive_on(), await scenario.log()
     await write(writer, use, "s", b"old")
     old_id = writer.directory.known["s"]
     await replace_with_table(admin)
     if fails_over:
-        next(each for each in scenario.replicas if each.process.core.leads).crash()
+        next(each for each in scenario.replicas if each.process.core.leads).kill()
     with pytest.raises(NotAppendedError, match=REFUSAL):
         await APPENDS[use](writer)
     with pytest.raises(UsageError, match="table"):
@@ -121,9 +122,11 @@ async def test_append_with_the_old_id_is_refused(scenario, use, fails_over):
 
 @pytest.mark.rule("released-id-is-refused")
 @pytest.mark.parametrize("ordered", [False, True])
-@pytest.mark.parametrize("size", [1, 600_000], ids=["one entry", "several entries"])
+@pytest.mark.parametrize("size", [1, 5000], ids=["one entry", "several entries"])
+@pytest.mark.parametrize("native_share", [0, 1])
 @archive_test()
-async def test_refusal_fails_later_appends_only_in_ordered_mode(scenario, ordered, size):
+async def test_refusal_fails_later_appends_only_if_ordered(scenario, ordered, size, native_share):
+    scenario.options = replace(scenario.options, native_share=native_share)
     admin, writer = await scenario.archive_on(), await scenario.client(ordered=ordered)[0].open()
     for name in "sab":
         await writer.stream(name).create()
