@@ -24,6 +24,7 @@ from corfu.messages import (
     ArchiveStatus,
     CheckArchiveStore,
     GetArchiveParts,
+    GetKeyUses,
     KeyRulesStored,
     Message,
     SetKeyRules,
@@ -50,6 +51,8 @@ from .view import ArchiveView
 
 _FULL_SHARE = 0.8
 
+_Request = ArchiveQuery | GetArchiveParts | GetKeyUses
+
 
 class _Core:
     """Passes queries to the process. An archiver has no journal and no timers."""
@@ -61,7 +64,7 @@ class _Core:
         self._counts = counts
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
-        is_known = isinstance(message, ArchiveQuery | GetArchiveParts)
+        is_known = isinstance(message, _Request)
         return [Notify((message, sender))] if is_known else []
 
     def tick(self, now: float) -> list[Effect]:
@@ -312,10 +315,12 @@ class ArchiverProcess:
 
     # Queries.
 
-    def _on_message(self, event: tuple[ArchiveQuery | GetArchiveParts, Address]) -> None:
+    def _on_message(self, event: tuple[_Request, Address]) -> None:
         message, sender = event
         if isinstance(message, GetArchiveParts):
             self._queries.on_get_parts(message, sender)
+        elif isinstance(message, GetKeyUses):
+            self._key_manager.handle(message, sender)
         elif self._serves:
             self._queries.on_query(message, sender)
 

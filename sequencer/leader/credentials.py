@@ -412,6 +412,8 @@ async def collect_inventory(context: TermContext) -> KeyInventory:
     own = set(
         map(context.driver.resolve, dict.fromkeys((*(each.address for each in found), *past)))
     )
+    keyless = {use.address for each in heard for use in each.uses if use.name is None}
+    own |= await _archivers_with_keys(context, keyless)
     last: dict[KeyName | str, KeyUse] = {}
     for use in sorted((use for each in heard for use in each.uses), key=lambda use: use.ago_s):
         if use.address not in own:
@@ -422,6 +424,24 @@ async def collect_inventory(context: TermContext) -> KeyInventory:
         tuple(last.values())[:_USES_MAX],
         max((each.watched_s for each in heard), default=0),
     )
+
+
+async def _archivers_with_keys(context: TermContext, senders: set[Address]) -> set[Address]:
+    """Return those of the `senders` that are archivers with a cluster key.
+
+    Like every server, an archiver sends plaintext until keys are required, so it must be asked.
+    An old version does not answer, and counts as a client without a key.
+    """
+    driver, live = context.driver, context.core.archive_handler.archivers(context.now())
+    addresses = [at for each in live if (at := driver.resolve(each.address)) in senders]
+    replies = await asyncio.gather(
+        *(context.ask(at, GetKeyUses(driver.new_request()), _ASK_S / 2) for at in addresses)
+    )
+    return {
+        at
+        for at, reply in zip(addresses, replies, strict=True)
+        if isinstance(reply, KeyUsesAre) and reply.cluster_keys
+    }
 
 
 async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys, KeyUsesAre | None]:

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 import corfu
+from corfu.client.keys import KeyAdmin
 from corfu.client.settings import ClientSettings
 from corfu.errors import ArchiveFileError, JunkError, LostError, TrimmedError, UsageError
 from corfu.types import Position
@@ -311,6 +312,18 @@ async def test_archive_works_with_access_keys(scenario):
     records = await fill(log)
     await scenario.run_archive(log)
     assert await read(await scenario.log(), "a", "b") == records
+
+
+@archive_test(archivers=2, keys="open")
+async def test_only_an_archiver_without_the_cluster_key_is_reported_as_keyless(scenario):
+    keyless = scenario.archivers[0]
+    keyless.keys = ()
+    keyless.kill()
+    keyless.start()
+    await asyncio.sleep(2)
+    cluster = (await scenario.log()).internals.backend.cluster
+    status = await KeyAdmin(cluster).list(scenario.deadline())
+    assert [use.address for use in status.keyless] == [keyless.address]
 
 
 @archive_test(archiver={"cut_s": 1})
