@@ -53,6 +53,32 @@ async def test_standby_keeps_what_its_source_keeps(east, west, is_admin):
         assert await policy(copy, name) == await policy(log, name)
 
 
+@pytest.mark.parametrize("is_admin", [True, False])
+@mirror_test(archivers=1, east_archivers=1, idle_archive=True)
+async def test_policy_activates_the_idle_archive_of_a_new_standby(east, west, is_admin):
+    log, copy = await east.log(), await west.log()
+    await log.append_many([log.stream(name).record(b"1") for name in "ab"])
+    assert await catch_up(east, west, SPEC, is_admin=is_admin) == []
+    assert await copy.archive.is_idle()
+    await log.stream("a").retain(forever=True)
+    assert len(await catch_up(east, west, is_admin=is_admin)) == (0 if is_admin else 1)
+    await promote(west)
+    assert await differences(west) == []
+    assert await policy(copy, "a") == (PolicyOwner.ADMIN, KEEP_FOREVER)
+
+
+@mirror_test(east_archivers=1, idle_archive=True)
+async def test_standby_without_an_archiver_reports_the_policy(east, west):
+    log = await east.log()
+    await log.append_many([log.stream(name).record(b"1") for name in "ab"])
+    await asyncio.sleep(2)
+    await log.stream("a").retain(forever=True)
+    (found,) = await catch_up(east, west, SPEC)
+    assert "is not copied" in found
+    await promote(west)
+    assert await differences(west) == [found]
+
+
 @with_archives
 async def test_guarded_stream_that_a_writer_cannot_protect_is_refused(east, west):
     log, copy = await archives(east, west)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text, retention_text
-from corfu.errors import ChangedError, NotMarkedError, OldReplicaError
+from corfu.errors import ChangedError, NotMarkedError, OldReplicaError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.topic_policies import policy_of
 from corfu.messages import (
@@ -73,6 +75,25 @@ def _wanted_owner(log: LogClient, stream: MirroredStream) -> PolicyOwner | None:
     if stream.owner is PolicyOwner.TOPIC and COMMANDS_STREAM not in log.directory.known:
         return PolicyOwner.NOBODY if stream.policy == _DEFAULT else PolicyOwner.ADMIN
     return stream.owner
+
+
+async def activate_for_policies(
+    log: LogClient, streams: Iterable[MirroredStream], options: MirrorOptions
+) -> bool:
+    """Activate the target's idle archive if a policy needs it, and return True if so.
+
+    This needs an admin key. The configs of topics are stored even while the archive is idle.
+    """
+    owners = PolicyOwner.ADMIN, PolicyOwner.GATEWAY
+    is_needed = any(e.policy != _DEFAULT and _wanted_owner(log, e) in owners for e in streams)
+    if not (options.policies and is_needed and await log.archive.is_idle()):
+        return False
+    try:
+        await log.archive.activate(request_deadline(log))
+    except UsageError:
+        # No archiver can take the log. The policies remain among the mirror's differences.
+        return False
+    return True
 
 
 async def copy_policy(

@@ -19,7 +19,13 @@ from corfu.transactional.transactions import Transaction
 
 from .groups import promote_group, remove_stale_group
 from .kafka_groups import promote_kafka_groups
-from .policies import before_promotion, copy_policy, policy_difference, target_states
+from .policies import (
+    activate_for_policies,
+    before_promotion,
+    copy_policy,
+    policy_difference,
+    target_states,
+)
 from .promoted import PromotedGroup, PromotedMirror
 from .queues import NO_TOPIC, MirroredQueue, QueueName, decode_queues, promote_queue
 from .state import (
@@ -81,14 +87,18 @@ async def _set_policies(mirror: PromotedMirror) -> None:
     log, resolved = mirror.log, set()
     if mirror.earlier_results("policies", "") is not None:
         return
+    streams = {name: decode_stream(mirror.rows, name) for name in mirror.spec.streams}
+    await activate_for_policies(log, streams.values(), mirror.options)
     for name, state in (await target_states(log, mirror.spec)).items():
-        stream = decode_stream(mirror.rows, name)
-        text = policy_difference(log, before_promotion(stream), state, mirror.options)
+        stream = streams[name]
         if (
             not state.is_hidden
             and await copy_policy(log, stream, state, mirror.options, is_admin=True) != state
         ):
-            resolved.add(f"stream {mirror.spec.target_name(name)}: {text}")
+            # The archive may still have been idle when the mirror stored the difference.
+            for earlier in (state, None):
+                text = policy_difference(log, before_promotion(stream), earlier, mirror.options)
+                resolved.add(f"stream {mirror.spec.target_name(name)}: {text}")
 
     async def remove_resolved(tx: Transaction) -> None:
         state = decode_state(await tx.get(mirror.table, STATE_KEY, b""))

@@ -17,6 +17,7 @@ from corfu.types import Offset, Position, StreamId
 from .catalogs import catalog_differences, copy_catalogs
 from .deletions import DeletionCopier
 from .policies import (
+    activate_for_policies,
     before_promotion,
     copy_policy,
     is_own_choice,
@@ -132,6 +133,9 @@ class SettingsCopier:
                 policy_difference(log, before_promotion(row), state, store.options)
             ]
         await store.put_streams(rows)
+        may_activate = self._is_admin and not states and self._is_new("", "activation", rows)
+        if may_activate and await activate_for_policies(log, rows.values(), store.options):
+            await self.copy_policies(snapshot, shapes)
 
     async def copy_deletions(self, snapshot: SourceSnapshot) -> None:
         """Compare the starts. All records up to the time of the snapshot must be copied."""
