@@ -15,7 +15,6 @@ from msgspec import structs
 
 from corfu import schema
 from corfu.addresses import is_loopback
-from corfu.aliases import aliased_value
 from corfu.config import MIN_REPLICAS_DEFAULT, parse_settings
 from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
 from corfu.keys import AccessKey, ClusterKey, Role
@@ -35,7 +34,8 @@ from corfu.runtime.server_command import (
     STATUS_REFUSED,
     STATUS_USAGE,
     ExitError,
-    add_cluster_argument,
+    add_aliased_argument,
+    add_cluster_id_argument,
     add_key_argument,
     add_start_arguments,
     cluster_to_make,
@@ -99,7 +99,7 @@ exit status:
   {STATUS_DISK_FAILED}  a write or fsync failed; no request that depended on it was acknowledged
 
 examples:
-  corfu-sequencer bootstrap --cluster 8f3a6c11d2e94b07 \\
+  corfu-sequencer bootstrap --cluster-id 8f3a6c11d2e94b07 \\
       --replica 1=10.0.0.1:9700 --replica 2=10.0.0.2:9700 --replica 3=10.0.0.3:9700 \\
       --unit 1:00112233445566778899aabbccddeeff=10.0.0.5:9710 ... \\
       --chain 1,2,3 --chain 4,5,6 > bootstrap.json
@@ -107,7 +107,7 @@ examples:
   corfu-sequencer start /data/replica-1
   corfu-sequencer start /data/replica-1 --set unit_dead_s=3 --set second_dead_s=10
 
-With keys, add --key cluster.key to each command, and omit --cluster.
+With keys, add --key cluster.key to each command, and omit --cluster-id.
 
 To add a replica to a running cluster, or to replace one:
   corfu-sequencer format /data/replica-4 --id 4 --join 10.0.0.1:9700,10.0.0.2:9700
@@ -131,7 +131,7 @@ def parser() -> argparse.ArgumentParser:
         commands.add_parser(
             "bootstrap",
             help="print the bootstrap file of a new cluster",
-            epilog="example: corfu-sequencer bootstrap --cluster 8f3a6c11d2e94b07 "
+            epilog="example: corfu-sequencer bootstrap --cluster-id 8f3a6c11d2e94b07 "
             "--replica 1=10.0.0.1:9700 --unit 1:00112233445566778899aabbccddeeff=10.0.0.5:9710 "
             "--chain 1 > bootstrap.json",
         )
@@ -188,7 +188,7 @@ def _add_start(command: argparse.ArgumentParser) -> None:
 
 
 def _add_bootstrap(command: argparse.ArgumentParser) -> None:
-    add_cluster_argument(command)
+    add_cluster_id_argument(command)
     access = command.add_mutually_exclusive_group()
     add_key_argument(access.add_argument, "the cluster requires keys from its start")
     access.add_argument(
@@ -227,14 +227,15 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
         help="choose whether units acknowledge an entry once it is on disk (always, the "
         "default), or in the page cache (os)",
     )
-    command.add_argument(
+    add_aliased_argument(
+        command,
         "--min-copies",
+        alias="--min-replicas",
         type=int,
         metavar="N",
         help="set the fewest units that a chain needs to accept appends (default: 2, or 1 if "
         "a chain has only one unit)",
     )
-    command.add_argument("--min-replicas", type=int, help=argparse.SUPPRESS)
 
 
 def _replica_id(text: str) -> ReplicaId:
@@ -311,14 +312,13 @@ def _caution(text: str) -> None:
 def _bootstrap(options: argparse.Namespace) -> None:
     keys = () if options.open else find_cluster_keys(options.key, _caution)
     shortest = min(MIN_REPLICAS_DEFAULT, *(len(chain) for chain in options.chain))
-    given = {"--min-copies": options.min_copies, "--min-replicas": options.min_replicas}
     bootstrap = bootstrap_of(
         cluster=cluster_to_make(options, keys),
         replicas=options.replica,
         units=options.unit,
         chains=options.chain,
         sync=SyncMode(options.sync),
-        min_replicas=aliased_value("--min-copies", given) or shortest,
+        min_replicas=options.min_copies or shortest,
     )
     bootstrap.check()
     addresses = [at for _, at in options.replica] + [unit.address for unit in options.unit]

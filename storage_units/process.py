@@ -323,7 +323,7 @@ class UnitProcess:
         if not self._settings.sequencers:
             raise FolderError(
                 "with --sync os, the reboot may have lost acknowledged entries, so the unit must "
-                "wait until the sequencer reports that it was dropped: pass --sequencers"
+                "wait until the sequencer reports that it was dropped: pass --cluster"
             )
         self._log(
             f"with --sync os the machine's stop may have lost acknowledged entries: unit "

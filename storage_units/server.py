@@ -28,7 +28,7 @@ from corfu.runtime.server_command import (
     STATUS_REFUSED,
     STATUS_USAGE,
     ExitError,
-    add_cluster_argument,
+    add_cluster_id_argument,
     add_key_argument,
     add_start_arguments,
     argument_type,
@@ -71,10 +71,10 @@ _EPILOG = f"""exit status:
   {STATUS_DISK_FAILED}  a write or fsync failed; no request that depended on it was acknowledged
 
 examples:
-  corfu-storage format /data/unit-1 --id 1 --cluster 8f3a6c11d2e94b07
-  corfu-storage start /data/unit-1 --listen 10.0.0.5:9710 --sequencers 10.0.0.1:9700,10.0.0.2:9700
+  corfu-storage format /data/unit-1 --id 1 --cluster-id 8f3a6c11d2e94b07
+  corfu-storage start /data/unit-1 --listen 10.0.0.5:9710 --cluster 10.0.0.1:9700,10.0.0.2:9700
 
-With keys, give both commands --key cluster.key, and leave out --cluster.
+With keys, give both commands --key cluster.key, and leave out --cluster-id.
 """
 
 
@@ -118,7 +118,7 @@ def parser() -> argparse.ArgumentParser:
     make = commands.add_parser(
         "format",
         help="create the data folder of a new unit",
-        epilog="example: corfu-storage format /data/unit-1 --id 1 --cluster 8f3a6c11d2e94b07",
+        epilog="example: corfu-storage format /data/unit-1 --id 1 --cluster-id 8f3a6c11d2e94b07",
     )
     make.add_argument("folder", type=Path, metavar="DIR")
     make.add_argument(
@@ -127,7 +127,7 @@ def parser() -> argparse.ArgumentParser:
         required=True,
         help="set the unit id, from 1",
     )
-    add_cluster_argument(make)
+    add_cluster_id_argument(make)
     add_key_argument(make.add_argument, "the unit requires keys from its first start")
     make.add_argument(
         "--sync",
@@ -148,7 +148,7 @@ def parser() -> argparse.ArgumentParser:
             "start",
             help="run the unit of a data folder",
             epilog="example: corfu-storage start /data/unit-1 --listen 10.0.0.5:9710 "
-            "--sequencers 10.0.0.1:9700,10.0.0.2:9700,10.0.0.3:9700",
+            "--cluster 10.0.0.1:9700,10.0.0.2:9700,10.0.0.3:9700",
         )
     )
     return top

@@ -759,7 +759,7 @@ class Driver:
                 self._log(
                     f"{peer.address} belongs to cluster {peer.cluster.hex()}, and this "
                     f"server to {local_cluster.hex()}: one of them was formatted with a wrong "
-                    "--cluster, or was given an address of the other cluster"
+                    "--cluster-id, or was given an address of the other cluster"
                 )
 
     def _on_path_size(self, to: Address, size: int | None) -> None:

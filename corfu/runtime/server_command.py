@@ -5,9 +5,10 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from corfu.addresses import parse_reachable, parse_server_address
+from corfu.aliases import aliased_value
 from corfu.errors import CorfuError, PortableError, UsageError
 from corfu.keys import ClusterKey
 from corfu.runtime.key_manager import check_cluster
@@ -75,6 +76,47 @@ class _StoreOnce(argparse.Action):
         setattr(namespace, self.dest, values)
 
 
+def add_aliased_argument(
+    command: argparse.ArgumentParser,
+    name: str,
+    alias: str,
+    to_text: Callable[[Any], str] = str,
+    **options: Any,
+) -> None:
+    """Add an option with one value, and an alias that the help omits.
+
+    Args:
+        command: The parser of a server's command.
+        name: The documented name.
+        alias: The hidden name.
+        to_text: Formats a value, for the error if the two names are given different values.
+        options: The keyword arguments of `add_argument`.
+    """
+
+    class Store(argparse.Action):
+        def __call__(
+            self,
+            parser: argparse.ArgumentParser,
+            namespace: argparse.Namespace,
+            values: object,
+            option_string: str | None = None,
+        ) -> None:
+            given = vars(namespace).setdefault(f"{self.dest}_by_name", {})
+            given[name if option_string == name else alias] = to_text(values)
+            try:
+                aliased_value(name, given)
+            except UsageError as error:
+                parser.error(str(error))
+            setattr(namespace, self.dest, values)
+
+    documented = command.add_argument(name, action=Store, **options)
+    options |= {"dest": documented.dest, "help": argparse.SUPPRESS}
+    # argparse would refuse an abbreviation that fits both names as ambiguous.
+    abbreviations = (alias[:length] for length in range(len("--x"), len(alias)))
+    for hidden in (alias, *filter(name.startswith, abbreviations)):
+        command.add_argument(hidden, action=Store, **options)
+
+
 def add_key_argument(add_argument: Callable[..., argparse.Action], purpose: str) -> None:
     """Add the `--key` option to a server's command."""
     add_argument(
@@ -86,10 +128,13 @@ def add_key_argument(add_argument: Callable[..., argparse.Action], purpose: str)
     )
 
 
-def add_cluster_argument(command: argparse.ArgumentParser) -> None:
-    """Add the `--cluster` option, which `cluster_to_make` evaluates."""
-    command.add_argument(
-        "--cluster",
+def add_cluster_id_argument(command: argparse.ArgumentParser) -> None:
+    """Add the `--cluster-id` option, which `cluster_to_make` evaluates."""
+    add_aliased_argument(
+        command,
+        "--cluster-id",
+        alias="--cluster",
+        to_text=bytes.hex,
         metavar="ID",
         type=lambda text: ClusterId(parse_hex(text, 8, "cluster id")),
         help="set the cluster id, 16 hex digits (default: the id in the cluster key)",
@@ -98,15 +143,15 @@ def add_cluster_argument(command: argparse.ArgumentParser) -> None:
 
 
 def cluster_to_make(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -> ClusterId:
-    """Return the cluster id from `--cluster` or the keys. Raises UsageError if they differ."""
-    if options.cluster is None and not keys:
-        options.usage_error("one of the arguments --cluster and --key is required")
-    cluster: ClusterId = options.cluster or keys[0].cluster
+    """Return the cluster id from `--cluster-id` or the keys. Raises UsageError if they differ."""
+    if options.cluster_id is None and not keys:
+        options.usage_error("one of the arguments --cluster-id and --key is required")
+    cluster: ClusterId = options.cluster_id or keys[0].cluster
     check_cluster(keys, cluster)
     return cluster
 
 
-def add_start_arguments(command: argparse.ArgumentParser, sequencers_help: str) -> None:
+def add_start_arguments(command: argparse.ArgumentParser, cluster_help: str) -> None:
     """Add the data folder, and the options that the `start` commands of both servers have."""
     command.add_argument("folder", type=Path, metavar="DIR")
     add_key_argument(command.add_argument, "every server needs the same file")
@@ -117,12 +162,17 @@ def add_start_arguments(command: argparse.ArgumentParser, sequencers_help: str) 
         help="advertise this address instead of the listening one; a host name is resolved "
         "again whenever it stops replying",
     )
-    command.add_argument(
-        "--sequencers",
+    # Servers ignore CORFU_CLUSTER, which may name another cluster in an operator's shell.
+    add_aliased_argument(
+        command,
+        "--cluster",
+        alias="--sequencers",
+        to_text=lambda addresses: ",".join(map(str, addresses)),
+        dest="sequencers",
         type=server_addresses,
         default=(),
         metavar="HOST:PORT,...",
-        help=sequencers_help,
+        help=f"{cluster_help}; CORFU_CLUSTER is not read",
     )
     command.add_argument(
         "--datagram-bytes",

@@ -92,7 +92,7 @@ def test_runbook_upgrades_each_container_while_appends_succeed(tmp_path, monkeyp
         assert [each["name"] for each in planned["services"]] == SERVERS
         assert b"cannot get the image missing" in corfu(*options).stderr
 
-        argv, log = ("sh", "-euc", restart_runbook("--for compose")), tmp_path / "restart.log"
+        argv, log = ("sh", "-euc", restart_runbook("--platform compose")), tmp_path / "restart.log"
         with (
             appending((sys.executable, ROLLOUT_CLIENT), env=env),
             background(argv, log, env=env) as rollout,

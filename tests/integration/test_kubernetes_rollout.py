@@ -101,7 +101,7 @@ def test_apply_stops_no_server_and_the_runbook_restarts_one_at_a_time(tmp_path):
         cluster.kubectl("apply", "--dry-run=server", "-f", tmp_path / "all/kubernetes.yaml")
         start(cluster, manifests.parent)
         cluster.kubectl("apply", "--dry-run=server", "-f", manifests)
-        cluster.down_max, runbook = 0, restart_runbook("--for kubernetes")
+        cluster.down_max, runbook = 0, restart_runbook("--platform kubernetes")
         with appending(cluster.in_pod(REPLICA, "python", ROLLOUT_CLIENT)):
             failed = shell(runbook.replace("corfu-log:2", f"{BROKEN_IMAGE} --wait 20s"))
             assert (failed.returncode, len(cluster.deleted)) == (1, 1)

@@ -1,4 +1,4 @@
-"""Runs the pod commands that `corfu deploy init --for kubernetes` writes, without Kubernetes.
+"""Runs the pod commands that `corfu deploy init --platform kubernetes` writes, without Kubernetes.
 
 Each pod is an emulated machine, with the host names in /etc/hosts.
 """

@@ -52,6 +52,8 @@ class Machines:
         text = text.replace("10.0.0.", "127.0.0.")
         text = re.sub(r":97(\d)0", lambda found: f":{self.port + int(found[1])}", text)
         text = re.sub(r"corfu-storage \w+", rf"\g<0> --journal-mb {JOURNAL_MB}", text)
+        if self.old:
+            text = text.replace("--cluster ", "--sequencers ").replace("--cluster-id", "--cluster")
         variables = {"N": number, "ID": self.id, "CORFU_CLUSTER": self.cluster, **self.old}
         variables["PATH"] = environment(None)["PATH"]
         words = (f"{name}={value}" for name, value in variables.items())

@@ -1,5 +1,6 @@
-"""The command reference and the list in `corfu --help` agree with the commands."""
+"""The manual and the list in `corfu --help` agree with the commands."""
 
+import argparse
 import re
 import runpy
 import shlex
@@ -8,6 +9,8 @@ from pathlib import Path
 import click
 import pytest
 
+from corfu.sequencer import server as sequencer
+from corfu.storage_units import server as storage
 from corfu.tools.cli.command_list import COMMANDS
 from corfu.tools.cli.common.failure import Status
 from corfu.tools.cli.main import cli
@@ -25,7 +28,9 @@ def listed(path, command):
 
 
 def option_names(command):
-    options = [each for each in command.params if isinstance(each, click.Option)]
+    options = [
+        each for each in command.params if isinstance(each, click.Option) and not each.hidden
+    ]
     return {name for each in options for name in (*each.opts, *each.secondary_opts)}
 
 
@@ -71,6 +76,46 @@ def test_examples_use_only_listed_commands_and_options():
         assert not isinstance(command, click.Group), example
         used = {word for word in shlex.split(example.rstrip("\\")) if re.match("--?[a-z]", word)}
         assert used <= option_names(command), example
+
+
+def documented_options():
+    """Return the options that the help shows for each command of `corfu` and of the servers."""
+    found = {path: option_names(command) for path, command in listed("corfu", cli)}
+    for server in (sequencer.parser(), storage.parser()):
+        found[server.prog] = set()
+        (commands,) = (each.choices for each in server._actions if each.choices)
+        for name, command in commands.items():
+            shown = [each for each in command._actions if each.help != argparse.SUPPRESS]
+            found[f"{server.prog} {name}"] = {n for each in shown for n in each.option_strings}
+    return found
+
+
+def command_lines(page):
+    """Yield the calls of `corfu` and of the servers in a page's shell blocks, without comments."""
+    for block in re.findall(r"(?ms)^ *```sh\n(.*?)^ *```", page):
+        text = re.sub(r"""'.*?'|"[^"\n]*"|(?<!\S)#.*|\\\n""", " ", block)
+        substitution = r"\$\(([^()]*)\)"
+        text = "\n".join([re.sub(substitution, "", text), *re.findall(substitution, text)])
+        for part in re.split(r"[\n|&;]| -- ", text):
+            if call := re.search(r"(?:^|\s|bin/)(corfu(?:-sequencer|-storage)? .*)", part):
+                yield call[1].split()
+
+
+def test_manual_uses_only_listed_commands_and_options():
+    options = documented_options()
+    groups = {path.rpartition(" ")[0] for path in options}
+    pages = [DOCS.parent / "README.md", *DOCS.rglob("*.md"), *DOCS.parent.glob("examples/**/*.md")]
+    lines = [(page, line) for page in pages for line in command_lines(page.read_text("utf-8"))]
+    assert len(lines) > 500
+    wrong = []
+    for page, (path, *words) in lines:
+        while path in groups and words and re.fullmatch(r"[a-z][\w-]*", words[0]):
+            path += f" {words.pop(0)}"
+        known = options.get("corfu backup create" if path == "corfu backup" else path)
+        used = {word.partition("=")[0] for word in words if re.match("--?[a-z]", word)}
+        if known is None or used - known - {"--help"}:
+            wrong.append(f"{page.name}: {path} {' '.join(words)}")
+    assert wrong == []
 
 
 def test_help_names_no_earlier_release():

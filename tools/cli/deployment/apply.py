@@ -15,6 +15,7 @@ import msgspec
 from corfu.errors import UsageError
 from corfu.keys import Role
 from corfu.runtime.serving import locked
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.arguments import TIME
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import key_option, output_option, require_role, warn
@@ -65,8 +66,10 @@ responds.
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
 @click.option(
-    "--for",
+    "--platform",
     "how",
+    cls=AliasedOption,
+    aliases=["--for"],
     type=click.Choice(PLATFORMS),
     help="Require this platform.  [default: that of the folder]",
 )

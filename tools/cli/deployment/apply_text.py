@@ -9,8 +9,10 @@ from collections.abc import Collection, Iterable
 from corfu.errors import UsageError
 
 _CLUSTER = re.compile(
-    r"""(CORFU_CLUSTER(?:=|: |, value: )["']?|--sequencers(?:[= ]|", "|"\n +- "))([^\s"'}]+)"""
+    r"""(CORFU_CLUSTER(?:=|: |, value: )["']?"""
+    r"""|--(?:sequencers|cluster)(?:[= ]|", "|"\n +- ")(?=\S+:\d))([^\s"'}]+)"""
 )
+"""A cluster string and the text before it. An operator may replace --sequencers by --cluster."""
 
 
 def find(pattern: str, text: str, subject: str) -> str:
@@ -36,7 +38,8 @@ def with_cluster(text: str, cluster: str) -> str:
 
 def options_text(words: Iterable[str]) -> str:
     """Return a server's options, without its cluster string."""
-    return re.sub(r" --sequencers \S+", "", " ".join(words))
+    # Only a unit's --cluster replaces a generated option. On another server, it is an edit.
+    return re.sub(r" --sequencers \S+| --cluster \S+(?= --journal-mb)", "", " ".join(words))
 
 
 def option_value(options: str, name: str) -> str:

@@ -81,12 +81,12 @@ deploy.add_command(restart)
     epilog="""\
 \b
 Examples:
-  corfu deploy init cluster.toml --dry-run            show the placement only
-  corfu deploy init cluster.toml                      ./cluster, with a folder for each machine
-  corfu deploy init cluster.toml --for compose        the same for Docker Compose
-  corfu deploy init cluster.toml --for kubernetes     ./cluster/kubernetes.yaml
-  corfu deploy init cluster.toml --restore URL        a new cluster with the data of a backup
-  corfu deploy init cluster.toml --json               print addresses, chains and folder as JSON
+  corfu deploy init cluster.toml --dry-run              show the placement only
+  corfu deploy init cluster.toml                        ./cluster, with a folder for each machine
+  corfu deploy init cluster.toml --platform compose     the same for Docker Compose
+  corfu deploy init cluster.toml --platform kubernetes  ./cluster/kubernetes.yaml
+  corfu deploy init cluster.toml --restore URL          a new cluster with the data of a backup
+  corfu deploy init cluster.toml --json                 print addresses, chains and folder as JSON
 
 \b
 cluster.toml:
@@ -152,8 +152,10 @@ For Kubernetes, only the numbers of servers and the zones in [machines] matter:
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
 @click.option(
-    "--for",
+    "--platform",
     "how",
+    cls=AliasedOption,
+    aliases=["--for"],
     type=click.Choice(PLATFORMS),
     default=PLATFORMS[0],
     show_default=True,

@@ -110,7 +110,7 @@ async def choose_restore(
         )
     if has_archive and not plan.archive_store and how != "systemd":
         raise CommandError(
-            f'--for {how} restores an archive only into S3: set archive_store = "s3://..."',
+            f'--platform {how} restores an archive only into S3: set archive_store = "s3://..."',
             Status.USAGE,
         )
     click.echo(f"the cluster will have {plan_text(restorer.plan)}", err=True)

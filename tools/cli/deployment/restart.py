@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from corfu.keys import Role
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.arguments import TIME, ParsedType
 from corfu.tools.cli.common.options import key_option, output_option, require_role
 from corfu.tools.cli.common.runner import exit_on_sigterm
@@ -76,8 +77,8 @@ Examples:
   corfu deploy restart clicks.toml                           restart all systemd services
   corfu deploy restart clicks.toml --wheel 'WHEEL[kafka]'    upgrade them
   corfu deploy restart clicks.toml --ssh 'ssh -l ada' --sudo
-  corfu deploy restart clicks.toml --for compose --image corfu-log:2
-  corfu deploy restart clicks.toml --for kubernetes --image corfu-log:2
+  corfu deploy restart clicks.toml --platform compose --image corfu-log:2
+  corfu deploy restart clicks.toml --platform kubernetes --image corfu-log:2
 
 FILE is the cluster file. The replicas are restarted first, then the units, the archivers, the
 gateways and the other services. Each step waits until corfu status reports no problem. A unit is in
@@ -92,8 +93,10 @@ failed. To roll back, give it the previous wheel or image. Run only one at a tim
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
 @click.option(
-    "--for",
+    "--platform",
     "how",
+    cls=AliasedOption,
+    aliases=["--for"],
     type=click.Choice(PLATFORMS),
     default=PLATFORMS[0],
     show_default=True,

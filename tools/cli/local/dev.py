@@ -64,7 +64,7 @@ Examples:
   corfu dev                               3 replicas, 2 chains of 3 units, data in ./corfu-dev
   corfu dev --data /tmp/log --sync os     faster: acknowledged from the page cache
   corfu dev --spares 2                    replace failed units automatically
-  corfu dev --keys                        require access keys; yours is DIR/admin.key
+  corfu dev --require-keys                require access keys; yours is DIR/admin.key
   corfu dev --kafka                       Kafka clients connect to 127.0.0.1:9092
   corfu dev --gateways 3                  the same with three gateways, on consecutive ports
   corfu dev --kinesis                     Kinesis clients use http://127.0.0.1:4567
@@ -134,7 +134,14 @@ it. Later runs start the folder's archivers, if it has any.
     metavar="MB",
     help="Set the size of journal files in MiB. An empty unit uses three files.  [default: 8]",
 )
-@click.option("--keys", is_flag=True, help="Create a cluster that requires keys (see corfu key).")
+@click.option(
+    "--require-keys",
+    "keys",
+    cls=AliasedOption,
+    aliases=["--keys"],
+    is_flag=True,
+    help="Create a cluster that requires keys (see corfu key).",
+)
 @click.option("--kafka", is_flag=True, help=f"Run a Kafka gateway too; sets {KAFKA_VARIABLE}.")
 @click.option(
     "--gateways",
@@ -283,13 +290,14 @@ def _add_archivers(
 
 def _shape(folder: Path, known: Shape | None, options: dict[str, Any]) -> Shape:
     """Return the cluster shape. An existing folder's shape wins, and the options must match it."""
-    # An option that is not given is None, or False for --keys.
+    # An option that is not given is None, or False for --require-keys.
     given = {name: each for name, each in options.items() if each is not None and each is not False}
     if known is None:
         return Shape(**given)
     if "keys" in given and not known.keys:
         raise CommandError(
-            f"{folder} holds a cluster made without keys: --keys needs another --data", Status.USAGE
+            f"{folder} holds a cluster made without keys: --require-keys needs another --data",
+            Status.USAGE,
         )
     for name, value in given.items():
         existing = getattr(known, name)

@@ -200,7 +200,9 @@ class _LocalRestore:
     ) -> RestorePlan:
         assert self._plan is not None
         restorer, required = Restorer(open_store(self.url), self._plan, progress), key is not None
-        await report_access(restorer, has_keys=required, remedy="restore with --keys to avoid that")
+        await report_access(
+            restorer, has_keys=required, remedy="restore with --require-keys to avoid that"
+        )
         bootstrap = new_bootstrap(
             sequencers=shape.sequencer_addresses(),
             units=shape.unit_addresses(),

@@ -172,7 +172,7 @@ temporary_cluster_options = combine(
         cls=AliasedOption,
         aliases=["--sealed"],
         is_flag=True,
-        help="Make the temporary cluster require keys, as corfu dev --keys does.",
+        help="Make the temporary cluster require keys, as corfu dev --require-keys does.",
     ),
     option("--sequencers", type=int, help="Start N sequencer replicas: 1, 3 or 5.  [default: 3]"),
     option("--chains", type=int, help="Start N chains.  [default: 2]"),

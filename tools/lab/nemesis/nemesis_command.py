@@ -61,7 +61,7 @@ Examples:
   corfu nemesis --kind kill-leader --cycles 10    one kind of fault only
   corfu nemesis --members 0                       without streams and a group
   corfu nemesis --transactions 16                 also run a bank, whose total must not change
-  corfu nemesis --keys                            encrypt all traffic and require keys
+  corfu nemesis --require-keys                    encrypt all traffic and require keys
   corfu nemesis --kafka --kind kill-gateway       kill gateways under a Kafka client
   corfu nemesis --all-features --minutes 60       gateways, archive, bank and keys for an hour
   corfu nemesis --data run --history run.jsonl    keep the folder and the history
@@ -172,7 +172,14 @@ history are then kept.
     metavar="N",
     help="Use UDP ports from N upwards.  [default: free ports]",
 )
-@click.option("--keys", is_flag=True, help="Create keys for the cluster and require them.")
+@click.option(
+    "--require-keys",
+    "keys",
+    cls=AliasedOption,
+    aliases=["--keys"],
+    is_flag=True,
+    help="Create keys for the cluster and require them.",
+)
 @click.option("--kafka", is_flag=True, help="Also run two Kafka gateways, with confluent-kafka.")
 @click.option("--kinesis", is_flag=True, help="Also run a Kinesis gateway, with boto3.")
 @click.option("--pulsar", is_flag=True, help="Also run two Pulsar gateways, with pulsar-client.")
@@ -189,7 +196,7 @@ history are then kept.
 @click.option(
     "--all-features",
     is_flag=True,
-    help="Use --kafka --kinesis --pulsar --archive --maintenance --keys "
+    help="Use --kafka --kinesis --pulsar --archive --maintenance --require-keys "
     f"--transactions {BANK_CLIENTS}.",
 )
 @set_option

@@ -155,7 +155,7 @@ def test_os_mode_waiting_unit_that_is_never_dropped_alarms_once() -> None:
 
 def test_os_mode_without_sequencers_to_ask_is_refused() -> None:
     machine = Machine(stopped_uncleanly(), "boot-2", settings=replace(SETTINGS, sequencers=()))
-    with pytest.raises(FolderError, match="--sequencers"):
+    with pytest.raises(FolderError, match="--cluster"):
         machine.process.start()
 
 

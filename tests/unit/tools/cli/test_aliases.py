@@ -7,6 +7,7 @@ import click
 import pytest
 
 from corfu.sequencer import server as sequencer
+from corfu.storage_units import server as storage
 from corfu.tools.cli.deployment.deploy_plan import PlanError, parse_plan
 from corfu.tools.cli.main import cli
 from tests.unit.tools.cli.commands import run_command
@@ -45,6 +46,11 @@ def parse(line):
         ("bench pulsar {} 0", "--warm-up", "--warmup"),
         ("chain copies 3 {} 3", "--min-replicas", "--min-copies"),
         ("deploy init a.toml {} a", "-o", "--folder"),
+        ("deploy init a.toml {} compose", "--for", "--platform"),
+        ("deploy apply a.toml {} compose", "--for", "--platform"),
+        ("deploy restart a.toml {}=kubernetes", "--for", "--platform"),
+        ("dev {}", "--keys", "--require-keys"),
+        ("nemesis {}", "--keys", "--require-keys"),
         ("dict train {} a", "--output", "--file"),
         ("debug bundle {} a", "-o", "--file"),
     ],
@@ -81,14 +87,54 @@ def test_wrong_value_of_an_alias_is_refused_under_the_documented_name(line, erro
     assert re.search(error, err)
 
 
-def test_bootstrap_takes_either_name_but_only_one_value(capfd):
+def test_bootstrap_file_has_the_minimum_given_under_either_name(capfd):
     units = [f"--unit={n}:{n:032}=127.0.0.1:{n}" for n in (1, 2)]
     line = ["bootstrap", f"--cluster={1:016}", "--replica=1=127.0.0.1:3", *units, "--chain=1,2"]
     for name in ("--min-copies", "--min-replicas"):
         assert sequencer.main([*line, name, "1"]) == 0
         assert json.loads(capfd.readouterr().out)["min_replicas"] == 1
-    assert sequencer.main([*line, "--min-copies=1", "--min-replicas=2"]) != 0
-    assert "give only --min-copies" in capfd.readouterr().err
+
+
+BOOTSTRAP = f"bootstrap --replica=1=a:1 --unit=1:{1:032}=a:2 --chain=1"
+IDS = f"{1:016}", f"{2:016}"
+ADDRESSES = "a:1,b:1", "c:1"
+
+
+@pytest.mark.parametrize(
+    ("server", "line", "names", "values"),
+    [
+        (storage, "format a --id=1", "--cluster-id --cluster --c", IDS),
+        (sequencer, BOOTSTRAP, "--cluster-id --cluster --cl", IDS),
+        (sequencer, BOOTSTRAP, "--min-copies --min-replicas --m", ("1", "2")),
+        (storage, "start a --listen=a:2", "--cluster --sequencers --se", ADDRESSES),
+        (sequencer, "start a", "--cluster --sequencers --seq", ADDRESSES),
+    ],
+)
+def test_server_takes_a_hidden_alias_and_its_abbreviations(server, line, names, values, capsys):
+    name, alias, shortest = names.split()
+    value, other = values
+    parser = server.parser()
+
+    def parsed(*words):
+        options = vars(parser.parse_args([*line.split(), *words]))
+        return {key: each for key, each in options.items() if not key.endswith("_by_name")}
+
+    expected = parsed(name, value)
+    assert expected != parsed()
+    for length in range(len(shortest), len(alias) + 1):
+        assert parsed(alias[:length], value) == parsed(f"{alias[:length]}={value}") == expected
+    assert parsed(alias, other, alias, value) == parsed(name, value, alias, value) == expected
+    with pytest.raises(SystemExit, match="2"):
+        parsed(name, value, alias, other)
+    assert f"{name} is {value} and {alias} is {other}," in capsys.readouterr().err
+    with pytest.raises(SystemExit, match="0"):
+        parsed("--help")
+    assert {name, alias, shortest} & {*capsys.readouterr().out.split()} == {name}
+
+
+@pytest.mark.parametrize("server", [sequencer, storage])
+def test_server_ignores_the_cluster_in_the_environment(server):
+    assert server.parser().parse_args(["start", "a", "--listen=a:2"]).sequencers == ()
 
 
 def test_cluster_file_takes_either_name_but_only_one_value():

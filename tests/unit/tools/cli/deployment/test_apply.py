@@ -195,6 +195,16 @@ def test_edits_on_a_machine_are_kept_or_else_refused(start):
     assert site.compose("a")["volumes"] == {"own": {}}
 
 
+def test_unit_whose_option_was_renamed_to_cluster_gets_new_replicas_and_options(start):
+    site = start(three())
+    file = site.remote("a") / "compose.yaml"
+    file.write_text(file.read_text().replace("--sequencers", "--cluster"))
+    cluster = site.apply(three(d=SERVER, e=SERVER))["cluster"]
+    assert f'"--cluster", "{cluster}"' in file.read_text()
+    site.apply(three("journal_mb = 8", d=SERVER, e=SERVER))
+    assert site.containers["a", "storage-1"]["command"][-1] == "8"
+
+
 def test_changed_options_restart_only_their_servers(start):
     site = start(three())
     steps = site.apply(three("journal_mb = 8"))["steps"]
