@@ -295,7 +295,7 @@ def with_lagging_replicas(health: Health, counts: Mapping[Address, Mapping[str, 
 
 def with_refused(health: Health, refused: Mapping[Address, str]) -> Health:
     """Add a problem for each server that cannot create a journal file. Replicas cannot see this."""
-    replicas = [(f"replica {each.id}", each.address, "gives no votes") for each in health.replicas]
+    replicas = [(f"replica {each.id}", each.address, "stops voting") for each in health.replicas]
     units = [
         (f"storage unit {each.unit}", each.address, "takes no entries")
         for each in health.best.units
@@ -303,7 +303,7 @@ def with_refused(health: Health, refused: Mapping[Address, str]) -> Health:
     ]
     found = [
         f"{name} at {address} cannot make a new journal file ({refused[address]}), and {stops} "
-        "once those that it has are full: mend that, and it goes on by itself"
+        "once its current files are full: fix the cause; no restart is needed"
         for name, address, stops in [*replicas, *units]
         if address in refused
     ]

@@ -78,12 +78,12 @@ _REDIRECT_S = 0.5
 """How long a stopping replica tells clients about its successor, which saves them a timeout."""
 
 _DOUBT_TEXTS = {
-    AcceptorDoubt.BLANK: "a new folder: it asks the other replicas before it votes",
+    AcceptorDoubt.BLANK: "the folder is new: this replica asks the others before it votes",
     AcceptorDoubt.JOINING: (
-        "a new folder: it votes once it is a member (corfu sequencer add, or replace)"
+        "the folder is new: this replica votes once it is a member (corfu sequencer add or replace)"
     ),
     AcceptorDoubt.TORN: (
-        "its journal does not end whole: it asks the other replicas before it votes"
+        "the last journal record is incomplete: this replica asks the others before it votes"
     ),
 }
 

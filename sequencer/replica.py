@@ -745,7 +745,7 @@ class ReplicaCore:
         if is_later and message.incarnation in {u.incarnation for u in self.state.active.units}:
             # Rule `generation-fences`.
             alarm = Alarm(
-                f"unit {message.unit} was fenced by a recovery that this replica has no part in: "
+                f"unit {message.unit} was fenced by a recovery that excludes this replica: "
                 "if corfu recover replicas was interrupted, run it again"
             )
             self._out.notify(alarm)

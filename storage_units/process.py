@@ -326,9 +326,9 @@ class UnitProcess:
                 "wait until the sequencer reports that it was dropped: pass --cluster"
             )
         self._log(
-            f"with --sync os the machine's stop may have lost acknowledged entries: unit "
-            f"{identity.unit} serves nothing until the cluster has dropped it, and comes back as "
-            "a spare then"
+            "with --sync os, the reboot may have lost acknowledged entries: unit "
+            f"{identity.unit} serves nothing until the cluster has dropped it, "
+            "and then becomes a spare"
         )
         self._start_driver(None, None)
         self._registrar = self._spawn(self._wait_until_dropped(), "register")
@@ -574,12 +574,12 @@ class UnitProcess:
                 "return as a spare, run corfu-storage format --force, which moves it aside"
             )
         validity = (
-            f"what it holds below {bound} need not be copied again"
+            f"its entries below offset {bound} need not be copied again"
             if bound
-            else ("nothing that it holds counts")
+            else "all entries must be copied again"
         )
         self._log(
-            "the layout goes on without this unit: it becomes a spare, as a new incarnation; "
+            "this unit was removed from the layout: it becomes a spare, as a new incarnation; "
             f"{validity}"
         )
         self._stopped = True

@@ -235,9 +235,9 @@ class Registrar:
             return
         if reply.address_differs:
             self._log(
-                f"this unit takes {self._describe_unit().address} for its address, but answers "
-                "the cluster at another one: name that one with --advertise; or, if the folder "
+                f"this unit reports the address {self._describe_unit().address}, but the cluster "
+                "reaches it at another one: name that one with --advertise; or, if the folder "
                 "was copied, stop the copy"
             )
         elif not reply.member and reply.epoch > 0:
-            self._log("this unit stands in no chain of the active layout: it is a spare")
+            self._log("this unit is in no chain of the active layout: it is a spare")

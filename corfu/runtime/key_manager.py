@@ -151,7 +151,7 @@ class KeyManager:
             if rules.required and not before.required:
                 self._log("keys are required from now on")
             elif before.required and not rules.required:
-                self._log("keys are not required: anybody who reaches this server is let in")
+                self._log("keys are not required: anyone who can reach this server has full access")
             self._save()
 
     def handle(self, message: SetKeyRules | GetKeyUses, sender: Address) -> None:

@@ -204,8 +204,8 @@ class SocketFilter:
             log, self._log = self._log, None
             if log is not None:
                 log(
-                    f"the kernel refused a socket filter ({error.strerror}): junk costs this "
-                    "server more time; if memory is the reason, raise net.core.optmem_max"
+                    f"the kernel refused a socket filter ({error.strerror}): invalid datagrams "
+                    "cost more CPU time; if memory is the reason, raise net.core.optmem_max"
                 )
             return False
         self._attached = True

@@ -89,4 +89,4 @@ class AbandonmentDriver(LayoutGoalDriver):
         if back := sorted({*goal.units} & self._survey().answering):
             detail = f"unit {back[0]} answers"
             await context.decide(EndGoal(goal.id, done=False, detail=detail))
-            context.log(f"ALARM: the {goal} is called off: {detail}")
+            context.log(f"ALARM: the {goal} is cancelled: {detail}")

@@ -222,9 +222,9 @@ class Reconfigurator:
         answer = await probe(self._context, unit, self._context.settings.seal_s)
         if isinstance(answer, Refused) and answer.reason is Reason.WRONG_INCARNATION:
             self._log_once(
-                f"another folder than that of unit {unit.id} is at {unit.address}: start the one "
-                f"with the incarnation {unit.incarnation.hex()}; in a new cluster, make the "
-                "bootstrap anew with what the formats of the units have printed"
+                f"unit {unit.id} has the wrong folder at {unit.address}: start the one "
+                f"with the incarnation {unit.incarnation.hex()}; in a new cluster, repeat the "
+                "bootstrap with the output of corfu-storage format"
             )
         return isinstance(answer, Probed)
 
@@ -338,9 +338,7 @@ class Reconfigurator:
         if back:
             # Sealing may have taken long. An intent can still be replaced by one that keeps this
             # unit's entries, but after activation they are LOST.
-            self._log_once(
-                f"units {sorted(back)} were to be abandoned, and answer: not without them"
-            )
+            self._log_once(f"units {sorted(back)} respond again, so they are not abandoned")
             return False
         problems = seal_problems(context.state, layout, sealed)
         if problems:

@@ -200,7 +200,7 @@ class RetentionManager:
             epoch = context.state.active.epoch
             return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
         context.log(
-            f"an operator has the log keep {retention_text(wanted.time_s, wanted.size_bytes)}"
+            f"an operator sets the log to keep {retention_text(wanted.time_s, wanted.size_bytes)}"
         )
         self._wake.set()
         return await self._plan(request.request, wanted, measure=False)

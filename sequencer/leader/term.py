@@ -249,7 +249,7 @@ class EpochRunner:
             resolver = DoubtResolver(self._context, self.layout, unit, self._sealed)
             if not await resolver.run():
                 # A later epoch would find out nothing more, so wait for an operator.
-                self._context.log(f"ALARM: unit {unit.id} keeps damage that nobody can repair")
+                self._context.log(f"ALARM: unit {unit.id} has damage that no unit can repair")
                 return
         self._resolved_at[unit.id] = self._context.now()
 

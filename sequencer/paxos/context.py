@@ -218,7 +218,7 @@ class PaxosContext:
         if refused is not None:
             self.alarm(
                 f"no new journal file can be made ({refused.strerror or refused}): this replica "
-                "gives no votes until that is mended"
+                "does not vote until the cause is fixed"
             )
         return False
 

@@ -169,7 +169,7 @@ class UnitContext(Struct):
         if detail:
             self.log(
                 f"no new journal file can be made ({detail}): "
-                "entries are refused until that is mended"
+                "entries are refused until the cause is fixed"
             )
         else:
             self.log(

@@ -100,7 +100,7 @@ class WriteHandler:
                     return context.already_written(message, sender, name.entry_id, State.DATA)
                 if name.digest != entry_digest(message.entry):
                     context.log(
-                        f"ALARM: entry {name.entry_id.hex()} at {offset} came with two contents"
+                        f"ALARM: entry {name.entry_id.hex()} at {offset} has two different contents"
                     )
                     return context.refuse(message, Reason.CONFLICT, sender)
                 # This is a retransmission, so resend whatever may have been lost downstream. The

@@ -372,7 +372,7 @@ class Replayer:
             # The record may belong to any offset that appears EMPTY.
             self._damage.log(
                 f"{damage.file} is damaged at byte {damage.position}: "
-                "what stood there cannot be told"
+                "the affected offsets are unknown"
             )
             self._damage.unknown = True
             self._damage.serials.add(serial)
@@ -405,10 +405,10 @@ class Replayer:
         damage.missing = recovered.missing
         for torn in recovered.torn:
             damage.log(
-                f"{torn.file} is torn at byte {torn.position}: what was written last is not whole"
+                f"{torn.file} is torn at byte {torn.position}: the last record is incomplete"
             )
         for serial in recovered.missing:
-            damage.log(f"{journal_name(serial)} is missing: what it held cannot be told")
+            damage.log(f"{journal_name(serial)} is missing: the affected offsets are unknown")
         for header in recovered.doubt.named:
             if header.kind != RecordKind.DATA:
                 self._salvage_header(header)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from corfu.sequencer import server as sequencer
+from corfu.sequencer.process import _DOUBT_TEXTS
 from corfu.storage_units import server as storage
 
 ROOT = Path(__file__).parents[2]
@@ -58,7 +59,7 @@ def _texts(node: ast.expr) -> Iterator[str]:
                 for end in _texts(right):
                     yield start + end
         case ast.Subscript(value=ast.Name(id="_DOUBT_TEXTS")):
-            yield "its journal does not end whole: it asks the other replicas before it votes"
+            yield from _DOUBT_TEXTS.values()
         case ast.Attribute(value=ast.Name(id="built"), attr="remark"):
             yield "offset … is not compacted, and holds back tombstones: …"
         case _ if ast.unparse(node) in PASSED_ON:

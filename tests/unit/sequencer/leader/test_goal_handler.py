@@ -280,7 +280,7 @@ def test_abandon_is_called_off_when_a_unit_answers_after_all() -> None:
         for host in world.units:
             world.network.rejoin(host.address)
         assert await admin.end(KINDS["abandon"]) is GoalStatus.CANCELLED
-        assert logged(lead, "is called off: unit 3 answers")
+        assert logged(lead, "is cancelled: unit 3 answers")
         assert len(await read()) == 20
 
     in_world(steps, spares=0)
