@@ -25,6 +25,7 @@ from tests.integration.releases import (
     old_environment,
 )
 from tests.integration.running import (
+    DEADLINE_S,
     background,
     command,
     dev,
@@ -45,6 +46,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(1800)
 SHAPE = "--keys --sequencers 3 --chains 1 --replicas 3 --journal-mb 4"
 PROTOCOLS = "kafka", "kinesis", "pulsar"
 ORDER = "sequencer", "storage", "archiver", "gateway", "kinesis", "pulsar"
+UPGRADE_NOTE = "run `corfu sequencer upgrade`"
 
 LOADED_RELEASES = sized(RELEASES[-1:], RELEASES[-1:], RELEASES)
 """The releases that are upgraded under continuous load, which takes minutes of CPU time."""
@@ -114,6 +116,21 @@ async def upgrade(cluster, program):
     healthy_status(cluster, STEP_S_MAX)
 
 
+def enable_features(cluster):
+    """Run the steps of an upgrade that cannot be undone."""
+    assert UPGRADE_NOTE in str(healthy_status(cluster, STEP_S_MAX))
+    for line in ("sequencer upgrade", "gateway upgrade", "archive rebalance --yes"):
+        output_of(cluster, *line.split(), "--timeout", DEADLINE_S)
+    assert UPGRADE_NOTE not in str(healthy_status(cluster, STEP_S_MAX))
+
+
+async def crash_leader(cluster):
+    leader = cluster.process("sequencer", healthy_status(cluster, STEP_S_MAX)["leader"])
+    await leader.kill()
+    await cluster.restart(leader)
+    healthy_status(cluster, STEP_S_MAX)
+
+
 async def require_progress(gateways):
     for client in gateways.clients:
         await asyncio.wait_for(gateways.progressed(client), STEP_S_MAX)
@@ -127,7 +144,10 @@ async def upgrade_under_load(cluster, programs, native_clients):
             for program in programs:
                 await require_progress(gateways)
                 await upgrade(cluster, program)
-            output_of(cluster, "gateway", "upgrade")
+            enable_features(cluster)
+            await require_progress(gateways)
+            # The features change how a failover works, and the old clients must follow it.
+            await crash_leader(cluster)
             await require_progress(gateways)
             assert await gateways.finish() == []
     finally:
@@ -141,7 +161,7 @@ async def upgrade_between_calls(cluster, programs, old):
         await upgrade(cluster, program)
         argv = sys.executable, "-c", ROW_CLIENT, program.name
         assert program_output(None, *argv, env=env) == f"{program.name}\n"
-    output_of(cluster, "gateway", "upgrade")
+    enable_features(cluster)
 
 
 @pytest.mark.parametrize("release", RELEASES)
