@@ -70,6 +70,8 @@ _SUMMARY = struct.Struct(">BBHQ")
 _RUN = struct.Struct(">II")
 _ONE_RUN = struct.Struct(">BB10xI4x")
 """A summary and its first run, reduced to the form, the run count and the stream."""
+_RUN_STREAMS = [struct.Struct(f">{_SUMMARY.size}x" + "I4x" * n) for n in range(RUNS_MAX + 1)]
+"""For each run count, a summary that is reduced to the streams of its runs."""
 _COLUMN = struct.Struct(">BI")
 _BATCH = struct.Struct(">IHIQHQIIqqhiBQ")
 _NULL = 2**32 - 1
@@ -541,6 +543,17 @@ def only_stream_of(headers: bytes) -> StreamId:
         return NO_STREAM
     form, runs, stream = _ONE_RUN.unpack_from(headers)
     return stream if form == _FORM and runs == 1 else NO_STREAM
+
+
+def listed_streams(headers: bytes) -> tuple[StreamId, ...]:
+    """Return the stream of each run in the summary, without the full validation of `summary_of`.
+
+    The result is empty if the summary lists no runs, is cut short, or is from a newer version.
+    """
+    try:
+        return _RUN_STREAMS[headers[1]].unpack_from(headers) if headers[0] == _FORM else ()
+    except (IndexError, struct.error):
+        return ()
 
 
 def slot_groups_of(headers: bytes) -> int:

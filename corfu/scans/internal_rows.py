@@ -12,7 +12,13 @@ from msgspec.structs import asdict
 
 from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec
-from corfu.formats.labels import only_stream_of, summary_of, unlisted_runs, unlisted_streams
+from corfu.formats.labels import (
+    NO_STREAM,
+    listed_streams,
+    summary_of,
+    unlisted_runs,
+    unlisted_streams,
+)
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
 from corfu.types import State, StreamId
@@ -42,11 +48,10 @@ def streams_of(value: Value, codec: EntryCodec) -> Set[StreamId]:
     """Return the streams of an entry. The set is empty if its labels cannot be decoded here."""
     if not (headers := value.headers):
         return frozenset()
-    if stream := only_stream_of(headers):
-        return {stream}
+    if listed := listed_streams(headers):
+        return set(listed)
     try:
-        if (runs := summary_of(headers).runs) is not None:
-            return dict(runs).keys()
+        summary_of(headers)  # `columns` needs a valid summary
         columns = codec.columns(headers)
         return unlisted_streams(columns) if isinstance(columns, bytes) else frozenset()
     except WireError:
@@ -67,12 +72,10 @@ def label_streams(values: Sequence[Value], codec: EntryCodec) -> Collection[Stre
     for value in values:
         if not (headers := value.headers):
             continue
-        if stream := only_stream_of(headers):
-            streams.add(stream)
-        elif is_part(headers):
+        listed = listed_streams(headers)
+        if listed == (NO_STREAM,) and is_part(headers):
             return None
-        else:
-            streams.update(streams_of(value, codec))
+        streams.update(listed or streams_of(value, codec))
     return streams
 
 
@@ -81,7 +84,14 @@ def without_streams(value: Value, streams: Set[StreamId], internal: Set[StreamId
     if internal.isdisjoint(streams):
         return value
     visible = frozenset([each for each in streams if each not in internal])
-    return PartlyInternalValue(**asdict(value), visible=visible) if visible else None
+    if not visible:
+        return None
+    try:
+        summary_of(value.headers)
+    except WireError:
+        # Malformed runs do not show which records to hide.
+        return value
+    return PartlyInternalValue(**asdict(value), visible=visible)
 
 
 def visible_streams(value: Value) -> frozenset[StreamId] | None:

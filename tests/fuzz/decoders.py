@@ -30,6 +30,7 @@ from corfu.formats.labels import (
     encode_batch_headers,
     encode_headers,
     has_batch_column,
+    listed_streams,
     only_stream_of,
     summary_of,
 )
@@ -167,9 +168,11 @@ def check_kafka_batch(data: bytes) -> None:
 
 def check_batch_labels(data: bytes) -> None:
     may_have_batches, stream = has_batch_column(data), only_stream_of(data)
+    listed = listed_streams(data)
     with suppress(WireError):
         runs = summary_of(data).runs or ()
         assert stream == (runs[0][0] if len(runs) == 1 else NO_STREAM)
+        assert listed == tuple(each for each, _ in runs)
     try:
         labels = batch_labels(data)
     except WireError:

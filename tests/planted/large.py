@@ -69,8 +69,8 @@ BUGS = (
         edits=(
             edit(
                 InternalEntryFilter,
-                "_visible_part",
-                ("or is_part(value.headers)", "or (is_part(value.headers) and not planted())"),
+                "filtered",
+                ("if not is_part(each.headers)", "if not is_part(each.headers) or planted()"),
             ),
         ),
         options=_large_options(fault_gap_s=NEVER_S),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Set
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import aclosing
 
 from corfu.client.cluster import Cluster
@@ -67,24 +67,22 @@ class InternalEntryFilter:
         """
         async with aclosing(lists):
             async for values in lists:
-                if self._are_ordinary(values):
-                    yield values
-                    continue
-                streams = [streams_of(value, self._codec) for value in values]
-                if new := set[StreamId]().union(*streams) - self._classified:
+                kept = values
+                if (streams := label_streams(kept, self._codec)) is None:
+                    kept = [each for each in values if not is_part(each.headers)]
+                    streams = set[StreamId]().union(*(streams_of(e, self._codec) for e in kept))
+                if not self._classified.issuperset(streams):
                     async with self._lookup_lock:
-                        await run(self._classify(new))
-                yield list(filter(None, map(self._visible_part, values, streams)))
+                        await run(self._classify(set(streams)))
+                if self._classified.issuperset(streams) and self._internal.isdisjoint(streams):
+                    yield kept
+                else:
+                    yield list(filter(None, map(self._visible_part, kept)))
 
-    def _are_ordinary(self, values: list[Value]) -> bool:
-        """Return True if no entry must be removed or looked up, which is the common case."""
-        if (streams := label_streams(values, self._codec)) is None:
-            return False
-        return self._classified.issuperset(streams) and self._internal.isdisjoint(streams)
-
-    def _visible_part(self, value: Value, streams: Set[StreamId]) -> Value | None:
+    def _visible_part(self, value: Value) -> Value | None:
+        streams = streams_of(value, self._codec)
         is_unknown = len(streams) == 1 and not streams <= self._classified
-        if (is_unknown and has_gateway_format(value, *streams)) or is_part(value.headers):
+        if is_unknown and has_gateway_format(value, *streams):
             return None
         return without_streams(value, streams, self._internal)
 

@@ -14,7 +14,7 @@ from corfu.formats.large import PART_HEADERS, LargeAppend
 from corfu.formats.stream_totals import ESTIMATED, SIZE_ESTIMATED, decode_totals, total_from
 from corfu.formats.value import data_value
 from corfu.messages import UNKNOWN_STREAM
-from corfu.scans.internal_rows import label_streams
+from corfu.scans.internal_rows import label_streams, streams_of, without_streams
 from corfu.storage_units.storage import memory
 from corfu.storage_units.storage.posting_file import PostingFileEncoder
 from corfu.types import State
@@ -101,3 +101,10 @@ def test_streams_of_labels_are_found_unless_there_is_a_part(module):
     assert set(label_streams(values, codec)) == {1, 2, 3, 4, 5, 6, 257}
     part = data_value(0, encode_entry([b"part"], 0, PART_HEADERS), codec)
     assert label_streams([*values, part], codec) is None
+
+
+def test_entry_with_an_empty_run_is_not_partly_hidden():
+    codec, headers = EntryCodec(Compression()), encode_headers([Label(1), Label(2)])
+    malformed = headers.replace(struct.pack(">II", 2, 1), struct.pack(">II", 2, 0))
+    value = data_value(0, encode_entry([b"a", b"b"], 0, malformed), codec)
+    assert without_streams(value, streams_of(value, codec), {2}) is value
