@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextvars import Context, copy_context
 from datetime import datetime
 from functools import partial
-from types import TracebackType
+from types import CoroutineType, TracebackType
 from typing import Any, NamedTuple, Protocol, Self
 
 from corfu.client.directory import checked_name
@@ -313,7 +313,9 @@ class Member:
         try:
             if dead is not None:
                 await self._create_stream(dead)
-            tasks = [asyncio.create_task(worker.work(job)) for worker in job.workers]
+            for worker in job.workers:
+                worker.task = asyncio.create_task(worker.work(job))
+                tasks.append(worker.task)
             await asyncio.gather(*tasks)
         finally:
             job.halt()
@@ -537,6 +539,8 @@ class Worker:
         self.halted = False
         self.batch_options: BatchOptions | None = None
         """Set if the worker delivers batches."""
+        self.task: asyncio.Task[None] | None = None
+        """The task in which `Member.run` runs this worker. It saves a lookup for each record."""
         self._member = member
         self._assignment = member._assignment
         native = member._log.backend.codec.native
@@ -867,9 +871,9 @@ class Worker:
 
     async def _await_result(self, result: object, context: Context) -> bool:
         """Await a callback's result if it is awaitable. Return True if a skip cancelled it."""
-        if not inspect.isawaitable(result):
+        if not (isinstance(result, CoroutineType) or inspect.isawaitable(result)):
             return False
-        task = self._handling = asyncio.current_task()
+        task = self._handling = self.task or asyncio.current_task()
         assert task is not None
         try:
             if (rest := start_in_context(context, result)) is not None:
