@@ -141,13 +141,13 @@ class SegmentEncoder:
         self._blocks: list[SegmentBlock] = []
         self._open_rows: list[Row] = []
         self._open_bytes = 0
-        self._unwritten = bytearray(_HEAD)
-        self._position = 0
+        self._unwritten = [_HEAD]
+        self._position, self._size = 0, len(_HEAD)
 
     @property
     def unwritten_bytes(self) -> int:
         """The size of the next result of `take`."""
-        return len(self._unwritten)
+        return self._size - self._position
 
     @property
     def is_full(self) -> bool:
@@ -179,8 +179,8 @@ class SegmentEncoder:
 
     def take(self) -> WriteAt:
         """Return the write of what has been encoded since the last call."""
-        write = WriteAt(self.name, self._position, bytes(self._unwritten))
-        self._position += len(self._unwritten)
+        write = WriteAt(self.name, self._position, b"".join(self._unwritten))
+        self._position = self._size
         self._unwritten.clear()
         return write
 
@@ -198,9 +198,9 @@ class SegmentEncoder:
             array("Q", map(xxh3_64_intdigest, pages)).tobytes(),
         )
         data = msgpack.encode(footer)
-        self._unwritten += postings + 2 * data
+        self._append(postings + 2 * data)
         start, end = self._blocks[0].first, Offset(self._blocks[-1].last + 1)
-        size, digest = self._position + len(self._unwritten), xxh3_64_intdigest(data)
+        size, digest = self._size, xxh3_64_intdigest(data)
         file = SegmentFile(self._number, start, end, size, len(data), digest)
         return LocalSegment(file, footer)
 
@@ -208,6 +208,10 @@ class SegmentEncoder:
         rows, self._open_rows, self._open_bytes = self._open_rows, [], 0
         data = b"".join(part for row in rows for part in (row.encode_prefix(), row.entry))
         contents = first_offset(rows[0]), rows[-1].offset, max(map(time_us_of, rows))
-        extent = self._position + len(self._unwritten), len(data), xxh3_64_intdigest(data)
+        extent = self._size, len(data), xxh3_64_intdigest(data)
         self._blocks.append(SegmentBlock(*contents, self.rows - len(rows), *extent))
-        self._unwritten += data
+        self._append(data)
+
+    def _append(self, data: bytes) -> None:
+        self._unwritten.append(data)
+        self._size += len(data)

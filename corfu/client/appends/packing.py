@@ -69,21 +69,22 @@ class EntrySize:
     __slots__ = ("columns", "count", "label_bytes", "packed", "runs", "stream")
 
     def __init__(self, records: Sequence[AnyRecord] = ()) -> None:
-        self.columns = self.count = self.label_bytes = self.packed = self.runs = 0
+        self.count = self.packed = self.runs = 0
         self.stream: str | None = None
         """Stream of the last record."""
-        size, stream, runs = 0, None, 1
+        size, label_bytes, columns, stream, runs = 0, 0, 0, None, 1
         for record in records:
             if isinstance(record, bytes):
                 size += len(record)
                 own = None
             else:
                 size += len(record.data or b"")
-                self.label_bytes += record.label_bytes
-                self.columns |= record.columns
+                label_bytes += record.label_bytes
+                columns |= record.columns
                 own = record.stream
             if own != stream:
                 stream, runs = own, runs + 1
+        self.label_bytes, self.columns = label_bytes, columns
         if records:
             self.count, self.stream = len(records), stream
             self.runs = runs - isinstance(records[0], NewRecord)

@@ -74,6 +74,8 @@ class StreamResolver:
 
     def resolve(self, call: Call) -> None:
         """Start resolving the unknown streams of a call that was just queued."""
+        if call.only_stream in self._names.permanent:
+            return
         names = dict.fromkeys(each.stream for each in call.records if isinstance(each, NewRecord))
         for name in names:
             if name not in self._names.permanent:
