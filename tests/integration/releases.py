@@ -15,9 +15,15 @@ from pathlib import Path
 
 import pytest
 
+from corfu.journal.execute import execute_all
+from corfu.journal.planner import replace_file
+from corfu.sequencer.paxos import storage
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.model import decode
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import server_program
 from corfu.tools.cli.local.processes import Process, stop_all
+from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address
 from tests.integration.running import DEADLINE_S, ROOT, environment, healthy_status, program_output
 
@@ -53,6 +59,24 @@ def unpacked(commit, folder):
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
     return folder
+
+
+def disk_of(server):
+    """Return a simulated disk with the files of a server's folder."""
+    disk = SimDisk()
+    for file in server.iterdir():
+        execute_all(disk, replace_file(file.name, file.read_bytes()))
+    return disk
+
+
+def read_replica(folder):
+    """Return the state and the directory in a replica's snapshot, and its journal's commands."""
+    disk, votes = disk_of(folder), storage._Replayed()
+    identity = storage.read_identity(disk)
+    _, state, directory = storage.read_applied(disk, identity)
+    # A start would skip the commands that precede the snapshot.
+    storage._recover(disk, identity, SequencerSettings().journal, votes)
+    return state, directory, [decode(value) for _, value in votes.accepted.values()]
 
 
 def on_free_ports(folder):

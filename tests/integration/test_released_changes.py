@@ -8,16 +8,10 @@ The servers were killed after one more append. `servers.json` belongs to another
 
 import pytest
 
-from corfu.journal.execute import execute_all
-from corfu.journal.planner import replace_file
 from corfu.runtime.known_replicas import REPLICAS_NAME, read_replicas
-from corfu.sequencer.paxos import storage
-from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.directory import Kind
-from corfu.sequencer.state.model import decode
 from corfu.tools.cli.deployment.apply import _load_inventory
-from corfu.tools.lab.sim.disk import SimDisk
-from tests.integration.releases import unpacked
+from tests.integration.releases import disk_of, read_replica, unpacked
 from tests.integration.running import remove_journals, run_dev
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -29,17 +23,8 @@ def folder(tmp_path):
     remove_journals(tmp_path / "cluster")
 
 
-def disk_of(server):
-    disk = SimDisk()
-    for file in server.iterdir():
-        execute_all(disk, replace_file(file.name, file.read_bytes()))
-    return disk
-
-
 def test_goals_commands_directory_rows_and_inventory_are_decoded(folder):
-    disk = disk_of(folder / "sequencer-1")
-    identity = storage.read_identity(disk)
-    _, state, directory = storage.read_applied(disk, identity)
+    state, directory, commands = read_replica(folder / "sequencer-1")
     assert [each.goal.kind for each in state.goals[-4:]] == [6, 9, 7, 8]
     assert (state.wanted_chains, state.wanted_replicas, state.drained) == (2, 1, (5, 6))
     assert [each.chains for each in state.active.segments] == [((1,), (3,))]
@@ -49,11 +34,8 @@ def test_goals_commands_directory_rows_and_inventory_are_decoded(folder):
         assert list(directory.entries(kind)) == [deleted]
     assert (directory.count(Kind.STREAM), directory.count(Kind.GUARDED)) == (1, 0)
 
-    # A start would skip the commands that precede the snapshot.
-    votes = storage._Replayed()
-    storage._recover(disk, identity, SequencerSettings().journal, votes)
-    commands = {type(decode(value)).__name__ for _, value in votes.accepted.values()}
-    assert commands >= {"AddReplica", "RemoveReplica", "LowerCopies", "PurgeStreams"}
+    names = {type(each).__name__ for each in commands}
+    assert names >= {"AddReplica", "RemoveReplica", "LowerCopies", "PurgeStreams"}
 
     inventory = _load_inventory(folder.parent)
     assert inventory.last_ids == {"sequencer": 3, "storage": 3}
