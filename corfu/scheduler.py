@@ -374,6 +374,9 @@ class Scheduler:
             self.reads_delayed += 1
         else:
             self.reads_dropped += 1
+            if isinstance(request.message, Read) and request.message.wait_ms:
+                # Otherwise the client would assume that it is parked, and retransmit only later.
+                return _notice(request, wait_s)
         return _notice(request, wait_s) if wait_s >= _NOTICE_S_MIN else []
 
     def _has_room(self, queue: _Queue, own: int) -> bool:

@@ -195,6 +195,15 @@ def test_read_that_nobody_awaits_is_dropped():
     assert turns.unit.counts(6.0)["reads_dropped"] == 1
 
 
+@pytest.mark.rule("delayed-read-waits")
+def test_dropped_read_that_may_be_parked_gets_a_notice():
+    turns = Turns(loads_max=1, queued_max=4)
+    assert turns.send(*(scan(0, sequence) for sequence in range(10))) == []
+    waiting = replace(scan(0, 10), wait_ms=1000)
+    assert turns.send(waiting) == [ReadDelayed(waiting.request, 1, waiting.offset, 100)]
+    assert waiting.request not in [each.request for each in turns.replies()]
+
+
 def test_full_queue_drops_requests_but_accepts_the_first_of_each_client():
     turns = Turns(loads_max=1, queued_max=4)
     turns.send(*(scan(0, sequence) for sequence in range(100)), *map(scan, range(1, 100)))
