@@ -306,6 +306,9 @@ def test_policies_of_a_restored_idle_archive_are_paused():
         await choose(restored, log, is_paused=False)
         await asyncio.sleep(5)
         assert await log.archive.is_on()
+        stream = await log.directory.find_stream("s", restored.deadline())
+        state = await log.archive.state_of(stream, restored.deadline())
+        assert (state.owner, state.policy) == (PolicyOwner.GATEWAY, StreamPolicy(False, 1))
 
     source = Source(archivers=0, **IDLE)
     source.play(write)

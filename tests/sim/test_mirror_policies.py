@@ -67,6 +67,42 @@ async def test_policy_activates_the_idle_archive_of_a_new_standby(east, west, is
     assert await policy(copy, "a") == (PolicyOwner.ADMIN, KEEP_FOREVER)
 
 
+@pytest.mark.parametrize("is_admin", [True, False])
+@pytest.mark.parametrize("is_target_idle", [True, False])
+@pytest.mark.parametrize("owner", [PolicyOwner.TOPIC, PolicyOwner.GATEWAY])
+@mirror_test(archivers=1, east_archivers=1, gateways=(1, 1), idle_archive=True)
+async def test_policies_of_an_idle_source_are_copied(east, west, owner, is_target_idle, is_admin):
+    log, copy = await east.log(), await west.log()
+    if owner is PolicyOwner.TOPIC:
+        await east.create("s", 2, {"retention.ms": "172800000"})
+    else:
+        await (kinesis := await east.kinesis()).create()
+        await kinesis("IncreaseStreamRetentionPeriod", StreamName="s", RetentionPeriodHours=48)
+    await asyncio.sleep(2)
+    if not is_target_idle:
+        await copy.archive.activate(west.deadline())
+    await catch_up(east, west, MirrorSpec(("s",), (), ""), is_admin=is_admin)
+    await promote(west)
+    assert await policy(copy, "s") == await policy(log, "s") == (owner, StreamPolicy(False, 172800))
+    assert not any("policy" in each for each in await differences(west))
+    assert await log.archive.is_idle()
+
+
+@pytest.mark.parametrize("policies", [True, False])
+@mirror_test(archivers=1, east_archivers=1, gateways=(1, 1), idle_archive=True, keys="on")
+async def test_topic_without_configs_and_table_leave_the_standby_idle(east, west, policies):
+    log, copy = await east.log(), await west.log()
+    await east.create("t", 2)
+    await log.table("stock").put("k", "v")
+    assert await catch_up(east, west, MirrorSpec(("t", "stock"), (), ""), policies=policies) == []
+    await promote(west)
+    assert await copy.archive.is_idle()
+    await copy.archive.activate(west.deadline())
+    # A new topic follows the retention of the log, and has no owner until a policy is stored.
+    owner = PolicyOwner.NOBODY if policies else PolicyOwner.TOPIC
+    assert await policy(copy, "t") == (owner, StreamPolicy())
+
+
 @mirror_test(east_archivers=1, idle_archive=True)
 async def test_standby_without_an_archiver_reports_the_policy(east, west):
     log = await east.log()

@@ -33,7 +33,7 @@ _DEFAULT = StreamPolicy()
 def source_policy(
     state: StreamState | None, topic: SourceTopic | None
 ) -> tuple[PolicyOwner | None, StreamPolicy]:
-    """Return the owner and policy for a copy. `state` is None if the source has no archive."""
+    """Return the owner and policy for a copy. `state` is None if the source stores none."""
     if state is not None:
         return state.owner, state.policy
     if topic is None or (topic.hash is KeyHash.NATIVE and not topic.configs):
@@ -82,9 +82,9 @@ async def activate_for_policies(
 ) -> bool:
     """Activate the target's idle archive if a policy needs it, and return True if so.
 
-    This needs an admin key. The configs of topics are stored even while the archive is idle.
+    This needs an admin key.
     """
-    owners = PolicyOwner.ADMIN, PolicyOwner.GATEWAY
+    owners = PolicyOwner.ADMIN, PolicyOwner.GATEWAY, PolicyOwner.TOPIC
     is_needed = any(e.policy != _DEFAULT and _wanted_owner(log, e) in owners for e in streams)
     if not (options.policies and is_needed and await log.archive.is_idle()):
         return False

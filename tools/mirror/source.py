@@ -15,6 +15,7 @@ from corfu.messages import (
     MIRROR_GROUP_SUFFIX,
     QUEUE_GROUP_SUFFIX,
     GuardedInfo,
+    PolicyOwner,
     Retention,
     StreamState,
     is_droppable,
@@ -45,7 +46,7 @@ class SourceSnapshot(NamedTuple):
         kafka: The positions of Kafka groups and partitions; None if the stored ones must stay.
         kafka_groups: The names of the Kafka groups of the streams.
         kafka_problem: Why the state of the Kafka gateways is unknown, or "".
-        states: The streams' states; none if the archive is off.
+        states: The streams' states. An idle archive has only those that gateways have stored.
         retention: The log's retention.
         trim_mark: The log's trim mark.
     """
@@ -117,7 +118,7 @@ class SourceReader:
 
     async def read_snapshot(self, options: MirrorOptions) -> SourceSnapshot:
         """Read the consumers and policies."""
-        log, spec, states = self._log, self._spec, {}
+        log, spec = self._log, self._spec
         groups = await read_groups(log, spec)
         queues, pulsar_rows, unknown_pulsar_keys = await self._subscriptions.read(self._ids)
         letter_rows: Rows = {}
@@ -125,9 +126,7 @@ class SourceReader:
             if name.endswith(QUEUE_GROUP_SUFFIX):
                 letter_rows |= await read_letter_rows(log, name, spec.streams)
                 queues[NO_TOPIC, name.encode()] = await read_queue(log, name, group)
-        if await log.archive.is_on(fresh=False):
-            found = await log.archive.states_of([*self._ids.values()], request_deadline(log))
-            states = dict(zip(self._ids, found, strict=True))
+        states = await self._read_states()
         readers = [each.name for each in await groups_reading(log, spec.streams)]
         return SourceSnapshot(
             groups,
@@ -143,6 +142,19 @@ class SourceReader:
             (await log.directory.retention(request_deadline(log))).retention,
             log.internals.backend.known.trim_mark,
         )
+
+    async def _read_states(self) -> dict[str, StreamState]:
+        archive = self._log.archive
+        if not await archive.has_policies(fresh=False):
+            return {}
+        is_on = await archive.is_on(fresh=False)
+        found = await archive.states_of([*self._ids.values()], request_deadline(self._log))
+        # Tables and the other topics get their policies only when an idle archive is activated.
+        return {
+            name: state
+            for name, state in zip(self._ids, found, strict=True)
+            if is_on or state.owner in (PolicyOwner.TOPIC, PolicyOwner.GATEWAY)
+        }
 
     async def read_shapes(self, tail: Offset) -> SourceShapes:
         """Read the topics and catalogs as of at least `tail`."""

@@ -64,7 +64,7 @@ async def create_topic(log: LogClient, name: str, shape: Shape, *, sets_policy: 
     configs = {"cleanup.policy": "compact"} if own.compacted else {}
     command = CreateTopic(name, stream + GENERATION_STEP, own.partitions, own.hash, configs)
     await append_command(log, command, log.internals.wall_us())
-    if sets_policy and await log.archive.is_on():
+    if sets_policy and await log.archive.has_policies():
         policy = TopicPolicy(stream, 0, policy_of(configs, own.partitions))
         # Without the gateway mark, a compacted topic keeps everything, which is a named difference.
         with suppress(NotMarkedError):
