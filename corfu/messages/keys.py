@@ -83,6 +83,10 @@ class Presence(enum.IntEnum):
     OLD_VERSION = 2
 
 
+ARCHIVER_PREFIX = "archiver "
+"""In `ServerKeys`, the name of an archiver is this prefix and its address."""
+
+
 class ServerKeys(Struct, frozen=True):
     """The cluster keys of one server, oldest first. `server` is like "unit 4" or "replica 2"."""
 
@@ -91,6 +95,11 @@ class ServerKeys(Struct, frozen=True):
     presence: Presence
     cluster_keys: tuple[ClusterKeyId, ...]
     required: bool
+
+    @property
+    def is_archiver(self) -> bool:
+        """Whether this is an archiver, which fetches the key rules after its next heartbeat."""
+        return self.server.startswith(ARCHIVER_PREFIX)
 
 
 class ListedKey(Struct, frozen=True):
@@ -121,7 +130,7 @@ class KeysAre(SequencerMessage, frozen=True):
         required: True if clients without a key are refused.
         current: The cluster key that new keys are derived from, or None before the first change.
         retired: Revoked cluster keys.
-        servers: The replicas, followed by the units.
+        servers: The replicas, followed by the units and the archivers.
         keyless: Clients without a key, one per host, most recent first.
         watched_s: The period that `keyless` covers. Servers forget it when they restart.
         keys: The access keys, oldest first.

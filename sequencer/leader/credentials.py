@@ -32,6 +32,7 @@ from corfu.messages import (
     KEYS_MAX,
     NOT_MARKED,
     AbandonArchiveFile,
+    ArchivePlacement,
     ChangeRights,
     CreateKey,
     FindLogins,
@@ -77,9 +78,11 @@ from corfu.messages import (
     Transfer,
     Trim,
 )
+from corfu.messages.keys import ARCHIVER_PREFIX
 from corfu.rights import Quotas
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager
 from corfu.sequencer.paxos.proposer import majority
+from corfu.sequencer.state.archive_placement import placement_of
 from corfu.sequencer.state.credentials import (
     KeyInventory,
     KeyPlan,
@@ -404,7 +407,9 @@ async def collect_inventory(context: TermContext) -> KeyInventory:
     """Ask all servers which cluster keys they hold, and which keys clients have used."""
     servers = _servers(context)
     needed = (*context.state.replicas, *context.state.active.chain_units(Offset(0)))
-    answers = await asyncio.gather(*(_ask_server(context, each) for each in servers))
+    answers, archivers = await asyncio.gather(
+        asyncio.gather(*(_ask_server(context, each) for each in servers)), _ask_archivers(context)
+    )
     found = tuple(each for each, _ in answers)
     heard = [uses for _, uses in answers if uses is not None and uses.cluster_keys]
     # Servers, including former ones, send the same requests as clients and must not be counted.
@@ -412,36 +417,40 @@ async def collect_inventory(context: TermContext) -> KeyInventory:
     own = set(
         map(context.driver.resolve, dict.fromkeys((*(each.address for each in found), *past)))
     )
-    keyless = {use.address for each in heard for use in each.uses if use.name is None}
-    own |= await _archivers_with_keys(context, keyless)
+    own |= {context.driver.resolve(each.address) for each in archivers if each.cluster_keys}
     last: dict[KeyName | str, KeyUse] = {}
     for use in sorted((use for each in heard for use in each.uses), key=lambda use: use.ago_s):
         if use.address not in own:
             last.setdefault(use.name or use.address.host, use)
+    spares = (each for who, each in zip(servers, found, strict=True) if who not in needed)
     return KeyInventory(
-        found,
-        frozenset(each for who, each in zip(servers, found, strict=True) if who not in needed),
+        (*found, *archivers),
+        frozenset((*spares, *archivers)),
         tuple(last.values())[:_USES_MAX],
         max((each.watched_s for each in heard), default=0),
     )
 
 
-async def _archivers_with_keys(context: TermContext, senders: set[Address]) -> set[Address]:
-    """Return those of the `senders` that are archivers with a cluster key.
+async def _ask_archivers(context: TermContext) -> list[ServerKeys]:
+    """Return the cluster keys of the archivers that send heartbeats or hold files.
 
-    Like every server, an archiver sends plaintext until keys are required, so it must be asked.
-    An old version does not answer, and counts as a client without a key.
+    An archiver without a cluster key is left out, because it counts as a client without a key.
+    An old version does not answer.
     """
-    driver, live = context.driver, context.core.archive_handler.archivers(context.now())
-    addresses = [at for each in live if (at := driver.resolve(each.address)) in senders]
-    replies = await asyncio.gather(
-        *(context.ask(at, GetKeyUses(driver.new_request()), _ASK_S / 2) for at in addresses)
-    )
-    return {
-        at
-        for at, reply in zip(addresses, replies, strict=True)
-        if isinstance(reply, KeyUsesAre) and reply.cluster_keys
-    }
+    driver, core = context.driver, context.core
+    addresses = {each.id: each.address for each in core.archive_handler.archivers(context.now())}
+    for member in (placement_of(core.directory) or ArchivePlacement()).active:
+        addresses.setdefault(member.id, member.address)
+
+    async def ask(at: Address) -> ServerKeys:
+        name = f"{ARCHIVER_PREFIX}{at}"
+        uses = await context.ask(at, GetKeyUses(driver.new_request()), _ASK_S)
+        if isinstance(uses, KeyUsesAre):
+            return ServerKeys(name, at, Presence.ANSWERS, uses.cluster_keys, uses.required)
+        return ServerKeys(name, at, Presence.AWAY, (), required=False)
+
+    found = await asyncio.gather(*map(ask, sorted(set(addresses.values()), key=str)))
+    return [each for each in found if each.cluster_keys or each.presence is Presence.AWAY]
 
 
 async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys, KeyUsesAre | None]:

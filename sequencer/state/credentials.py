@@ -165,7 +165,7 @@ class KeyInventory(Struct, frozen=True):
     """The result of polling all servers for their cluster keys and recent key use.
 
     Attributes:
-        servers: The replicas, followed by the units.
+        servers: The replicas, followed by the units and the archivers.
         spares: The servers whose absence blocks nothing.
         uses: The last use of each key, and of each host without a key, most recent first.
         watched_s: How many seconds back `uses` reaches.
@@ -489,6 +489,11 @@ class KeyPlan:
             + (f", last heard {_ago(each.last_use)}" if each.last_use else "")
             for each in self.listed()
             if not each.revoked and cluster_key_of(each.name) == id_
+        ]
+        self.warnings += [
+            f"no answer from {each.server}: this locks it out unless it has the new cluster.key"
+            for each in self._inventory.servers
+            if each.is_archiver and each.presence is Presence.AWAY
         ]
         self.rules = replace(self.rules, revoked=(*self.rules.revoked, id_))
 

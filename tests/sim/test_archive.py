@@ -10,6 +10,8 @@ import corfu
 from corfu.client.keys import KeyAdmin
 from corfu.client.settings import ClientSettings
 from corfu.errors import ArchiveFileError, JunkError, LostError, TrimmedError, UsageError
+from corfu.keys import ClusterKey
+from corfu.tools.cli.reports.key_status import key_lines
 from corfu.types import Position
 from tests.sim.archive import archive_test, fill, read, whole
 
@@ -324,6 +326,48 @@ async def test_only_an_archiver_without_the_cluster_key_is_reported_as_keyless(s
     cluster = (await scenario.log()).internals.backend.cluster
     status = await KeyAdmin(cluster).list(scenario.deadline())
     assert [use.address for use in status.keyless] == [keyless.address]
+
+
+@pytest.mark.more
+@pytest.mark.rule("all-have-the-key")
+@pytest.mark.parametrize("was_down", [False, True])
+@archive_test(archivers=2, keys="on", idle_archive=True)
+async def test_key_rotation_waits_for_the_archivers(scenario, was_down):
+    (old,), new = scenario.cluster_keys, ClusterKey.new(scenario.cluster, scenario.entropy)
+    late = scenario.archivers[0]
+    name = f"archiver {late.address}"
+
+    async def restart_with_both_keys(host):
+        host.keys = old, new
+        host.kill()
+        host.start()
+        await asyncio.sleep(3)
+
+    await asyncio.sleep(3)
+    if was_down:
+        await (await scenario.log()).archive.activate(scenario.deadline())
+        await asyncio.sleep(3)
+        late.kill()
+    for host in (*scenario.replicas, *scenario.units, scenario.archivers[1]):
+        await restart_with_both_keys(host)
+    scenario.clients_key = new
+    admin = KeyAdmin((await scenario.log()).internals.backend.cluster)
+    if was_down:
+        plan = await admin.revoke(old.id.hex(), scenario.deadline(), dry_run=True)
+        assert f"no answer from {name}" in plan.warnings[-1]
+        late.start()
+        await asyncio.sleep(3)
+    status = await admin.list(scenario.deadline())
+    assert status.current == (new if was_down else old).id
+    assert f"(not yet: {name})" in key_lines(status)[1]
+    with pytest.raises(UsageError, match=f"restart {name} with the same cluster.key"):
+        await admin.revoke(old.id.hex(), scenario.deadline())
+    await restart_with_both_keys(late)
+    await admin.revoke(old.id.hex(), scenario.deadline())
+    await asyncio.sleep(3)
+    status = await admin.list(scenario.deadline())
+    assert key_lines(status) == ["required"]
+    assert all(new.id in each.cluster_keys for each in status.servers)
 
 
 @archive_test(archiver={"cut_s": 1})

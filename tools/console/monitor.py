@@ -157,7 +157,7 @@ class ClusterMonitor:
             "pulsar": list(map(report_json, snapshots[-1].pulsar)),
             "keys": keys
             and {
-                "summary": key_lines(keys, has_archive=archive is not None),
+                "summary": key_lines(keys),
                 "used": has_keys(keys),
                 "listed": listed_json(keys),
             },

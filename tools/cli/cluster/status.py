@@ -389,7 +389,7 @@ def _print(report: StatusReport) -> None:
         *version_lines(health, report.versions, archivers),
     ):
         console.print(line, soft_wrap=True, emoji=False, markup=False)
-    for line in () if report.keys is None else key_lines(report.keys, has_archive=bool(archive)):
+    for line in () if report.keys is None else key_lines(report.keys):
         console.print(f"keys: {line}", soft_wrap=True, emoji=False)
     if report.gateway_level is not None:
         console.print(f"gateway level: {report.gateway_level}")

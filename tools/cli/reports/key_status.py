@@ -19,15 +19,8 @@ def has_keys(found: KeysAre) -> bool:
     return any(each.cluster_keys for each in found.servers)
 
 
-def key_lines(found: KeysAre, *, has_archive: bool = False) -> list[str]:
+def key_lines(found: KeysAre) -> list[str]:
     """Describe the progress of a key rollout or rotation, and the next step."""
-    lines = _server_lines(found)
-    if has_archive and has_keys(found) and lines != ["required"]:
-        lines.append("archivers are not counted here: restart them with the servers' cluster.key")
-    return lines
-
-
-def _server_lines(found: KeysAre) -> list[str]:
     if not has_keys(found):
         if all(is_loopback(each.address) for each in found.servers):
             return ["none"]
@@ -54,7 +47,7 @@ def _required(found: KeysAre) -> str:
     late = [
         each.server
         for each in found.servers
-        if each.presence is not Presence.AWAY and not each.required
+        if each.presence is not Presence.AWAY and not (each.required or each.is_archiver)
     ]
     if late:
         names = first_names(late, _NAMED_MAX)
@@ -72,14 +65,14 @@ def _rotation(found: KeysAre) -> list[str]:
         id_ for file in files if found.current in file for id_ in file[: file.index(found.current)]
     }
     lines = []
-    for id_ in ids:
+    for id_ in sorted(ids, key=lambda each: each in older):
         lacking = [each for each in found.servers if id_ not in each.cluster_keys]
         if id_ in older:
             lines.append(
                 f"the old cluster key {id_.hex()} still counts: replace the keys that corfu key ls "
                 f"marks as old, then corfu key revoke {id_.hex()}"
             )
-        elif lacking and id_ != found.current:
+        elif lacking and (id_ != found.current or older.intersection(ids)):
             lines.append(f"cluster key {id_.hex()} is {_rollout_text(found, lacking, 'not yet')}")
     return lines
 

@@ -141,7 +141,11 @@ class KeyOperator:
 
     async def _answering(self) -> dict[str, Address]:
         servers = (await self._command(KeyAdmin.list)).servers
-        return {each.server: each.address for each in servers if each.presence is Presence.ANSWERS}
+        return {
+            each.server: each.address
+            for each in servers
+            if each.presence is Presence.ANSWERS and not each.is_archiver
+        }
 
     async def _command(self, call: Callable[[KeyAdmin, float], Awaitable[T]]) -> T:
         """Retry a command until it succeeds. Some are refused while a server is down."""

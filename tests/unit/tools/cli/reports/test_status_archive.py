@@ -2,7 +2,6 @@
 
 import asyncio
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 from msgspec import structs
@@ -10,8 +9,6 @@ from msgspec import structs
 from corfu.health import assess
 from corfu.layout import Segment
 from corfu.messages import UNKNOWN_STREAM, ArchiveIs
-from corfu.messages.keys import Presence, ServerKeys
-from corfu.tools.cli.reports.key_status import key_lines
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.status_archive import (
     LAG_S_MAX,
@@ -29,7 +26,7 @@ from corfu.tools.cli.reports.status_archive import (
 from corfu.tools.cli.reports.version_status import Versions, version_lines
 from corfu.tools.console.archive_metrics import STREAM_SERIES_MAX
 from corfu.tools.console.metrics import exposition
-from corfu.types import Address, Range
+from corfu.types import Range
 from tests.unit.tools.cli.cluster.snapshots import shown, snapshot_at
 from tests.unit.tools.cli.reports.archive_reports import (
     CONFIG,
@@ -208,12 +205,3 @@ def test_lost_ranges_omit_only_what_the_archive_is_known_to_have():
     archive = replace(report(), loss=ArchiveLoss((Range(3, 5), Range(61, 63))))
     assert without_archived(lost, archive) == (Range(61, 63), Range(80, 90))
     assert without_archived(lost, report()) == lost
-
-
-def test_unfinished_key_rollout_mentions_the_archivers():
-    server = ServerKeys("unit 1", Address("a", 1), Presence.ANSWERS, (bytes(4),), True)
-    keys = SimpleNamespace(servers=[server], required=True, current=bytes(4), retired=())
-    assert key_lines(keys, has_archive=True) == ["required"]
-    keys.required, keys.keyless, keys.watched_s = False, (), 5
-    assert "archivers" in key_lines(keys, has_archive=True)[-1]
-    assert "archivers" not in key_lines(keys)[-1]
