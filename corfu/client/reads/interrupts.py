@@ -41,7 +41,10 @@ class ReadInterrupter:
         # Up to Python 3.11, looking up the running loop is a system call.
         self._loop = self._loop or asyncio.get_running_loop()
         task = asyncio.current_task(self._loop)
-        assert task is not None
+        if task is None:
+            # A coroutine's cleanup can get here after its event loop was closed.
+            read.close()
+            raise RuntimeError("a read must run in a task of its log's event loop")
         assert task not in self._waiting
         self._waiting[task], cancelling = None, task.cancelling()
         try:
