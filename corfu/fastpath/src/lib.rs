@@ -22,6 +22,7 @@ pub mod labels;
 pub mod link;
 pub mod partial;
 pub mod planted;
+pub mod prefetch;
 pub mod sequencer;
 pub mod shared;
 pub mod token_streams;

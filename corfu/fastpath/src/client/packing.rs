@@ -11,6 +11,7 @@ use crate::labels::{Label, Labels, Stream, frame_bytes, slot_of};
 use crate::link::frame::Fields;
 use crate::link::gather::{Piece, SHARED_BYTES_MIN};
 use crate::link::token_messages::Condition;
+use crate::prefetch;
 use crate::token_streams::{TokenStreams, streams_of_entry};
 
 /// Size of an entry's fixed header.
@@ -148,6 +149,7 @@ impl Records {
         self.size = size;
         self.lengths.extend_from_slice(&(record.len() as u32).to_be_bytes());
         self.data.extend_from_slice(record);
+        prefetch::after(&self.data[self.data.len() - record.len()..]);
     }
 
     /// Returns the number of records.

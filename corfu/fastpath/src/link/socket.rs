@@ -36,6 +36,10 @@ const TURN_BUFFERS: usize = 64;
 const TURN_BYTES: usize = 1 << 20;
 const CALL_BUFFERS: usize = 16;
 
+/// Large datagrams are received this many at a time, so that a unit verifies, writes and forwards
+/// them while they are in the CPU's cache.
+const BULK_BUFFERS: usize = 4;
+
 /// When datagrams arrive one at a time, `recvfrom` is cheaper than `recvmmsg`. A batched receive is
 /// tried again after this many single ones.
 const SINGLE_RECEIVES: u8 = 8;
@@ -64,13 +68,15 @@ pub struct Socket {
     descriptor: RawFd,
     /// The number of single-datagram receives before the next batched one.
     single_receives: u8,
+    /// True if the buffers of the last batched receive were more than half full on average.
+    is_bulk: bool,
 }
 
 impl Socket {
     /// Wraps an open socket.
     pub fn new(descriptor: RawFd, segments: bool) -> Self {
         let (counters, unsegmented) = (Counters::default(), HashMap::new());
-        Self { counters, segments, unsegmented, descriptor, single_receives: 0 }
+        Self { counters, segments, unsegmented, descriptor, single_receives: 0, is_bulk: false }
     }
 
     /// Receives pending datagrams into an endpoint, up to the limits of one call.
@@ -82,10 +88,12 @@ impl Socket {
         }
         let (mut buffers, mut bytes) = (0, 0);
         while buffers < TURN_BUFFERS && bytes < TURN_BYTES {
-            let (count, length) = self.receive_some(endpoint);
+            let most = if self.is_bulk { BULK_BUFFERS } else { CALL_BUFFERS };
+            let (count, length) = self.receive_some(endpoint, most);
             buffers += count;
             bytes += length;
-            if count < CALL_BUFFERS {
+            self.is_bulk = length > count * BUFFER_BYTES / 2;
+            if count < most || self.is_bulk {
                 break;
             }
         }
@@ -131,7 +139,8 @@ impl Socket {
         }
     }
 
-    fn receive_some(&mut self, endpoint: &mut Endpoint) -> (usize, usize) {
+    fn receive_some(&mut self, endpoint: &mut Endpoint, most: usize) -> (usize, usize) {
+        assert!(most <= CALL_BUFFERS);
         let mut data: [BytesMut; CALL_BUFFERS] = std::array::from_fn(|_| endpoint.buffer());
         let mut iovecs: [libc::iovec; CALL_BUFFERS] = std::array::from_fn(|index| libc::iovec {
             iov_base: data[index].spare_capacity_mut().as_mut_ptr().cast(),
@@ -151,15 +160,16 @@ impl Socket {
         let got = unsafe {
             let row = messages.as_mut_ptr();
             let flags = libc::MSG_DONTWAIT as _;
-            libc::recvmmsg(self.descriptor, row, CALL_BUFFERS as _, flags, std::ptr::null_mut())
+            libc::recvmmsg(self.descriptor, row, most as _, flags, std::ptr::null_mut())
         };
         if got < 0 && Error::last_os_error().kind() != ErrorKind::WouldBlock {
             self.counters.errors_in += 1;
         }
         let (count, mut bytes) = (got.max(0) as usize, 0);
-        for (index, mut data) in data.into_iter().enumerate() {
+        let mut data = data.into_iter();
+        for (index, mut data) in data.by_ref().take(count).enumerate() {
             match address(&senders[index]) {
-                Some(sender) if index < count => {
+                Some(sender) => {
                     let length = (messages[index].msg_len as usize).min(BUFFER_BYTES);
                     bytes += length;
                     self.counters.received += 1;
@@ -170,6 +180,8 @@ impl Socket {
                 _ => endpoint.recycle(data),
             }
         }
+        // The buffers that were used last stay on top, because they are in the CPU's cache.
+        data.rev().for_each(|unused| endpoint.recycle(unused));
         (count, bytes)
     }
 
@@ -376,6 +388,24 @@ mod tests {
             assert!(found.iter().all(|rest| rest.sender == from));
         }
     }
+
+    #[test]
+    fn large_datagrams_are_received_a_few_at_a_time() {
+        let [own, peer] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        let mut endpoint = Endpoint::new(None, 1000, Reassembler::new(1000, 1.0));
+        let mut socket = Socket::new(peer.as_raw_fd(), true);
+        let mut received = |count, length| {
+            for _ in 0..count {
+                own.send_to(&vec![0; length], peer.local_addr().unwrap()).unwrap();
+            }
+            socket.receive(&mut endpoint);
+            std::iter::from_fn(|| endpoint.next(None, 0.0)).count()
+        };
+        assert_eq!(received(2, 33_000), 2);
+        assert_eq!(received(BULK_BUFFERS + 1, 33_000), BULK_BUFFERS);
+        assert_eq!(received(30, 10), 31);
+    }
+
     #[test]
     fn failed_segmentation_is_suspended_for_that_address() {
         let [own, peer, other] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());

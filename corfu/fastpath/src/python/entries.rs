@@ -8,6 +8,7 @@ use pyo3::basic::CompareOp;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyIterator, PyTuple, PyType};
+use twox_hash::XxHash3_64;
 
 use super::entry_bytes::EntryBytes;
 use super::tuples::named;
@@ -35,6 +36,9 @@ pub struct Entry {
     pub entry_id: [u8; 16],
     pub digest: u64,
     pub entry: EntryBytes,
+    /// True if the bytes match the digest. It is checked on arrival, while they are in the CPU's
+    /// cache.
+    pub is_intact: bool,
 }
 
 /// The entries of a reply, as a sequence that behaves like a tuple of `corfu.messages.Entry`.
@@ -154,8 +158,9 @@ pub fn decode(
             return Ok(None);
         }
         data = after;
+        let is_intact = XxHash3_64::oneshot(entry) == digest;
         let entry = EntryBytes::new(py, body, entry);
-        entries.push(Entry { offset, state, entry_id, digest, entry });
+        entries.push(Entry { offset, state, entry_id, digest, entry, is_intact });
     }
     if !data.is_empty() {
         return Ok(None);

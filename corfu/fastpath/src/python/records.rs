@@ -14,7 +14,7 @@ use pyo3::types::{PyBytes, PyDict, PySlice, PyTuple, PyType};
 use self::pool::RecordPool;
 use super::entry_bytes::EntryBytes;
 use super::objects::Objects;
-use crate::entry;
+use crate::{entry, prefetch};
 
 static BODY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
@@ -48,7 +48,10 @@ impl Records {
 
     /// Returns the record at `index`, which must be in range.
     pub fn record<'py>(&self, py: Python<'py>, index: usize) -> Bound<'py, PyBytes> {
-        PyBytes::new(py, self.bytes(py, index))
+        let bytes = self.bytes(py, index);
+        let record = PyBytes::new(py, bytes);
+        prefetch::after(bytes);
+        record
     }
 
     /// Borrows the record at `index`, which must be in range.

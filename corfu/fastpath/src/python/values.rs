@@ -72,7 +72,7 @@ pub fn decode_values<'py>(
         let head = if accepts_heads { entry::stripped(bytes) } else { None };
         let is_decodable =
             (whole.is_some() || head.is_some() || is_partial) && total <= DECODED_REPLY_BYTES_MAX;
-        if !(is_wanted && is_decodable) || XxHash3_64::oneshot(bytes) != listed.digest {
+        if !(is_wanted && is_decodable && listed.is_intact) {
             return Ok(None);
         }
         if let Some((time_us, count, size)) = head {
@@ -105,5 +105,7 @@ pub fn decode_values<'py>(
 
 fn extract(listed: &Bound<'_, PyAny>) -> PyResult<Entry> {
     let (offset, state, entry_id, digest, entry) = listed.extract()?;
-    Ok(Entry { offset, state, entry_id, digest, entry: EntryBytes::Object(entry) })
+    let entry = EntryBytes::Object(entry);
+    let is_intact = XxHash3_64::oneshot(entry.as_bytes(listed.py())) == digest;
+    Ok(Entry { offset, state, entry_id, digest, entry, is_intact })
 }
