@@ -469,7 +469,7 @@ class ClusterBackend(Backend):
     async def read(self, offset: Offset, deadline: float) -> Value:
         """See `Backend`."""
         from_units = partial(self.reader.read_offset, deadline=deadline)
-        return await self._run(self._tiers.read(offset, from_units, deadline))
+        return await self._reads.run(self._tiers.read(offset, from_units, deadline))
 
     def prepare_reads(self) -> None:
         """See `Backend`."""

@@ -33,6 +33,9 @@ _PAGE_BYTES, _PAGE_ROWS = 256 << 10, BLOCK_ROWS_MAX
 _INDEXED_STREAMS_MAX = 32
 """A read of more streams does not use the indexes."""
 
+_DENSE_SHARE = 0.99
+"""A scan of streams that have this share of a segment's bytes is faster without its index."""
+
 
 class RowPage(NamedTuple):
     """Rows in offset order, and the offset up to which no other row matches."""
@@ -164,6 +167,7 @@ class RowReader:
         self, segment: LocalSegment, only: Filter | None, start: Offset, end: Offset
     ) -> RowPage:
         numbers = segment.blocks_between(start, end)
+        only = None if only is None or _is_dense(segment, only) else only
         matches = await self._matches(segment, only, numbers) if numbers else []
         if matches == []:
             return RowPage([], end)
@@ -234,6 +238,13 @@ class RowReader:
             for row in rows
             if start <= row.offset and first_offset(row) < end
         ]
+
+
+def _is_dense(segment: LocalSegment, only: Filter) -> bool:
+    if only.keys:
+        return False
+    wanted = sum([each.size for each in map(segment.streams.get, only.streams) if each])
+    return wanted > _DENSE_SHARE * segment.stream_bytes
 
 
 def _may_match(segment: LocalSegment, only: Filter | None, start: Offset, end: Offset) -> bool:

@@ -81,6 +81,7 @@ class LocalSegment:
     def __init__(self, file: SegmentFile, footer: _Footer) -> None:
         self.file = file
         self.streams = footer.streams
+        self.stream_bytes = sum([each.size for each in self.streams.values()])
         self.postings = footer.postings
         self.block_numbers = range(len(footer.blocks) // _BLOCK.size)
         self._blocks = footer.blocks

@@ -51,3 +51,10 @@ async def test_late_work_continues_after_its_check_and_keeps_its_own_timeout_err
 
     with pytest.raises(TimeoutError, match="own"):
         await with_late_check(work, 0, check)
+
+
+def test_read_after_the_event_loop_has_closed_raises_runtime_error():
+    reads = ReadInterrupter()
+    assert asyncio.run(reads.run(asyncio.sleep(0, "value"))) == "value"
+    with pytest.raises(RuntimeError, match="must run in a task"):
+        reads.run(asyncio.sleep(0)).send(None)
