@@ -83,8 +83,11 @@ class ThreadSafeEvent(asyncio.Event):
 
     async def wait_at_most(self, seconds: float) -> None:
         """Like `wait_and_clear`, but return after `seconds`, which may be infinite."""
+        if seconds == math.inf:
+            await self.wait_and_clear()
+            return
         with suppress(TimeoutError):
-            async with asyncio.timeout(None if seconds == math.inf else seconds):
+            async with asyncio.timeout(seconds):
                 await self.wait_and_clear()
 
 

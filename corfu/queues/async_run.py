@@ -212,11 +212,12 @@ class AsyncRun:
                 result = slot.call(job, context, deadline)
             except BaseException as error:  # noqa: BLE001 - the slot's task handles it
                 return _ThreadResult(job, context, deadline, error=error)
-            if (result is not None and inspect.isawaitable(result)) or runner.is_retried(job):
+            if (result is not None and inspect.isawaitable(result)) or job in runner.retried:
                 return _ThreadResult(job, context, deadline, result)
             self._awaitables_left = math.inf
             runner.finish(job, None)
-            if not slot.is_ready or (following := runner.poll()) is None:
+            must_prepare = runner.uses_processes and not slot.is_ready
+            if must_prepare or (following := runner.poll()) is None:
                 return None
             job, deadline = following, runner.begin(following)
 

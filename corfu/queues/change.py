@@ -75,7 +75,7 @@ class QueueChange:
 
     def finish(self, position: Position) -> None:
         """Store a job as finished, wherever it is and whoever holds it."""
-        self._set(PARKED_PREFIX, position, None)
+        self._set(job_key(PARKED_PREFIX, position), None)
         is_passed = self.view.is_passed(position, self.spans)
         self.set_claim(position, NO_CLAIM if is_passed else Claim(FINISHED))
 
@@ -84,8 +84,9 @@ class QueueChange:
         if claim.worker not in (NO_WORKER, FINISHED) and not claim.since:
             claim = Claim(claim.worker, claim.crashes, self._wall_time)
         self.jobs.add(position)
-        self._reads += job_key(PARKED_PREFIX, position), job_key(CLAIM_PREFIX, position)
-        self._set(CLAIM_PREFIX, position, encode_claim(self.view.fence, claim))
+        key = job_key(CLAIM_PREFIX, position)
+        self._reads += job_key(PARKED_PREFIX, position), key
+        self._set(key, encode_claim(self.view.fence, claim))
         # The claim of a span reads no rows of its jobs, so it must conflict in another way.
         self._writes_spans = self._writes_spans or not self.view.is_passed(position, self.spans)
 
@@ -123,6 +124,8 @@ class QueueChange:
     def delete_obsolete_rows(self) -> None:
         """Use the remaining room to delete rows that no longer have an effect."""
         view, end = self.view, self.spans[-1].start
+        if not (view.finished or view.obsolete):
+            return
         marked = (each for each in view.finished if each < end and each not in self.jobs)
         passed = (each for each in marked if view.is_passed(each, self.spans))
         for position in islice(passed, self.room):
@@ -139,8 +142,8 @@ class QueueChange:
             rows |= {RANGE_KEYS[each.first]: each.encode() for each in self._shared_ranges()}
         return RangeChange(list(dict.fromkeys([*self._reads, *rows])), list(rows.items()))
 
-    def _set(self, prefix: bytes, position: Position, value: bytes | None) -> None:
-        if self.view.rows.get(key := job_key(prefix, position)) != value:
+    def _set(self, key: bytes, value: bytes | None) -> None:
+        if self.view.rows.get(key) != value:
             self.rows[key] = value
 
     def _shared_ranges(self) -> list[QueueRange]:

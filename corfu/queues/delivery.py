@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping
-from itertools import repeat
+from itertools import repeat, starmap
 from typing import TypeVar
 
 from corfu.queues.context import WorkerContext
@@ -169,4 +169,4 @@ class JobDelivery:
 
 def _popped(items: deque[T]) -> list[T]:
     """Remove and return the present items of a deque to which other threads append."""
-    return [items.popleft() for _ in range(len(items))]
+    return list(starmap(items.popleft, repeat((), len(items)))) if items else []

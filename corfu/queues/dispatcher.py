@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing
 from functools import partial
 from itertools import chain
@@ -41,6 +41,7 @@ from corfu.queues.selection import JobSelection
 from corfu.queues.state import WRITE_INTERVAL_S
 from corfu.queues.table import until_available
 from corfu.queues.tasks import WorkerTasks
+from corfu.queues.view import ALL_SLOTS, QueueView
 from corfu.queues.waiting_workers import WaitingWorkers
 from corfu.queues.window import RecordWindow
 from corfu.queues.write_batch import WriteBatch, earlier_result, share_leased_slots
@@ -168,8 +169,8 @@ class QueueDispatcher:
         """End the background tasks."""
         await self._tasks.aclose()
 
-    async def _retrying(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        return await until_available(self._log, self._context.options.name, attempt)
+    def _retrying(self, attempt: Callable[[], Awaitable[T]]) -> Coroutine[object, object, T]:
+        return until_available(self._log, self._context.options.name, attempt)
 
     def _forget(self, worker: int) -> None:
         self._answers.pop(worker, None)
@@ -232,7 +233,7 @@ class QueueDispatcher:
         has_only_rows = bool(batch.change.jobs) and batch.change.spans == view.spans
         is_hurried = self._conflicts > 1 and due_in_s <= 0 and has_only_rows
         results = batch.finish(None if is_hurried else self._selection(batch.change, now))
-        is_blocking = self._window.is_full and self._waiting.has_demand
+        is_blocking = self._waiting.has_demand and self._window.is_full
         if batch.change.is_empty:
             self._report_read_error()
             await self._wait(now, math.inf)
@@ -317,16 +318,14 @@ class QueueDispatcher:
         has_spans = len(view.spans) > 1
         if (start := view.first_unclaimed) != UNSET:
             window = self._move_window()
-            has_unread = bool(window.indexes(start, UNSET))
+            has_unread = bool(window.positions) and window.positions[-1] >= start
             is_pending = has_spans or has_unread
             cursor = view.spans[0].start if is_pending else max(start, window.reached)
-        served = view.shared | slot_bits(each for each in view.ranges if each.worker != NO_WORKER)
-        unserved = b"" if has_spans else pack_slots(~served)
         due, _ = next(view.claimable(), (math.inf, None))
         self.status = QueueStatus(
             self._table.offset,
             view.reset_fence,
-            SlotSharing(view.fence, pack_slots(~view.shared), unserved),
+            _slot_sharing(view),
             min(cursor, view.first_parked),
             has_backlog=has_unread or due <= self._log.wall_time(),
         )
@@ -386,3 +385,11 @@ class QueueDispatcher:
 
     async def _list_members(self) -> frozenset[int]:
         return await self._connection.list_members(self._group, self._log.deadline(None))
+
+
+def _slot_sharing(view: QueueView) -> SlotSharing:
+    if view.shared == ALL_SLOTS:
+        return SlotSharing(view.fence)
+    served = view.shared | slot_bits(each for each in view.ranges if each.worker != NO_WORKER)
+    unserved = b"" if len(view.spans) > 1 else pack_slots(~served)
+    return SlotSharing(view.fence, pack_slots(~view.shared), unserved)

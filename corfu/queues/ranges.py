@@ -28,6 +28,8 @@ FENCE_KEY = b"F"
 RANGE_KEYS = tuple(b"R%b" % first.to_bytes(2) for first in range(GROUP_SLOTS))
 """The key of a range's row, by its first slot."""
 
+_FIRST_SLOTS = {key: first for first, key in enumerate(RANGE_KEYS)}
+
 NO_WORKER = 0
 
 UNSET = Position(OFFSET_MAX, 0)
@@ -92,12 +94,12 @@ def position_slot(position: Position) -> int:
 def stored_ranges(rows: Mapping[bytes, bytes]) -> list[QueueRange]:
     """Return a queue's ranges in ascending order. Slots may lack one. Raises WireError."""
     found = []
-    for first, value in enumerate(map(rows.get, RANGE_KEYS)):
-        if value is not None:
-            if len(value) < _RANGE.size:
-                raise WireError(f"the row {RANGE_KEYS[first]!r} is not a slot range of a queue")
-            offset, index, *fields = _RANGE.unpack_from(value)
-            found.append(QueueRange(first, Position(offset, index), *fields))
+    # The intersection iterates over the smaller dict.
+    for key in sorted(_FIRST_SLOTS.keys() & rows.keys()):
+        if len(value := rows[key]) < _RANGE.size:
+            raise WireError(f"the row {key!r} is not a slot range of a queue")
+        offset, index, *fields = _RANGE.unpack_from(value)
+        found.append(QueueRange(_FIRST_SLOTS[key], Position(offset, index), *fields))
     if all(left.end <= right.first for left, right in pairwise(found)):
         return found
     # This client still has rows that were trimmed, and that a later claim has therefore not seen.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from asyncio import CancelledError
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Container, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -58,6 +58,7 @@ class JobRunner:
 
     Attributes:
         running: The jobs whose calls have not ended, each with its deadline by the lease clock.
+        retried: Those for which the handler has called `Job.retry`.
         active_at: When a call last ended.
         stop_signals: How often SIGINT or SIGTERM has arrived.
         timeout_s: The time limit of a call, which may be infinite.
@@ -87,6 +88,7 @@ class JobRunner:
         self.stop_signals = 0
         self._source = source
         self._buffer, self._outcomes = source.context.buffer, source.context.outcomes
+        self.retried: Container[Job] = self._outcomes.deferred_retries
         self._backoff = backoff if callable(backoff) else checked_delay(backoff, "backoff")
         self._failures: list[BaseException] = []
         self._interrupted: dict[Job, float] = {}
@@ -110,10 +112,6 @@ class JobRunner:
         deadline = self.running[job] = self.now() + self.timeout_s
         return deadline
 
-    def is_retried(self, job: Job) -> bool:
-        """Return True if the handler has called the job's `retry`."""
-        return job in self._outcomes.deferred_retries
-
     def finish(self, job: Job, error: BaseException | None) -> None:
         """Give a job its outcome once its call has ended (rule `queue-call-keeps-claim`).
 
@@ -126,7 +124,7 @@ class JobRunner:
         del self.running[job]
         self._outcomes.in_call.discard(job)
         if job._outcomes is not None:
-            job.ack()
+            job._finish().acks.append(job)
         else:
             self._outcomes.submit_retry(job, counts=not self._is_interrupted(job))
 

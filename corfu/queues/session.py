@@ -49,6 +49,7 @@ class QueueSession:
         self._context = context
         self._sender = context.worker, streams_digest(options.streams)
         self._changed = ThreadSafeEvent()
+        self._step_number, self._notified_step = 0, -1
         self._tasks = WorkerTasks(context.buffer.fail)
         self._router = DispatcherRouter(context, log, connection, self._tasks, self._on_status)
         self._reader = QueueReader(log, options.name, options.streams, options.on_lost)
@@ -69,7 +70,7 @@ class QueueSession:
     async def run(self) -> None:
         """Serve until the worker has closed and stored everything. Raises the table's errors."""
         context = self._context
-        context.buffer.wake = context.outcomes.wake = self._changed.notify
+        context.buffer.wake = context.outcomes.wake = self._wake
         context.membership.on_reply = self._on_heartbeat
         async with aclosing(self._tasks):
             try:
@@ -78,6 +79,13 @@ class QueueSession:
                 await self._router.finish()
             finally:
                 context.buffer.clear()
+
+    def _wake(self) -> None:
+        """Have another step follow the present one. Any thread may call this."""
+        # A notification from another thread is a system call, and one for each step is enough.
+        if (number := self._step_number) != self._notified_step:
+            self._changed.notify()
+            self._notified_step = number
 
     def _on_heartbeat(self) -> None:
         self._changed.notify()
@@ -98,6 +106,7 @@ class QueueSession:
         """Make the next write, or wait until one may be necessary."""
         context = self._context
         self._changed.clear()
+        self._step_number += 1
         # These two must be read before the outcomes that precede them.
         flushes, is_closing = len(context.flushes), context.is_closing
         self._delivery.collect()

@@ -85,6 +85,8 @@ class QueueView:
 
     def range_of(self, position: Position) -> QueueRange | None:
         """Return the range of a record's slot, if that has one."""
+        if len(self.ranges) == 1 and self.shared == ALL_SLOTS:
+            return self.ranges[0]
         slot = position_slot(position)
         index = bisect_right(self.ranges, slot, key=_FIRST) - 1
         return self.ranges[index] if index >= 0 and slot < self.ranges[index].end else None
@@ -124,6 +126,8 @@ class QueueView:
     @property
     def first_unclaimed(self) -> Position:
         """The start of the first span that no worker holds."""
+        if (first := self.spans[0]).worker == NO_WORKER:
+            return first.start
         return next(each.start for each in self.spans if each.worker == NO_WORKER)
 
     @property

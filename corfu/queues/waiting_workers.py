@@ -56,7 +56,8 @@ class WaitingWorkers:
         """Remove and return the requests that have an earlier state of the slots."""
         if status.sharing != self._sharing:
             self._sharing, self._unchecked = status.sharing, dict(self.requests)
-        unchecked = self._unchecked.values()
+        if not (unchecked := self._unchecked.values()):
+            return []
         differing = [each for each in unchecked if each.status.sharing != status.sharing]
         self._unchecked = {each.worker: each for each in differing}
         outdated = [each for each in differing if each.status.offset <= status.offset]

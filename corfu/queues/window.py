@@ -37,11 +37,13 @@ class RecordWindow:
     @property
     def is_full(self) -> bool:
         """Whether reading must pause."""
-        return len(self.indexes(self._wanted, UNSET)) >= self._capacity
+        positions, capacity = self.positions, self._capacity
+        return len(positions) >= capacity and positions[-capacity] >= self._wanted
 
     def indexes(self, start: Position, end: Position) -> range:
         """Return the indexes of the records in `[start, end)`."""
-        return range(bisect_left(self.positions, start), bisect_left(self.positions, end))
+        stop = len(self.positions) if end == UNSET else bisect_left(self.positions, end)
+        return range(bisect_left(self.positions, start), stop)
 
     def add(self, records: Sequence[StreamRecord], reached: Position, now: float) -> None:
         """Add the next records. The streams have no others below `reached`."""

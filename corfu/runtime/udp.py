@@ -13,6 +13,7 @@ import select
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache
 from types import ModuleType
 
 import asyncio_dgram
@@ -326,13 +327,15 @@ class _QuietDatagramServer(DatagramServer):
             self.close()
 
 
+@cache
 def _keep_freed_memory() -> None:
     """Make the C library keep several MB of freed memory for reuse.
 
     By default it returns free memory above 128 KB, which is less than two entries, to the kernel. A
     scan then acquired and released its memory 300 times per second, and used 10% more CPU time.
     Freeing one large block raises glibc's threshold to twice the block's size, and has no effect
-    with other C libraries. The block is never touched, so it occupies no memory.
+    with other C libraries. The block is never touched, so it occupies no memory. This runs only
+    once, because a later block would come from the heap, and be filled with zeros.
     """
     bytes(_KEPT_BYTES // 2)
 

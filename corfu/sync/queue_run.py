@@ -134,7 +134,7 @@ class BlockingRun:
                 refuse_coroutine(result)
         except BaseException as error:  # noqa: BLE001 - the job is retried, or `finish` raises it
             failure = error
-        if not self._is_inline and (failure is not None or runner.is_retried(job)):
+        if not self._is_inline and (failure is not None or job in runner.retried):
             self._wait_for_signal_handlers()
         runner.finish(job, failure)
 
