@@ -303,10 +303,12 @@ class Cluster:
 
     async def _poll_layout(self) -> None:
         """Learn of new replicas while the known ones still run: rule `clients-know-a-replica`."""
+        # The first poll is due even if the process is suspended during this sleep.
+        due = self.endpoint.now() + LAYOUT_POLL_S
         await self.endpoint.sleep(NEW_CLIENT_S)
         self.keep_alive_heads_and_replicas()
         for turn in itertools.count():
-            await self.endpoint.sleep(LAYOUT_POLL_S)
+            await self.endpoint.sleep(LAYOUT_POLL_S if turn else max(0, due - self.endpoint.now()))
             self._has_reply = False
             await self.refresh(self._leader or self._leader_by_layout())
             if not self._has_reply and (units := self.layout.units):
