@@ -97,7 +97,7 @@ async def test_unit_whose_machine_lost_power_under_sync_os_comes_back_by_itself(
             unit = await cluster.restart(unit)
             assert "serves nothing until the cluster has dropped it" in unit.output()
             await until(
-                lambda: "ready" in unit.output().partition("becomes a spare")[2], seconds=HEALTHY_S
+                lambda: "ready" in unit.output().partition("new incarnation")[2], seconds=HEALTHY_S
             )
             health = await _healthy(cluster)
             await appending.more(20)

@@ -129,6 +129,8 @@ async def test_skipped_records_make_a_copy_incomplete(east, west, cause):
     assert await history(copy) == [b"0"]
     await log.transact(append_count)
     await (log.trim(corfu.LATEST, force=True) if cause == "trim" else lose_the_chain(east, log))
+    # A mirror skips only up to the tail at its start, and abandoning a chain raises that tail.
+    await asyncio.sleep(5)
     async with running(east, west, None, skips=True):
         await asyncio.sleep(BOUNDS_VALID_S)
     with pytest.raises(TrimmedError, match="its mirror could not copy"):

@@ -62,7 +62,9 @@ def test_readers_that_queue_for_longer_than_their_timeout_are_served_once(monkey
         alone, began = len(selections), world.loop.now
         assert await asyncio.gather(*map(scan, readers)) == [100] * 60
         assert world.loop.now - began > 1.0
-        assert len(selections) - alone == 60 * alone > 0
+        # About a dozen Reads time out before a notice arrives. Each is sent again with a new id,
+        # which replaces it in the queue unless the unit has served it in the meantime.
+        assert 0 < 60 * alone <= len(selections) - alone <= 60 * alone + 2
         assert epoch(world) == before
 
     in_world(steps, seed, read_byte_s=12 * READ_BYTE_S)
