@@ -83,3 +83,11 @@ def test_seed_with_cancellations_and_lowered_limits_passes_and_repeats():
     kinds = "writes", "reads", "table calls", "queue calls", "members"
     assert {f"{kind} cancelled" for kind in kinds} <= report.faults.keys()
     assert report == passing_run(0, options)
+
+
+def test_batch_of_several_transactions_with_small_reads_is_not_reported_as_starving():
+    seed = 11300160
+    options = MIXED.options(seed)
+    assert options.client.read_bytes == 1
+    assert "transactional.processing.PROCESS_BATCH_SIZE=2" in options.limits
+    assert progress_problem(seed) is None

@@ -28,9 +28,10 @@ async def until_available(call: Callable[[], Awaitable[T]]) -> T:
         await asyncio.sleep(0.05)
 
 
-async def connect(world: World, *, ordered: bool = False) -> LogClient:
+async def connect(world: World, *, ordered: bool = False, read_bytes_min: int = 1) -> LogClient:
     """Open a client that belongs to the calling process, however long that takes."""
-    return await until_available(partial(world.open_client(ordered)[0].open, timeout=5))
+    log, _ = world.open_client(ordered, read_bytes_min=read_bytes_min)
+    return await until_available(partial(log.open, timeout=5))
 
 
 async def open_log(world: World) -> LogClient:
