@@ -166,8 +166,12 @@ class RowReader:
     async def _segment_page(
         self, segment: LocalSegment, only: Filter | None, start: Offset, end: Offset
     ) -> RowPage:
+        if only is not None and _is_dense(segment, only):
+            page = await self._segment_page(segment, None, start, end)
+            # Only the index knows whether a damaged block had a matching row.
+            if all(row.entry for row in page.rows):
+                return page
         numbers = segment.blocks_between(start, end)
-        only = None if only is None or _is_dense(segment, only) else only
         matches = await self._matches(segment, only, numbers) if numbers else []
         if matches == []:
             return RowPage([], end)
@@ -230,7 +234,9 @@ class RowReader:
             own = data[block.position - position :][: block.length]
             if xxh3_64_intdigest(own) == block.digest:
                 rows += [r for n, r in enumerate(decode_rows(own), block.first_row) if n in wanted]
-            else:
+            elif matches is None or any(
+                segment.block(segment.block_of(row)) == block for row in matches
+            ):
                 rows.append(lost_row(block.first, block.last))
         last = Offset(end - 1)
         return [

@@ -7,6 +7,7 @@ from contextlib import aclosing, suppress
 import pytest
 
 import corfu
+from corfu.embedded.segment import BLOCK_ROWS_MAX
 from corfu.formats.compression import EntryCodec
 from tests.sim.archive import dictionary_client, fill, read
 from tests.sim.embedded import FILE_BYTES, all_bytes, embedded_test
@@ -236,6 +237,27 @@ async def test_damaged_segment_is_a_loss_even_after_a_rewrite(folder, fault):
         assert [each.position async for each in log.stream("a").scan(on_lost="skip")] == [later]
         await log.stream("b").erase_key("k1", purge=True)
         assert name not in folder.segments()
+
+
+@pytest.mark.parametrize(
+    ("size", "others"),
+    [(10, [bytes(70_000)] * 3), (60_000, [b"b"] * 2 * BLOCK_ROWS_MAX)],
+    ids=["indexed", "dense"],
+)
+@embedded_test(file_bytes=8 << 20)
+async def test_damaged_block_does_not_affect_a_stream_without_rows_in_it(folder, size, others):
+    log = await folder.log()
+    written = [await log.stream("a").append(bytes(size)) for _ in range(50)]
+    between = [await log.stream("b").append(data) for data in others]
+    written.append(await log.stream("a").append(b"last"))
+    await log.purge()
+    (segment,) = log.internals.backend._catalog.segments
+    middle = between[len(between) // 2].offset
+    (number,) = segment.blocks_between(middle, middle + 1)
+    flip(folder.disk, segment.file.name, segment.block(number).position)
+    assert [each.position async for each in log.stream("a").scan()] == written
+    with pytest.raises(corfu.LostError):
+        await read(log, "b")
 
 
 @embedded_test()
