@@ -126,7 +126,7 @@ async def test_redis_peer_is_measured_in_the_mode_that_it_names(
 ) -> None:
     require("redis")
     durability = await measure_all_workloads("redis", Setup(sync=sync), tmp_path)
-    assert durability.endswith("always" if sync is SyncMode.ALWAYS else "everysec")
+    assert f"appendfsync {'always' if sync is SyncMode.ALWAYS else 'everysec'}," in durability
     assert sum(path.stat().st_size for path in _found(tmp_path, "appendonlydir/*")) > 10_000
 
 

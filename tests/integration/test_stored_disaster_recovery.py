@@ -18,7 +18,7 @@ from corfu.sequencer.handlers.maintenance import MaintenanceWindows
 from corfu.tools.cli.deployment.deploy_restore import restore_in, restore_with
 from tests.integration.gateways import kafka_login
 from tests.integration.releases import on_free_ports, unpacked
-from tests.integration.running import DEADLINE_S, dev, free_shape, json_of
+from tests.integration.running import DEADLINE_S, dev, eventually, free_shape, json_of
 from tests.integration.running import corfu as run_corfu
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -128,4 +128,8 @@ def test_stored_recovery_keeps_vacancies_lost_offsets_and_maintenance(stored):
             list(log.scan())
         records = [each.data for each in log.scan(on_lost="skip")]
         assert records == [b"before", b"flushed", b"after", b"new"]
-        assert b"was removed by a recovery" in run_corfu("status", cluster=running).stdout
+        # The replica's counters are unavailable until the membership list has its new port.
+        eventually(
+            lambda: run_corfu("status", cluster=running).stdout,
+            lambda report: b"was removed by a recovery" in report,
+        )
