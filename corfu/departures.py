@@ -57,5 +57,5 @@ def departure_text(departure: Departure, at: float | None) -> str:
     when = "" if at is None else f" at {timestamp_text(at)}"
     left = f"unit {unit.id}, at {unit.address}, left the layout{when} (epoch {departure.epoch})"
     if departure.abandoned:
-        return f"{left}: it was abandoned, and comes back only if it is formatted anew"
+        return f"{left}: it was abandoned, and comes back only if it is formatted again"
     return f"{left}: start it again, and it comes back by itself; if its disk is lost, add a spare"

@@ -1,7 +1,7 @@
 """The rule for restriping: a closed segment gets other chains, possibly another number of them.
 
 Clients reject a layout that has a unit in two chains of a segment. The entries of a retired chain
-can therefore move to the other chains of their segment only if all its offsets are assigned anew.
+can therefore move to the other chains of their segment only if all its offsets are assigned again.
 """
 
 from __future__ import annotations

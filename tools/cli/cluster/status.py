@@ -398,7 +398,7 @@ def _print(report: StatusReport) -> None:
         console.print(line, soft_wrap=True, emoji=False, markup=False)
     for record in best.goal_records:
         if record.status is GoalStatus.ACTIVE:
-            console.print(f"under way: {record.goal}", style="yellow", soft_wrap=True)
+            console.print(f"in progress: {record.goal}", style="yellow", soft_wrap=True)
     for remark in (*health.remarks, *(departure_text(each, at) for each, at in report.left)):
         console.print(f"note: {remark}", style="yellow", soft_wrap=True)
     for problem in health.problems:

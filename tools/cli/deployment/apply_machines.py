@@ -234,7 +234,7 @@ class _MachineDeployment(abc.ABC):
             list(pool.map(install_on, dict.fromkeys(each.host for each in servers)))
 
     def stop(self, inventory: Inventory, servers: Sequence[Server]) -> None:
-        """See `Deployment`. A machine that is not in the file may have failed for good."""
+        """See `Deployment`. A machine that is not in the file may have failed permanently."""
         for host in dict.fromkeys(each.host for each in servers):
             stopped = [each for each in servers if each.host == host]
             if host not in self.platform.hosts and not self.platform.is_reachable(host):

@@ -101,12 +101,12 @@ class Nemesis:
     async def _schedule(self) -> None:
         options, loop = self._world.options, self._world.loop
         # A run that `partial_s` lengthens has no more faults than it would otherwise have.
-        stretch = (
+        gap_factor = (
             options.partial_s / options.seconds if options.partial_s > options.seconds > 0 else 1
         )
         while True:
             gap_s = self._rng.expovariate(1 / options.fault_gap_s)
-            await asyncio.sleep(gap_s * stretch if self._drawn else gap_s)
+            await asyncio.sleep(gap_s * gap_factor if self._drawn else gap_s)
             await self._no_rot.wait()
             kind = self._rng.choice(options.kinds)
             if (

@@ -38,7 +38,7 @@ def test_unit_of_an_abandoned_chain_comes_back_only_formatted() -> None:
     after = layout(2, closed, Segment(Offset(9), None, PAIRS[:1]))
     found = departures((BOTH, after), {UnitId(3), UnitId(4)})
     assert [(each.unit.id, each.abandoned) for each in found] == [(3, True), (4, True)]
-    assert "formatted anew" in departure_text(found[0], None)
+    assert "formatted again" in departure_text(found[0], None)
 
 
 def test_duration_is_formatted_with_useful_precision() -> None:
