@@ -26,6 +26,7 @@ from .world import Host, World
 _SHARE = 0.6
 _HOSTS_MAX = 6
 _TIMEOUT_S = 3.0
+_SHORT_GRACE_S = 5.0
 
 
 def with_some_archiver_changes(options: Options, seed: int) -> Options:
@@ -34,7 +35,8 @@ def with_some_archiver_changes(options: Options, seed: int) -> Options:
     # A disaster ends the operator's client, and may undo the changes.
     if not options.archivers or options.object_store or options.disasters or rng.random() >= _SHARE:
         return options
-    sequencer = structs.replace(options.sequencer, archiver_grace_s=rng.choice((5.0, 5.0, 600.0)))
+    grace_s = rng.choice((_SHORT_GRACE_S, _SHORT_GRACE_S, 600.0))
+    sequencer = structs.replace(options.sequencer, archiver_grace_s=grace_s)
     return replace(options, archiver_changes=rng.randint(2, 7), sequencer=sequencer)
 
 
@@ -123,7 +125,7 @@ class ArchiverOperator:
         # The leader may still add it, from its last heartbeat.
         await asyncio.sleep(1 if self._is_member(host, retiring=False) else 10)
         while self._is_member(host, retiring=False):
-            if world.options.sequencer.archiver_grace_s > world.options.settle_s:
+            if world.options.sequencer.archiver_grace_s > _SHORT_GRACE_S:
                 with suppress(UnavailableError, UsageError):
                     await set_retiring(log, [host.address], _TIMEOUT_S)
             await asyncio.sleep(0.5)
