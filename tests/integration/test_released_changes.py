@@ -44,6 +44,13 @@ def test_goals_commands_directory_rows_and_inventory_are_decoded(folder):
     ]
 
 
+def test_stream_that_the_archive_has_listed_again_stays_exempt_from_the_limit(tmp_path):
+    """This is the replica of the same cluster, after its archive was turned on."""
+    _, directory, _ = read_replica(unpacked("a8f9dd44", tmp_path) / "sequencer-1")
+    assert directory.entries(Kind.STREAM).keys() == {b"kept", b"deleted"}
+    assert directory.count(Kind.STREAM) == 1
+
+
 def test_cluster_opens_with_its_restriped_entries_and_accepts_appends(folder):
     for unit in (folder / "storage-1", folder / "storage-3"):
         assert [each.port for each in read_replicas(disk_of(unit))] == [16860, 31238]

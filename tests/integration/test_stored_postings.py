@@ -8,8 +8,9 @@ import asyncio
 import pytest
 
 import corfu
+from corfu.storage_units.storage.posting_file import read_footer
 from corfu.tools.cli.clients.stream_stats import ReadBudget
-from tests.integration.releases import on_free_ports, unpacked
+from tests.integration.releases import disk_of, on_free_ports, unpacked
 from tests.integration.running import DEADLINE_S, dev
 from tests.sim.inspection import figures, meter_of
 
@@ -29,6 +30,14 @@ async def test_stored_posting_file_answers_reads_by_key(tmp_path):
                 assert int((await orders.last(key=f"order-{number}")).data) == found[-1]
     (unit_log,) = folder.rglob("storage-1.log")
     assert "postings-" not in unit_log.read_text()
+
+
+def test_stored_files_of_two_stripes_with_equal_bounds_are_both_accepted(tmp_path):
+    disk = disk_of(unpacked("a8f9dd44", tmp_path) / "postings")
+    assert {read_footer(disk, name).offsets for name in disk.names()} == {
+        range(20),
+        range(0, 20, 2),
+    }
 
 
 async def test_stored_totals_count_the_records_and_a_table_keeps_a_released_name(tmp_path):
