@@ -59,6 +59,15 @@ async def test_series_without_a_marker_is_continued(source):
     assert [*points, await source.back_up()] == await points_of(source)
 
 
+@backup_test
+async def test_series_is_continued_although_the_next_one_has_left_its_marker(source):
+    points = [await source.back_up()]
+    source.store.objects[marker_name(2)] = b""
+    writer = await source.writer()
+    points += [await writer.add_point() for _ in range(3)]
+    assert [*points, await source.back_up()] == await points_of(source)
+
+
 @pytest.mark.parametrize("series_s", [0, 3600])
 @backup_test
 async def test_second_backup_is_noticed_and_its_point_is_kept(source, series_s):

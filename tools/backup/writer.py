@@ -223,7 +223,9 @@ class BackupWriter:
         """Return the series of the last point. Files that it does not list may be deleted."""
         index, named = self._index, self._listing.named
         names = marker_name(index.series), *(each.name for each in index_names(named)[-1])
-        listing = Listing({name: named[name] for name in names}, filter(self._has, index.files()))
+        # The marker is missing if that of a later series, which has no index, has replaced it.
+        sizes = {name: named[name] for name in names if name in named}
+        listing = Listing(sizes, filter(self._has, index.files()))
         return NewestSeries(listing, index, index.points[-1])
 
     def _can_continue(self, found: NewestSeries) -> bool:
