@@ -17,6 +17,7 @@ from corfu.errors import AppendError, TrimmedError, UnavailableError
 from corfu.formats.batches import make_batch
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import HEADERS_BYTES_MAX, encode_new_headers
+from corfu.gateway.kafka.state.levels import FIRST_LEVEL
 from corfu.messages import FEATURE_TOKEN_STREAMS
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.workload.recorded_transactions import RecordedTransaction
@@ -69,9 +70,12 @@ class SharedStreamWorkload:
         self._rows = TransactionHistory(world, _AUDIT)
         self._clients = ClientProcesses(world, "writer")
         self._canceller = Canceller(world, "stream calls")
+        self._allows_large = gateways is None or world.options.gateway_level >= LARGE_LEVEL
+        if world.options.shared_stream_guarded and world.options.gateway_level == FIRST_LEVEL:
+            # At this level, a guarded stream has no topic.
+            gateways = None
         self._gateways = gateways
         self._producer = None if gateways is None else gateways.client("entities")
-        self._allows_large = gateways is None or world.options.gateway_level >= LARGE_LEVEL
         self._gap_s = world.options.shared_stream_gap_s
         self._is_ending = False
         self._pauses_before_commit = True
