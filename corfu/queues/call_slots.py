@@ -8,15 +8,18 @@ import math
 import traceback
 from collections.abc import Awaitable
 from contextvars import Context, copy_context
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from corfu.errors import UsageError
 from corfu.queues.jobs import Job, Outcomes, RemoteHandlerError, error_text
 from corfu.queues.runner import JobHandler, JobRunner
-from corfu.runtime.call_process import CallProcess, pickled_function
 from corfu.runtime.interrupts import InterruptibleCaller
 from corfu.runtime.loggers import warn_always
 from corfu.stream_records import StreamRecord
+
+if TYPE_CHECKING:
+    # Its import of `multiprocessing` would slow the start of every program.
+    from corfu.runtime.call_process import CallProcess
 
 REPORT_AFTER_S = 1.0
 """How long an interrupted `run` waits for its calls before it reports them."""
@@ -111,6 +114,8 @@ class ProcessSlot(CallSlot):
     def prepare(self) -> None:
         """See `CallSlot`. Raises UsageError if the process cannot load the handler."""
         self.close()
+        from corfu.runtime.call_process import CallProcess
+
         process = self._process = CallProcess()
         process.must_kill |= self._is_interrupted
         try:
@@ -184,5 +189,7 @@ def new_slots(runner: JobRunner) -> list[CallSlot]:
     """Return the slots of a call of `run`. Raises UsageError if the handler does not suit them."""
     if not runner.uses_processes:
         return [ThreadSlot(runner) for _ in range(runner.parallel)]
+    from corfu.runtime.call_process import pickled_function
+
     function = pickled_function(_ChildHandler(runner.handle))
     return [ProcessSlot(runner, function) for _ in range(runner.parallel)]

@@ -19,7 +19,6 @@ import os
 from collections.abc import Sequence
 
 import corfu.client.connecting
-import corfu.embedded.opening
 from corfu.address_map import GivenAddressMap
 from corfu.addresses import GivenAddresses
 from corfu.client.settings import ClientSettings
@@ -80,7 +79,7 @@ def local(
     large: bool | None = None,
 ) -> SyncLog:
     """Open the embedded log in a folder. See `corfu.local`."""
-    opening = corfu.embedded.opening.local(
+    opening = corfu.local(
         path,
         file_bytes=file_bytes,
         row_cache_bytes=row_cache_bytes,

@@ -23,6 +23,10 @@ def loaded_by(statement: str) -> set[str]:
     return set(result.stdout.split())
 
 
+def test_blocking_client_loads_neither_the_embedded_log_nor_multiprocessing() -> None:
+    assert loaded_by("import corfu.sync").isdisjoint({"corfu.embedded", "multiprocessing"})
+
+
 def test_import_of_corfu_loads_no_client_and_nothing_of_others() -> None:
     loaded = loaded_by("import corfu")
     heavy = {"asyncio", "asyncio_dgram", "cbor2", "click", "rich", "uvloop", "xxhash"}
