@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from corfu.client.appends.large_limits import check_record_size
 from corfu.client.appends.packing import Call, EntrySize, Submitted
@@ -18,6 +18,7 @@ from corfu.formats.labels import (
     Headers,
     NewRecord,
     new_common_record,
+    new_keyless_records,
     new_record,
 )
 from corfu.log_internals import LogInternals
@@ -291,6 +292,10 @@ class Stream:
         return await append_if_unchanged(log, records, since, deadline, guarded=self._is_guarded)
 
     def _own_records(self, records: Sequence[bytes | str | NewRecord]) -> tuple[NewRecord, ...]:
+        if isinstance(records, list | tuple) and {*map(type, records)} == {bytes}:
+            values = cast("Sequence[bytes]", records)
+            if max(map(len, values)) <= _SMALL_BYTES:
+                return new_keyless_records(self._name, values)
         own = [
             each if isinstance(each, NewRecord) else self.record(each)
             for each in checked_records(records, checked_data)

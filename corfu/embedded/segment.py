@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import Struct, msgpack
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 from corfu.embedded.manifest import SegmentFile, segment_name
 from corfu.embedded.rows import first_offset, time_us_of
@@ -207,11 +207,14 @@ class SegmentEncoder:
 
     def _finish_block(self) -> None:
         rows, self._open_rows, self._open_bytes = self._open_rows, [], 0
-        data = b"".join(part for row in rows for part in (row.encode_prefix(), row.entry))
+        position, digest = self._size, xxh3_64()
+        for row in rows:
+            for part in (row.encode_prefix(), row.entry):
+                digest.update(part)
+                self._append(part)
         contents = first_offset(rows[0]), rows[-1].offset, max(map(time_us_of, rows))
-        extent = self._size, len(data), xxh3_64_intdigest(data)
+        extent = position, self._size - position, digest.intdigest()
         self._blocks.append(SegmentBlock(*contents, self.rows - len(rows), *extent))
-        self._append(data)
 
     def _append(self, data: bytes) -> None:
         self._unwritten.append(data)

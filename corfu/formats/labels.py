@@ -297,6 +297,11 @@ def new_common_record(
     return NewRecord(stream, data, key, pairs, time_us, columns | _HEADED, size)
 
 
+def new_keyless_records(stream: str, values: Sequence[bytes]) -> tuple[NewRecord, ...]:
+    """Like `new_record`, for many records that have only data."""
+    return tuple([NewRecord(stream, data, None, (), None, _LABELLED, 0) for data in values])
+
+
 _BARE = NewRecord("", b"", None, (), None, 0, 0)
 """Stands for a record without a stream, in an entry with labels."""
 
