@@ -136,7 +136,11 @@ class SeedChoices:
         if self.features_of(seed) - {"archive"} == {"conditions"}:
             # These checks take most of a short run's time, and use no shared stream.
             options = replace(options, burst_calls=0, cancelled_writes=False, lasting_kinds=())
-        return replace(options, limits=draw_limits(options, seed))
+        limits = draw_limits(options, seed)
+        if options.object_store and any("STATES_PER_MESSAGE_MAX" in each for each in limits):
+            # A pass of compaction then covers few streams, so a purge rewrites each file often.
+            options = replace(options, settle_s=2 * options.settle_s)
+        return replace(options, limits=limits)
 
     def _drawn_workloads(self, seed: int) -> Options:
         options = draw_with_features(seed, self.features_of(seed))
