@@ -63,7 +63,7 @@ def test_later_commits_sort_higher_even_in_one_second_or_with_a_wrong_clock(repo
     assert [each.dev for each in versions] == [
         20300102030405, 20300102030406, 20300102030407, 20300131230000,
     ]  # fmt: skip
-    assert Version("0.1.0") < versions[0]
+    assert versions[0].base_version == "0.6.0"
     assert versions[-1].local == f"g{git(repository, 'rev-parse', 'HEAD')[:7]}"
 
 
@@ -81,7 +81,7 @@ def test_tag_names_a_release_that_sorts_between_its_neighbours(repository, tmp_p
     git(repository, "tag", "v7.2.0")
     assert project_version(repository) == "7.2.0"
     assert project_version(archive(repository, tmp_path / "archive")) == "7.2.0"
-    assert before < Version("7.2.0") < commit(repository) < Version("7.2.1")
+    assert before < Version("7.2.0") < commit(repository) < Version("7.3.0")
 
 
 def test_uncommitted_changes_give_another_version(repository):
@@ -95,8 +95,7 @@ def test_uncommitted_changes_give_another_version(repository):
 def test_copy_without_git_is_identified_by_its_sources(repository):
     shutil.rmtree(repository / ".git")
     first = project_version(repository)
-    assert re.fullmatch(r"[0-9.]+\.dev0\+s[0-9a-f]{7}", first)
-    assert Version(first) > Version("0.1.0")
+    assert re.fullmatch(r"0\.6\.0\.dev0\+s[0-9a-f]{7}", first)
     (repository / "corfu/_native.so").write_text("built")
     assert project_version(repository) == first
     (repository / "corfu/log.py").write_text("two")
