@@ -242,7 +242,7 @@ async def _read_chain(
     budget_s = _READ_WAIT_MS / 1000 + context.settings.probe_budget_s
     reply = await context.ask(span.tail_unit.address, message, budget_s)
     if reply is None:
-        # A unit of the first release ignores filtered Reads, and must not block trims.
+        # A unit of release 0.1 ignores filtered Reads, and must not block trims.
         plain = Read(context.driver.new_request(), epoch, first, wanted.end, PART_BYTES_MAX, 0)
         reply = await context.ask(span.tail_unit.address, plain, budget_s)
     if not isinstance(reply, Entries) or reply.epoch != epoch:

@@ -18,7 +18,7 @@ RELEASE = re.compile(
     r"""\b(
         releases?\s\d+\b
         | (?<!\.)0\.1\.\d+(?!\.\d)  # a version, but not a part of an IP address
-        | a2c3329 | 038a95d | 3368f5f | 8c6af61
+        | a2c3329 | 038a95d | 3368f5f | 8c6af61 | 52516c6
     )""",
     re.VERBOSE | re.IGNORECASE,
 )

@@ -27,7 +27,7 @@ def write_identity(disk: Disk, cluster: bytes, incarnation: bytes, *, formatted:
 
 @dataclass(slots=True)
 class FirstLocalLog:
-    """An embedded log as the first release writes it."""
+    """An embedded log as release 0.1 writes it."""
 
     disk: Disk
     trim_mark: int = 0

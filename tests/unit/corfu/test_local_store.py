@@ -270,7 +270,7 @@ INCARNATION = b"incarnation-0001"
 def first_version(
     count: int, trim_mark: int = 0, settings: JournalSettings = SETTINGS
 ) -> tuple[FakeDisk, dict[int, bytes]]:
-    """Return a folder of the first release after a kill, and its entries by offset."""
+    """Return a folder of release 0.1 after a kill, and its entries by offset."""
     disk = FakeDisk()
     log = FirstLocalLog.fresh(disk, INCARNATION, settings)
     entries: dict[int, bytes] = {}

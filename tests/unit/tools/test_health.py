@@ -279,7 +279,7 @@ def test_disk_is_noted_from_60_percent_on_with_what_holds_it():
         "keeps the last 2 h: keep less (corfu retention set), or enlarge it"
     )
     assert "most of it is other files" in notes(10, 1)[0]
-    # Servers of the first release count nothing.
+    # Servers of release 0.1 count nothing.
     assert with_disk_usage(assess(ASKED, HEALTHY), {}).remarks == ()
 
 

@@ -1,4 +1,4 @@
-"""What programs and people have started or imported from `corfu.tools` since the first release."""
+"""What programs and people have started or imported from `corfu.tools` since release 0.1."""
 
 from __future__ import annotations
 
