@@ -47,6 +47,9 @@ class ClusterFeature(enum.Enum):
 NEWEST_VERSION = max(feature.version for feature in ClusterFeature)
 """The version that this release's replicas report."""
 
+OLDEST_VERSION = ClusterFeature.CHAINS.version
+"""The version of the previous release, which every replica needs and every leader enables."""
+
 
 def first_missing(version: int) -> ClusterFeature:
     """Return the oldest feature that a replica of an older version lacks."""
