@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from corfu.archive_counts import ALL_TOPICS
 from corfu.client.deleted_streams import REMOVAL_DELAY_S, remove_deleted_streams
 from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError, CorfuError, UnavailableError
@@ -30,6 +29,12 @@ from corfu.messages import (
     SeekArchive,
     SeekPartition,
     WriteArchiveFile,
+)
+from corfu.messages.overloads import (
+    ConfirmFilesDeleted,
+    FindLastArchived,
+    GetPartitionEnds,
+    RunTaskStep,
 )
 from corfu.types import Address, Offset
 
@@ -55,7 +60,7 @@ from .problems import Problems
 from .publisher import OutdatedError, Publisher
 from .purge import confirm_deleted
 from .reader_holds import ReaderHolds
-from .reads import read, seek
+from .reads import find_last, read, seek
 from .rebuild_handler import ManifestRebuildHandler
 from .row_reducer import RowReducer
 from .scheduler import TaskScheduler
@@ -63,7 +68,6 @@ from .settings import ArchiverSettings
 from .store import BadFileError, FileError, StoreError
 from .stream_index import Indexer
 from .task_runner import TaskRunner
-from .tasks import is_task_query
 from .view import ArchiveView
 
 _PLANNING_S = 20e-6
@@ -141,10 +145,14 @@ class Archive:
         """Answer a query. May raise StoreError, UnavailableError and UnreadableError."""
         copies = self.copies
         if isinstance(query, ListArchiveFiles):
-            return await self._list_files(query)
+            return await self._rebuilds.list_files()
+        if isinstance(query, ConfirmFilesDeleted):
+            await confirm_deleted(copies, await self._follower.current(), query.number)
+            return Completed()
         if isinstance(query, WriteArchiveFile):
-            handle = self.tasks.answer if is_task_query(query) else self._rebuilds.write
-            return await handle(query)
+            return await self._rebuilds.write(query)
+        if isinstance(query, RunTaskStep):
+            return await self.tasks.answer(query)
         if isinstance(query, LeaseArchiveFiles):
             copies.leases.renew(query)
             return Completed()
@@ -177,21 +185,17 @@ class Archive:
                 await copies.receive(file, query.source, frees_space=query.frees_space)
         return Completed()
 
-    async def _list_files(self, query: ListArchiveFiles) -> ArchiveResult:
-        if not query.replaced_until:
-            return await self._rebuilds.list_files()
-        await confirm_deleted(self.copies, await self._follower.current(), query.replaced_until[0])
-        return Completed()
-
     async def _read(self, view: ArchiveView, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
         catalog, codec = self.catalog, self._codec
         match query:
             case ReadArchive():
                 bytes_max = max(1, min(query.bytes_max, page_bytes))
                 return await read(catalog, self._key_indexes, self._reducer, view, query, bytes_max)
+            case FindLastArchived():
+                return await find_last(catalog, self._key_indexes, view, query)
             case SeekArchive():
                 return await seek(catalog, view, query)
-            case ReadPartition() if query.generation == ALL_TOPICS:
+            case GetPartitionEnds():
                 ends = (await partition_ends(catalog, view.manifest)).items()
                 return PartitionEnds(view.status.archived, tuple((*key, end) for key, end in ends))
             case ReadPartition():

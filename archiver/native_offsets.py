@@ -12,7 +12,6 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from corfu.archive_counts import ALL_TOPICS
 from corfu.client.log_client import LogClient
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import WireError
@@ -42,8 +41,11 @@ from .store import FileError
 
 PartitionEnds = Mapping[PartitionKey, int]
 
-NO_RECORDS = {(ALL_TOPICS, 0): 0}
-"""Part of every `Manifest.partition_ends`, so that empty ones are known to have been dropped."""
+NO_RECORDS = {(0, 0): 0}
+"""Part of every `Manifest.partition_ends`, so that empty ones are known to have been dropped.
+
+No topic has the generation 0.
+"""
 
 _PARTITIONS_KEPT = 4096
 """Beyond this many partitions, a manifest forgets those whose records are all deleted."""

@@ -24,6 +24,7 @@ from corfu.messages import (
     StreamUpdates,
     UpdateStreams,
 )
+from corfu.messages.overloads import ReportErasures
 from corfu.types import Offset, StreamId
 
 from .copies import Copies
@@ -260,7 +261,7 @@ class Publisher:
     async def finish_erasures(self, results: Sequence[Erasure]) -> None:
         """Report erasures as finished, or as blocked."""
         request = self._log.endpoint.new_request()
-        await self._ask(UpdateStreams(request, StreamUpdates(), tuple(results)))
+        await self._ask(ReportErasures(request, tuple(results)).to_wire())
 
     async def next_revision(self, state: StreamState) -> int:
         """Store a stream's policy again, and return the new revision that its state then has."""

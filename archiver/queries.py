@@ -17,12 +17,12 @@ from corfu.messages import (
     LeaseArchiveFiles,
     ReadArchiveFile,
 )
+from corfu.messages.overloads import RunTaskStep, named_request
 from corfu.ports import Network
 from corfu.types import Address, Offset, RequestId
 
 from .entries import UnreadableError
 from .store import BadFileError, OfflineFileError, StoreError
-from .tasks import is_task_query
 
 _QUERIES_MAX = 2048
 """Further queries are dropped, and their senders retransmit them."""
@@ -61,7 +61,9 @@ class QueryServer:
             self._send(sender, query.request, query.request, 0, query.burst_bytes)
         elif query.request not in self._running and len(self._running) < _QUERIES_MAX:
             self._running.add(query.request)
-            self._spawn(self._run(query, sender))
+            named = named_request(query)
+            assert isinstance(named, ArchiveQuery)
+            self._spawn(self._run(named, sender))
 
     def on_get_parts(self, message: GetArchiveParts, sender: Address) -> None:
         """Send more of an earlier result."""
@@ -71,7 +73,7 @@ class QueryServer:
     async def _run(self, query: ArchiveQuery, sender: Address) -> None:
         try:
             is_copy = isinstance(query, CopyArchiveFiles | LeaseArchiveFiles | ReadArchiveFile)
-            if is_copy or is_task_query(query):
+            if is_copy or isinstance(query, RunTaskStep):
                 result = await self._result_of(query)
             else:
                 async with self._reads:

@@ -15,6 +15,7 @@ from corfu.formats.archive_results import EntryPage, FoundOffset, StartPassed
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, ReadArchive, SeekArchive
+from corfu.messages.overloads import FindLastArchived
 from corfu.types import Offset, StreamId
 
 from .catalog import REQUESTS_IN_FLIGHT_MAX, Catalog
@@ -60,20 +61,28 @@ async def read(
     view: ArchiveView,
     query: ReadArchive,
     bytes_max: int,
-) -> EntryPage | StartPassed | FoundOffset:
-    """Answer a `ReadArchive` with a page of about `bytes_max`, or with the last match."""
+) -> EntryPage | StartPassed:
+    """Answer a `ReadArchive` with a page of about `bytes_max`."""
     only, end = ArchiveFilter.decode(query.streams or ()), min(query.end, view.status.archived)
     if query.streams is not None:
         query = replace(query, streams=tuple(only.streams))
     lookups = IndexedRead(catalog, indexes, view, only, query.start, end)
-    if only.finds_last and only.streams:
-        return FoundOffset(await lookups.find_last(_files_for(catalog, view, query)))
     if (passed := _passed_start(view, query)) is not None:
         return passed
     if query.start >= end:
         raise StoreError(f"offset {query.start} is not archived")
     plan = await lookups.plan_page(_files_for(catalog, view, query))
     return await read_page(catalog, reducer, view, query, plan, bytes_max, only)
+
+
+async def find_last(
+    catalog: Catalog, indexes: KeyIndexReader, view: ArchiveView, query: FindLastArchived
+) -> FoundOffset:
+    """Return the highest offset that may match."""
+    only, end = query.only, min(query.end, view.status.archived)
+    lookups = IndexedRead(catalog, indexes, view, only, query.start, end)
+    files = catalog.files_of(view.manifest, tuple(only.streams))
+    return FoundOffset(await lookups.find_last(files))
 
 
 def _files_for(catalog: Catalog, view: ArchiveView, query: ReadArchive) -> FileTree:

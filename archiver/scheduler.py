@@ -12,7 +12,6 @@ import enum
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Sequence
-from functools import partial
 from statistics import median
 from typing import TypeVar
 
@@ -22,6 +21,7 @@ from corfu.client.log_client import LogClient
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import CorfuError
 from corfu.formats.archive_results import ArchiveProblem, FileChunk
+from corfu.messages.overloads import RunTaskStep
 from corfu.ports import UnansweredError
 from corfu.types import Address
 
@@ -39,7 +39,6 @@ from .tasks import (
     TaskRequest,
     TaskResult,
     decode_task_result,
-    task_query,
 )
 from .view import ArchiveView
 
@@ -254,8 +253,9 @@ class TaskScheduler:
             return None
         began = self._now()
         try:
-            query = partial(task_query, data)
-            result = await self._log.archive.connection.query(peer.address, query, limit_s)
+            result = await self._log.archive.connection.query(
+                peer.address, lambda id_, burst: RunTaskStep(id_, burst, data).to_wire(), limit_s
+            )
             if isinstance(result, FileChunk):
                 return decode_task_result(result.data)
             why = result.text if isinstance(result, ArchiveProblem) else f"it answered {result}"

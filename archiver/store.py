@@ -34,6 +34,7 @@ class BadFileError(FileError):
 
     def __init__(self, name: str, why: str) -> None:
         super().__init__(name, f"the archive file {name} {why}")
+        self.why = why
 
 
 class OfflineFileError(FileError):

@@ -13,7 +13,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError
 from corfu.formats.archive_results import FileChunk
 from corfu.formats.compression import EntryCodec
-from corfu.messages import WriteArchiveFile
+from corfu.messages.overloads import RunTaskStep
 from corfu.types import Incarnation
 
 from .catalog import Catalog
@@ -98,9 +98,9 @@ class TaskRunner:
         """The number of open tasks."""
         return len(self._tasks)
 
-    async def answer(self, query: WriteArchiveFile) -> FileChunk:
+    async def answer(self, query: RunTaskStep) -> FileChunk:
         """Answer a request of another archiver. May raise StoreError and UnavailableError."""
-        request = decode_task_request(query)
+        request = decode_task_request(query.data)
         try:
             result = await self.run(query.request.client, request)
         except (OutdatedError, FileError, ConflictError) as error:

@@ -9,17 +9,13 @@ The tags and field names are a wire format; see docs/internals/formats.md.
 from __future__ import annotations
 
 from msgspec import DecodeError, Struct, msgpack
-from xxhash import xxh3_64_intdigest
 
-from corfu.messages import ArchiveQuery, PolicyVersions, StoredFile, WriteArchiveFile
-from corfu.types import Offset, RequestId, StreamId
+from corfu.messages import PolicyVersions
+from corfu.types import Offset, StreamId
 
-from .manifest import DataFile, PartitionKey, check_digest
+from .manifest import DataFile, PartitionKey
 from .publisher import ManifestEdit
 from .store import StoreError
-
-_FILE_NAME = "task-1"
-"""Marks a `WriteArchiveFile` as a task request of this version. Other versions reject the name."""
 
 
 class ReadRange(Struct, frozen=True, tag=1):
@@ -132,22 +128,10 @@ TaskResult = Renewed | RangeRead | Built | FilesStored | Declined
 _RESULTS: msgpack.Decoder[TaskResult] = msgpack.Decoder(TaskResult)
 
 
-def task_query(data: bytes, request: RequestId, burst_bytes: int) -> WriteArchiveFile:
-    """Return the query that carries an encoded `TaskRequest`."""
-    file = StoredFile(_FILE_NAME, len(data), xxh3_64_intdigest(data))
-    return WriteArchiveFile(request, burst_bytes, file, 0, data, "")
-
-
-def is_task_query(query: ArchiveQuery) -> bool:
-    """Return True if a query carries a `TaskRequest`."""
-    return isinstance(query, WriteArchiveFile) and query.file.name == _FILE_NAME
-
-
-def decode_task_request(query: WriteArchiveFile) -> TaskRequest:
-    """Return the request that a query carries. Raises StoreError if it is malformed."""
-    check_digest(query.file, query.data)
+def decode_task_request(data: bytes) -> TaskRequest:
+    """Decode a request. Raises StoreError if it is malformed."""
     try:
-        return msgpack.decode(query.data, type=TaskRequest)
+        return msgpack.decode(data, type=TaskRequest)
     except (DecodeError, UnicodeDecodeError) as error:
         raise StoreError(f"a task request is malformed: {error}") from error
 

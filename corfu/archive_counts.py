@@ -17,9 +17,6 @@ COUNTS_CELL = "archive-counts"
 FIRST_POINTER_NUMBER = 2
 """The number of the first checkpoint pointer's cell. Gateways that ignore the counts use 1."""
 
-ALL_TOPICS = 0
-"""No topic has this generation. In `ReadPartition`, it asks for `PartitionEnds`."""
-
 _VALUE = struct.Struct(">QQ")
 
 

@@ -6,7 +6,7 @@ import math
 from datetime import timedelta
 
 from corfu.errors import UsageError
-from corfu.messages import UNTIL_FINISHED, StreamPolicy
+from corfu.messages import StreamPolicy
 from corfu.places import checked_integer, checked_timeout
 
 TOMBSTONES_S = 24 * 3600
@@ -44,7 +44,7 @@ def checked_policy(
     if until_finished and (forever or compact):
         raise UsageError("until_finished=True cannot be combined with forever=True or compact=True")
     if until_finished:
-        return StreamPolicy(False, time_s, size_bytes, tombstones_s=UNTIL_FINISHED)
+        return StreamPolicy.until_finished(time_s, size_bytes)
     inherits = not (forever or compact or time_s or size_bytes)
     return StreamPolicy(
         inherits, time_s, size_bytes, bool(compact), tombstones_s if compact else 0, lag_s_max=lag_s

@@ -1,4 +1,4 @@
-"""Conversion of the leader's refusals to exceptions. No other module interprets their texts.
+"""Conversion of the leader's refusals to exceptions. No other module interprets a message's text.
 
 A new refusal that clients must recognize gets a code: add its exception to `_CODES`, and build its
 text with `with_code`. The code is a suffix of `Rejected.detail`, because released clients drop a
@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 
 from corfu.errors import (
+    AccessError,
+    AppendError,
     CorfuError,
     LimitError,
     NotAppendedError,
@@ -18,6 +20,7 @@ from corfu.errors import (
     UsageError,
 )
 from corfu.messages import (
+    ARCHIVE_IS_OFF,
     IS_GUARDED,
     NOT_MARKED,
     RETENTION_IS_SET,
@@ -33,6 +36,10 @@ from corfu.types import StreamId
 
 class RetentionSetError(UsageError):
     """A compacted stream or a table cannot be created because the log has a retention policy."""
+
+
+class ArchiveOffError(UsageError):
+    """A request needs the archive, which is off."""
 
 
 class GuardedStreamError(UsageError):
@@ -72,6 +79,7 @@ _CODES: dict[str, type[CorfuError]] = {
 """Exceptions by code. Never change or reuse a code. The text before it may be reworded."""
 
 _UNCODED: dict[str, type[CorfuError]] = {
+    re.escape(ARCHIVE_IS_OFF): ArchiveOffError,
     re.escape(RETENTION_IS_SET): RetentionSetError,
     re.escape(STREAM_HAS_CHANGED): PolicyChangedError,
     re.escape(RIGHTS_CHANGED): RightsChangedError,
@@ -88,6 +96,11 @@ def with_code(kind: type[CorfuError], text: str) -> str:
     """Return the detail of a refusal for which clients raise `kind(text)`."""
     (code,) = (code for code, each in _CODES.items() if each is kind)
     return f"{text} [{code}]"
+
+
+def has_code(kind: type[CorfuError], detail: str) -> bool:
+    """Return True if `with_code` has built a refusal's detail for this exception."""
+    return detail.endswith(with_code(kind, ""))
 
 
 def released_refusal(name: str, stream: StreamId) -> str:
@@ -110,3 +123,24 @@ def error_of(rejected: Rejected) -> CorfuError:
             return kind(detail)
     limit = LimitError("streams", STREAMS_MAX)
     return limit if detail == str(limit) else UsageError(detail)
+
+
+# Texts of other processes, which may run another release.
+
+
+def reports_full_disk(error: AppendError) -> bool:
+    """Return True if an append failed last on a full disk, as a unit or the leader reported it.
+
+    The leader's refusal of tokens has no code, and the error's message ends with its text.
+    """
+    return str(error).endswith("is full")
+
+
+def reports_loss(problem: str) -> bool:
+    """Return True if one of the `problems` in the JSON of `corfu status` is about lost offsets."""
+    return problem.startswith("lost")
+
+
+def without_remedy(error: AccessError) -> str:
+    """Return why a key was refused, for a caller that has a better remedy."""
+    return str(error).rpartition(": ")[0] or str(error)

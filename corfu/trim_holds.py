@@ -27,8 +27,6 @@ REQUEST_CELL = "trim-request"
 TOPICS_CELL = "topic-retention"
 SIZE_HELD_CELL = "size-held"
 """Set by the leader. Its number is odd while a topic's retention.ms holds back the size limit."""
-IDLE_TOPICS_CELL = "idle-topic-retention"
-"""The name under which a gateway raises `TOPICS_CELL` if it stores policies in an idle archive."""
 
 CELLS = POINTER_CELL, LIMIT_CELL, REQUEST_CELL, TOPICS_CELL, SIZE_HELD_CELL
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import math
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
@@ -21,8 +22,6 @@ from corfu.queues.rows import due_time
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset, Position, StreamId
-
-STILL_COUNTING = "the count is not finished"
 
 _UNUSED_S = 3600.0
 """What only one consumer needs is freed when it has not been counted for this long."""
@@ -48,6 +47,12 @@ class StreamSelection(NamedTuple):
     mapping: SlotMapping = SlotMapping.STORED
     slot_of: Callable[[Position], int] | None = None
     origins: frozenset[Origin] | None = None
+
+
+class CountProblem(enum.StrEnum):
+    """A `Measurement.problem` that is not the message of an error."""
+
+    UNFINISHED = "the count is not finished"
 
 
 class Measurement(NamedTuple):
@@ -115,7 +120,7 @@ class _StreamIndex:
                 self._consumers[consumer] = self._log.now(), needed
                 self._blocks.prepare(each for _, own in self._consumers.values() for each in own)
                 try:
-                    problem = "" if await self._update(needed, stop_at) else STILL_COUNTING
+                    problem = "" if await self._update(needed, stop_at) else CountProblem.UNFINISHED
                 except TrimmedError as error:
                     if error.stream is None:
                         first = Position(error.trim_mark, 0)

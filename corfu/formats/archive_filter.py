@@ -63,6 +63,11 @@ class ArchiveFilter(NamedTuple):
             b"".join([each.to_bytes(8)[-_PIECE_BYTES:] for each in pieces]),
         )._limited()
 
+    @staticmethod
+    def asks_for_last(numbers: Sequence[StreamId]) -> bool:
+        """Return `decode(numbers).finds_last`, without decoding the rest."""
+        return _FINDS_LAST in numbers
+
     def _limited(self) -> ArchiveFilter:
         lookups = len(self.streams) * len(self.keys)
         return self if 0 < lookups <= LOOKUPS_MAX else self._replace(keys=())

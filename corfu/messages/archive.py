@@ -10,6 +10,7 @@ import enum
 from typing import ClassVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
@@ -72,6 +73,11 @@ class ArchiveConfig(Struct, frozen=True):
     copies: int
     is_paused: bool = False
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether these are the settings of an idle archive."""
+        return not self.revision
+
 
 DEFAULT_ARCHIVE = ArchiveConfig(revision=0, store="", hot_s=3600, hot_bytes=4 * 10**9, copies=1)
 """The settings of a new cluster's idle archive."""
@@ -85,7 +91,7 @@ class StoredFile(Struct, frozen=True):
     digest: int
 
 
-UNTIL_FINISHED = 2**62
+_UNTIL_FINISHED = 2**62
 """`StreamPolicy.tombstones_s` of a policy that deletes finished records.
 
 Older programs reject unknown fields, but ignore this one unless the policy compacts.
@@ -113,10 +119,15 @@ class StreamPolicy(Struct, frozen=True):
     lag_s_min: int = 0
     lag_s_max: int = 0
 
+    @staticmethod
+    def until_finished(time_s: int, size_bytes: int) -> StreamPolicy:
+        """Return a policy with these limits that `deletes_finished`."""
+        return StreamPolicy(False, time_s, size_bytes, tombstones_s=_UNTIL_FINISHED)
+
     @property
     def deletes_finished(self) -> bool:
         """Whether a record is deleted once the stream's queues and groups have all finished it."""
-        return self.tombstones_s == UNTIL_FINISHED and not self.compacts
+        return self.tombstones_s == _UNTIL_FINISHED and not self.compacts
 
 
 KEEP_FOREVER = StreamPolicy(inherits=False)
@@ -166,6 +177,10 @@ class StreamState(Struct, frozen=True):
     def trimmed_until(self) -> Offset:
         """Of stream 0: the end of the last trim that has kept tables, held in `topic_revision`."""
         return Offset(min(self.start, self.topic_revision))
+
+    def with_trimmed_until(self, mark: Offset) -> StreamState:
+        """Return the state of stream 0 with another `trimmed_until`."""
+        return replace(self, topic_revision=mark)
 
     @property
     def overrides_topic(self) -> bool:
@@ -655,7 +670,7 @@ class ReadArchive(ArchiveQuery, frozen=True):
 
     With `streams`, entries that have none of them are omitted. The read fails if one of the streams
     starts above `start`, unless its `StreamState.start_revision` is at most `accepted`. `streams`
-    may also select keys, or ask for the last match: see `corfu.formats.archive_filter`.
+    is an encoded `ArchiveFilter`, which may select keys and slots, or carry `FindLastArchived`.
     """
 
     start: Offset
@@ -677,8 +692,8 @@ class SeekArchive(ArchiveQuery, frozen=True):
 class ReadPartition(ArchiveQuery, frozen=True):
     """Gateway to archiver: return a partition's batches with Kafka offsets in `[start, end)`.
 
-    With a `bytes_max` of 0, only the partition's start is returned. With a `generation` of 0, the
-    ends of all partitions are.
+    With a `bytes_max` of 0, only the partition's start is returned. Also carries
+    `GetPartitionEnds`.
     """
 
     generation: int
@@ -760,8 +775,7 @@ class CheckArchiveStore(ArchiveQuery, frozen=True):
 class ListArchiveFiles(ArchiveQuery, frozen=True):
     """Tool to archiver: list the archive's files in the store, whether or not a manifest does.
 
-    With a manifest's number in `replaced_until`, the result is `Completed` if all data files up to
-    that number are listed or deleted, and otherwise an `ArchiveProblem`.
+    `replaced_until` carries `ConfirmFilesDeleted`.
     """
 
     replaced_until: tuple[int, ...] = ()
@@ -772,6 +786,7 @@ class WriteArchiveFile(ArchiveQuery, frozen=True):
     """Tool to archiver: receive the next part of a file, and store the file after its last part.
 
     If `replaces` names the current manifest and that is lost, the file becomes the next manifest.
+    Also carries `RunTaskStep`.
     """
 
     file: StoredFile

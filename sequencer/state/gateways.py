@@ -27,7 +27,8 @@ from corfu.messages import (
     ShapedStream,
     name_problem,
 )
-from corfu.trim_holds import IDLE_TOPICS_CELL, POINTER_CELL, TOPICS_CELL
+from corfu.messages.overloads import has_policies_stored
+from corfu.trim_holds import POINTER_CELL, TOPICS_CELL
 from corfu.types import Offset, Position, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenDirectory
@@ -163,12 +164,8 @@ class ChangeCell(DirectoryCommand, frozen=True):
 
     def stored_name(self, directory: Directory) -> str:
         """Return the name under which the cell is stored."""
-        is_alias = self.cell.name == IDLE_TOPICS_CELL
-        return (
-            TOPICS_CELL
-            if is_alias and directory.is_enabled(ClusterFeature.CHAINS)
-            else self.cell.name
-        )
+        is_alias = has_policies_stored(self.cell) and directory.is_enabled(ClusterFeature.CHAINS)
+        return TOPICS_CELL if is_alias else self.cell.name
 
     def problem(self) -> str | None:
         """Return why the command is invalid regardless of the directory; None if it is valid."""

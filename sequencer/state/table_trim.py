@@ -43,9 +43,7 @@ class TrimStreams(DirectoryCommand, frozen=True):
             old = state_of(directory, stream)
             new = replace(old, start=max(old.start, self.mark))
             if stream == NO_STREAM:
-                store_state(
-                    directory, replace(new, topic_revision=max(old.trimmed_until, self.mark))
-                )
+                store_state(directory, new.with_trimmed_until(max(old.trimmed_until, self.mark)))
                 raise_mark(directory, EVICT_UNTIL, self.mark)
             # A late command must not bring back the state of a removed stream.
             elif old.revision or stream.to_bytes(8, "little") in named:

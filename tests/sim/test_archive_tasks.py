@@ -3,7 +3,6 @@
 import asyncio
 import random
 from collections import defaultdict
-from functools import partial
 
 import pytest
 from msgspec import msgpack
@@ -25,11 +24,11 @@ from corfu.archiver.tasks import (
     StoreFiles,
     TaskRequest,
     decode_task_result,
-    task_query,
 )
 from corfu.client.archive_placement import start_placement, wait_until_placed
 from corfu.formats.archive_results import FileChunk
-from corfu.messages import ArchiveConfig
+from corfu.messages import ArchiveConfig, WriteArchiveFile
+from corfu.messages.overloads import OVERLOADED, RunTaskStep
 from tests.sim.archive import ArchiveScenario, archive_test, read
 from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
@@ -174,7 +173,7 @@ async def test_slow_archiver_gets_few_tasks(scenario, monkeypatch):
 
 @archive_test(archivers=2, archiver=SMALL)
 async def test_archiver_of_an_earlier_version_gets_no_task(scenario, monkeypatch):
-    monkeypatch.setattr("corfu.archiver.archive.is_task_query", lambda _: False)
+    monkeypatch.delitem(OVERLOADED, WriteArchiveFile)
     log = await scenario.archive_on()
     records = await append(log, 30, "a")
     await scenario.run_archive(log)
@@ -233,7 +232,9 @@ async def test_repeated_late_and_malformed_requests_run_no_step(scenario):
     await asyncio.sleep(10)
 
     async def ask(request):
-        query = partial(task_query, msgpack.encode(request))
+        def query(id_, burst):
+            return RunTaskStep(id_, burst, msgpack.encode(request)).to_wire()
+
         result = await log.archive.connection.query(host.address, query, 5)
         return decode_task_result(result.data) if isinstance(result, FileChunk) else result
 

@@ -202,7 +202,7 @@ async def read_checked(store: ArchiveStore, file: StoredFile) -> bytes:
     try:
         data = await store.get(file.name, 0, file.size, fresh=True)
     except BadFileError as error:
-        raise BackupFileError(file.name, str(error).partition(f"{file.name} ")[2]) from error
+        raise BackupFileError(file.name, error.why) from error
     if xxh3_64_intdigest(data) != file.digest:
         raise BackupFileError(file.name, "is damaged: it fails its digest")
     return data

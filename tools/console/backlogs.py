@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from operator import attrgetter
 
-from corfu.backlog.counter import STILL_COUNTING
+from corfu.backlog.counter import CountProblem
 from corfu.backlog.statistics import RecordLag
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
@@ -115,7 +115,7 @@ class BacklogMonitor:
                 self._set_problem(group.name, str(error))
         pause_s = max(_FRESH_S, (self._cpu_time() - began_cpu_s) * _PAUSE_PER_CPU_S)
         self._fresh_until = loop.time() + pause_s
-        is_unfinished = any(each.problem == STILL_COUNTING for each in self.lags.values())
+        is_unfinished = any(each.problem is CountProblem.UNFINISHED for each in self.lags.values())
         if is_unfinished and loop.time() < self._requested_at + _UNATTENDED_S:
             self._timer = loop.call_later(pause_s, self._start_round)
 

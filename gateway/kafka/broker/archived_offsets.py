@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from corfu.archive_counts import ALL_TOPICS, COUNTS_CELL, missing_offsets_warning
+from corfu.archive_counts import COUNTS_CELL, missing_offsets_warning
 from corfu.client.log_client import LogClient
 from corfu.formats.archive_results import PartitionEnds
 from corfu.formats.generations import stream_of
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.messages import ReadPartition
+from corfu.messages.overloads import GetPartitionEnds
 from corfu.types import Offset
 
 from .checkpoints import request_deadline
@@ -38,7 +38,7 @@ async def continue_from_archive(log: LogClient, state: GatewayState) -> None:
         return
     found = await log.archive.expect(
         PartitionEnds,
-        lambda request, burst: ReadPartition(request, burst, ALL_TOPICS, 0, 0, 0, 0),
+        lambda request, burst: GetPartitionEnds(request, burst).to_wire(),
         request_deadline(log),
         "get the Kafka offsets of the archived records",
     )

@@ -20,8 +20,8 @@ from corfu.errors import UsageError
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import RETENTION_IS_SET, Cell
+from corfu.messages.overloads import with_policies_stored
 from corfu.trim_holds import (
-    IDLE_TOPICS_CELL,
     LISTED_MAX,
     TOPICS_CELL,
     UNLIMITED,
@@ -121,13 +121,13 @@ async def publish_retention(log: LogClient, state: GatewayState) -> None:
 
     With an archive, each topic's stream gets its own policy, and the log's retention is set free.
     """
-    name, number = TOPICS_CELL, int(state.at)
     if await log.archive.is_on(fresh=False):
         await protect_topics(log, state)
         published = (await log.directory.cells(request_deadline(log))).get(TOPICS_CELL)
-        number, summary = 1 + (0 if published is None else published.number), TopicRetentions()
+        number = 1 + (0 if published is None else published.number)
+        cell = Cell(TOPICS_CELL, number, schema.pack(TopicRetentions()))
     else:
-        summary = topic_retentions(state)
-        name = IDLE_TOPICS_CELL if await log.archive.has_policies(fresh=False) else name
-    cell = Cell(name, number, schema.pack(summary))
+        cell = Cell(TOPICS_CELL, int(state.at), schema.pack(topic_retentions(state)))
+        if await log.archive.has_policies(fresh=False):
+            cell = with_policies_stored(cell)
     await log.directory.raise_cell(cell, request_deadline(log))

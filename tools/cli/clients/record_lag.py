@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 
-from corfu.backlog.counter import STILL_COUNTING
+from corfu.backlog.counter import CountProblem
 from corfu.backlog.statistics import RecordLag, group_lag
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.messages import QUEUE_GROUP_SUFFIX, GroupSummary
 
-NOT_COUNTED = RecordLag(0, STILL_COUNTING)
+NOT_COUNTED = RecordLag(0, CountProblem.UNFINISHED)
 
 _GRACE_S = 4.0
 """How long a request may outlast the time for a count."""

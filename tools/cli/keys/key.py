@@ -300,7 +300,8 @@ def _allow_new_tenant(opts: CommonOptions, owned: RightsChange) -> None:
             opts, lambda admin, deadline: admin.tenants.change_in_parts(owned, deadline), advice
         )
     except (CommandError, UnavailableError) as error:
-        if advice not in str(error):
+        # `apply_as_admin` has given the advice for an unknown outcome.
+        if not isinstance(error, CommandError) or error.status is not Status.UNKNOWN:
             warn(advice)
         raise
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import click
 
-from corfu.backlog.counter import STILL_COUNTING
+from corfu.backlog.counter import CountProblem
 from corfu.client.log_client import LogClient
 from corfu.display import duration_text
 from corfu.messages import GroupIs
@@ -64,7 +64,7 @@ count_option = click.option(
 def warn_if_incomplete(subject: str, problem: str) -> None:
     """Explain why the counts of a group or a queue are lower bounds, if they are."""
     if problem:
-        why = "raise --count-for to finish it" if problem == STILL_COUNTING else problem
+        why = "raise --count-for to finish it" if problem is CountProblem.UNFINISHED else problem
         warn(f"the count of {subject} is a lower bound: {why}")
 
 

@@ -16,6 +16,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, AppendError, UnavailableError
 from corfu.gateway.core.tasks import run_until_first
 from corfu.keys import Role
+from corfu.refusals import without_remedy
 from corfu.runtime.key_files import CREDENTIALS_VARIABLE, KEY_VARIABLE, find_credential_key
 from corfu.tools.cli.common.aliases import AliasedGroup, AliasedOption
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, yes_option
@@ -182,7 +183,7 @@ def run_mirror(
             try:
                 other = await logs.enter_async_context(opening)
             except AccessError as error:
-                why = str(error).rpartition(": ")[0] or error
+                why = without_remedy(error)
                 advice = (
                     "give --from-key a reader key of the source, or omit it if that has no keys"
                 )

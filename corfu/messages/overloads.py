@@ -1,0 +1,447 @@
+"""The special values of released messages, and the names under which all other code knows them.
+
+Some messages select another operation, or carry other data, with a special value in a field.
+Released clients send and expect those values, so they stay on the wire. Add no others: give a new
+operation a new message. docs/internals/protocol.md has the table.
+
+A caller builds a `NamedRequest`, and sends its `to_wire()`. A server checks the role of the wire
+message, and then passes it through `named_request` before it chooses a handler.
+"""
+
+# ruff: noqa: D102 - `NamedRequest` describes `to_wire`
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
+
+from corfu.formats.archive_filter import ArchiveFilter
+from corfu.messages.archive import (
+    EVERY_START,
+    ArchiveConfig,
+    ArchiveIs,
+    ArchiveQuery,
+    ArchiveRun,
+    GetArchive,
+    ListArchiveFiles,
+    ReadArchive,
+    ReadPartition,
+    RunArchive,
+    SetArchive,
+    SetTopicPolicies,
+    StoredFile,
+    StreamUpdates,
+    UpdateStreams,
+    WriteArchiveFile,
+)
+from corfu.messages.archive_members import ArchivePlacement
+from corfu.messages.data import Reason, Refused
+from corfu.messages.erasures import Erasure
+from corfu.messages.gateways import Cell, GetShapes, RemoveStreams, ShapeStreams
+from corfu.messages.groups import GroupHeartbeat, OpenGroup, ResetGroup, SlotMapping
+from corfu.messages.kinds import Message
+from corfu.messages.tenants import ChangeRights
+from corfu.messages.transactions import AllowMixedWriters, GuardedAre, GuardedInfo
+from corfu.messages.units import Scrub
+from corfu.types import Epoch, Incarnation, Offset, Position, RequestId, UnitId
+
+_IDLE_GROUP, _ERASURES_GROUP, _MEMBERS_GROUP = "\0idle", "\0erasures", "\0members"
+_NO_NAME = ""
+_NO_GENERATION = 0
+_TASK_FILE = "task-1"
+_IDLE_TOPICS_CELL = "idle-topic-retention"
+_ACCEPTS_REPORTS = 1
+_EXTENDED_NUMBER_MIN = 1 << 32
+_INPUTS_VERSION_SHIFT, _INPUTS_VERSION_MASK = 44, (1 << 19) - 1
+_BY_KEY_NONCE = 1 << 63
+
+
+class NamedRequest(Message, frozen=True):
+    """Base class of the requests that have no number.
+
+    The method `to_wire` of each returns the message to send, which determines the required role and
+    the type of the reply.
+    """
+
+
+# Requests to the sequencer about the archive.
+
+
+class GetIdleArchive(NamedRequest, frozen=True):
+    """Like `GetArchive`, but an idle archive has the status with which it would begin."""
+
+    confirmed: bool = True
+
+    def to_wire(self) -> GetArchive:
+        return GetArchive(self.request, self.confirmed, _IDLE_GROUP)
+
+
+class GetErasures(NamedRequest, frozen=True):
+    """Like `GetArchive`, but the reply also has `ArchiveStatus.erasures`."""
+
+    confirmed: bool = True
+
+    def to_wire(self) -> GetArchive:
+        return GetArchive(self.request, self.confirmed, _ERASURES_GROUP)
+
+
+class GetArchiveMembers(NamedRequest, frozen=True):
+    """Like `GetArchive`, but the reply also has `ArchiveIs.membership`."""
+
+    confirmed: bool = True
+
+    def to_wire(self) -> GetArchive:
+        return GetArchive(self.request, self.confirmed, _MEMBERS_GROUP)
+
+
+class ActivateArchive(NamedRequest, frozen=True):
+    """Admin to leader: turn the archive on if it is idle."""
+
+    def to_wire(self) -> RunArchive:
+        return RunArchive(self.request, ArchiveRun())
+
+
+class ActivateArchiveAsGateway(NamedRequest, frozen=True):
+    """Marked key to leader: turn the archive on if it is idle. It is refused if that is off."""
+
+    def to_wire(self) -> SetTopicPolicies:
+        return SetTopicPolicies(self.request, ())
+
+
+class EvictOffsets(NamedRequest, frozen=True):
+    """Admin to leader: archive and evict the offsets below `until`. An idle archive is activated.
+
+    The leader does not store this, so the sender repeats it until the trim mark is there.
+    """
+
+    until: Offset
+
+    def to_wire(self) -> RunArchive:
+        return RunArchive(self.request, ArchiveRun(0, self.until))
+
+
+class EraseKeys(NamedRequest, frozen=True):
+    """Admin to leader: store one or more erasures, which the worker then carries out."""
+
+    erasures: tuple[Erasure, ...]
+
+    def to_wire(self) -> RunArchive:
+        return RunArchive(self.request, ArchiveRun(), self.erasures)
+
+
+class ReportErasures(NamedRequest, frozen=True):
+    """Worker to leader: one or more erasures are finished or blocked."""
+
+    erasures: tuple[Erasure, ...]
+
+    def to_wire(self) -> UpdateStreams:
+        return UpdateStreams(self.request, StreamUpdates(), self.erasures)
+
+
+class SetIdleArchive(NamedRequest, frozen=True):
+    """Admin to leader: change the settings of an idle archive, which stays idle."""
+
+    config: ArchiveConfig
+
+    def to_wire(self) -> SetArchive:
+        return SetArchive(self.request, replace(self.config, revision=0))
+
+
+class SetArchivePlacement(NamedRequest, frozen=True):
+    """Admin to leader: store a placement and `config.copies`. The other settings are ignored."""
+
+    config: ArchiveConfig
+    placement: ArchivePlacement
+
+    def to_wire(self) -> SetArchive:
+        return SetArchive(self.request, self.config, (self.placement,))
+
+
+# Requests to the sequencer about streams, groups and rights.
+
+
+class EnableGateways(NamedRequest, frozen=True):
+    """Gateway to leader: confirm that the gateways' stream and group exist."""
+
+    def to_wire(self) -> ShapeStreams:
+        return ShapeStreams(self.request, ())
+
+
+class EnableRemoval(NamedRequest, frozen=True):
+    """Gateway to leader: from now on, record which streams are permanent. It needs no mark."""
+
+    def to_wire(self) -> RemoveStreams:
+        return RemoveStreams(self.request, ())
+
+
+class EnableTenants(NamedRequest, frozen=True):
+    """Marked key to leader: confirm that keys may be tenants. See `ChangeRights` for the fields."""
+
+    based_on: int
+    admin: str
+
+    def to_wire(self) -> ChangeRights:
+        return ChangeRights(self.request, self.based_on, (), self.admin)
+
+
+class EnableConditions(NamedRequest, frozen=True):
+    """Client to leader: confirm that this and all later leaders check plain streams' conditions."""
+
+    def to_wire(self) -> AllowMixedWriters:
+        return AllowMixedWriters(self.request, _NO_NAME)
+
+
+class LookUpShapes(NamedRequest, frozen=True):
+    """Like `GetShapes`, but no stream becomes permanent. It has room for one name fewer."""
+
+    names: tuple[str, ...]
+
+    def to_wire(self) -> GetShapes:
+        return GetShapes(self.request, (*self.names, _NO_NAME))
+
+
+class GetGroupInputs(NamedRequest, frozen=True):
+    """Client to leader: return `GroupInputsAre`, or `GroupRefused` if there is no such group."""
+
+    name: str
+
+    def to_wire(self) -> OpenGroup:
+        return OpenGroup(self.request, self.name, (), None)
+
+
+class HoldJobs(NamedRequest, frozen=True):
+    """Client to leader: lower the cursors of a queue's group (rule `jobs-hold-retention`).
+
+    `start` is the position of a job that is unfinished again.
+    """
+
+    name: str
+    start: Position
+
+    def to_wire(self) -> OpenGroup:
+        return OpenGroup(self.request, self.name, (), self.start)
+
+
+# Requests to storage units and archivers.
+
+
+class PurgeJournal(NamedRequest, frozen=True):
+    """Admin to unit: remove the trimmed entries below `until` from the journal files.
+
+    `ScrubIs.purge` of the reply has the progress.
+    """
+
+    unit: UnitId
+    incarnation: Incarnation
+    until: Offset
+
+    def to_wire(self) -> Scrub:
+        return Scrub(self.request, self.unit, self.incarnation, False, (self.until,))
+
+
+class ConfirmFilesDeleted(NamedRequest, ArchiveQuery, frozen=True):
+    """Admin to archiver: confirm that all data files up to a manifest are listed or deleted.
+
+    The result is `Completed`, or else an `ArchiveProblem`.
+    """
+
+    number: int
+
+    def to_wire(self) -> ListArchiveFiles:
+        return ListArchiveFiles(self.request, self.burst_bytes, (self.number,))
+
+
+class FindLastArchived(NamedRequest, ArchiveQuery, frozen=True):
+    """Client to archiver: return the highest offset in `[start, end)` that may match `only`."""
+
+    start: Offset
+    end: Offset
+    only: ArchiveFilter
+
+    def to_wire(self) -> ReadArchive:
+        listed = self.only._replace(finds_last=True).encode()
+        return ReadArchive(
+            self.request, self.burst_bytes, self.start, self.end, 1, EVERY_START, listed
+        )
+
+
+class GetPartitionEnds(NamedRequest, ArchiveQuery, frozen=True):
+    """Gateway to archiver: return the ends of all partitions."""
+
+    def to_wire(self) -> ReadPartition:
+        return ReadPartition(self.request, self.burst_bytes, _NO_GENERATION, 0, 0, 0, 0)
+
+
+class RunTaskStep(NamedRequest, ArchiveQuery, frozen=True):
+    """Worker to archiver: run the step of a task that `data`, an encoded `TaskRequest`, names."""
+
+    data: bytes
+
+    def to_wire(self) -> WriteArchiveFile:
+        file = StoredFile(_TASK_FILE, len(self.data), xxh3_64_intdigest(self.data))
+        return WriteArchiveFile(self.request, self.burst_bytes, file, 0, self.data, "")
+
+
+# Translation of received messages. Each function returns None for the ordinary form.
+
+
+def _from_get_archive(message: GetArchive) -> NamedRequest | None:
+    kind = {
+        _IDLE_GROUP: GetIdleArchive,
+        _ERASURES_GROUP: GetErasures,
+        _MEMBERS_GROUP: GetArchiveMembers,
+    }.get(message.group)
+    return None if kind is None else kind(message.request, message.confirmed)
+
+
+def _from_run_archive(message: RunArchive) -> NamedRequest | None:
+    request, run = message.request, message.run
+    if message.erasures:
+        return EraseKeys(request, message.erasures)
+    if run.number:
+        return None
+    return EvictOffsets(request, run.until) if run.until else ActivateArchive(request)
+
+
+def _from_set_archive(message: SetArchive) -> NamedRequest | None:
+    if message.placement:
+        return SetArchivePlacement(message.request, message.config, message.placement[0])
+    return SetIdleArchive(message.request, message.config) if message.config.is_idle else None
+
+
+def _from_get_shapes(message: GetShapes) -> NamedRequest | None:
+    names = tuple(name for name in message.names if name != _NO_NAME)
+    return None if names == message.names else LookUpShapes(message.request, names)
+
+
+def _from_open_group(message: OpenGroup) -> NamedRequest | None:
+    if message.streams:
+        return None
+    if message.start is None:
+        return GetGroupInputs(message.request, message.name)
+    return HoldJobs(message.request, message.name, message.start)
+
+
+def _from_read_archive(message: ReadArchive) -> NamedRequest | None:
+    if not ArchiveFilter.asks_for_last(message.streams or ()):
+        return None
+    only = ArchiveFilter.decode(message.streams or ())._replace(finds_last=False)
+    named = FindLastArchived(message.request, message.burst_bytes, message.start, message.end, only)
+    return named if only.streams else None
+
+
+def _from_write_archive_file(message: WriteArchiveFile) -> NamedRequest | None:
+    """A task that fails its digest stays a write, which the archiver refuses for its name."""
+    if message.file.name != _TASK_FILE:
+        return None
+    task = RunTaskStep(message.request, message.burst_bytes, message.data)
+    return task if task.to_wire().file == message.file else None
+
+
+OVERLOADED: dict[type[Message], Callable[[Any], NamedRequest | None]] = {
+    GetArchive: _from_get_archive,
+    RunArchive: _from_run_archive,
+    SetArchive: _from_set_archive,
+    UpdateStreams: lambda m: ReportErasures(m.request, m.erasures) if m.erasures else None,
+    SetTopicPolicies: lambda m: None if m.topics else ActivateArchiveAsGateway(m.request),
+    ShapeStreams: lambda m: None if m.streams else EnableGateways(m.request),
+    RemoveStreams: lambda m: None if m.streams else EnableRemoval(m.request),
+    ChangeRights: lambda m: None if m.changes else EnableTenants(m.request, m.based_on, m.admin),
+    AllowMixedWriters: lambda m: EnableConditions(m.request) if m.name == _NO_NAME else None,
+    GetShapes: _from_get_shapes,
+    OpenGroup: _from_open_group,
+    Scrub: lambda m: (
+        PurgeJournal(m.request, m.unit, m.incarnation, m.purge_until[0]) if m.purge_until else None
+    ),
+    ListArchiveFiles: lambda m: (
+        ConfirmFilesDeleted(m.request, m.burst_bytes, m.replaced_until[0])
+        if m.replaced_until
+        else None
+    ),
+    ReadArchive: _from_read_archive,
+    ReadPartition: lambda m: (
+        GetPartitionEnds(m.request, m.burst_bytes) if m.generation == _NO_GENERATION else None
+    ),
+    WriteArchiveFile: _from_write_archive_file,
+}
+"""The messages that may carry a named request, and their translations."""
+
+
+def named_request(message: Message) -> Message:
+    """Return the named request that a received message carries, or else the message itself."""
+    translate = OVERLOADED.get(type(message))
+    return (translate and translate(message)) or message
+
+
+# Fields that carry other data.
+
+
+def first_heartbeat_number(inputs_version: int) -> int:
+    """Return the first number of a member that has opened this `GroupInputs.version`."""
+    return ((inputs_version & _INPUTS_VERSION_MASK) << _INPUTS_VERSION_SHIFT) + _EXTENDED_NUMBER_MIN
+
+
+def asks_extended_reply(heartbeat: GroupHeartbeat) -> bool:
+    """Return True if a member expects an `ExtendedHeartbeatReply`, and so knows slot mappings."""
+    return heartbeat.number >= _EXTENDED_NUMBER_MIN
+
+
+def has_inputs_version(heartbeat: GroupHeartbeat, version: int) -> bool:
+    """Return True if a member has opened this `GroupInputs.version`, as far as its low bits say."""
+    return not (heartbeat.number >> _INPUTS_VERSION_SHIFT ^ version) & _INPUTS_VERSION_MASK
+
+
+def reset_nonce(random_number: int, mapping: SlotMapping) -> int:
+    """Return the `ResetGroup.nonce` of a request whose slots are those of `mapping`."""
+    assert 0 < random_number < _BY_KEY_NONCE
+    return random_number | _BY_KEY_NONCE if mapping is SlotMapping.KEY else random_number
+
+
+def mapping_of_reset(reset: ResetGroup) -> SlotMapping:
+    """Return the mapping by which the sender has computed the slots."""
+    return SlotMapping.KEY if reset.nonce & _BY_KEY_NONCE else SlotMapping.STORED
+
+
+def with_policies_stored(topics: Cell) -> Cell:
+    """Return `TOPICS_CELL` as a gateway raises it that also stores policies in an idle archive."""
+    return replace(topics, name=_IDLE_TOPICS_CELL)
+
+
+def has_policies_stored(cell: Cell) -> bool:
+    """Return True for a result of `with_policies_stored`."""
+    return cell.name == _IDLE_TOPICS_CELL
+
+
+def guarded_found(
+    request: RequestId, streams: tuple[GuardedInfo, ...], *, has_deleted: bool
+) -> GuardedAre:
+    """Return the reply to a request that names guarded streams (rule `guarded-id-expires`)."""
+    return GuardedAre(request, streams, more=has_deleted)
+
+
+def has_deleted_stream(found: GuardedAre) -> bool:
+    """Return True if one of the streams in a result of `guarded_found` is deleted."""
+    return found.more
+
+
+def with_reports_accepted(reply: ArchiveIs) -> ArchiveIs:
+    """Return the reply to a heartbeat that tells the archiver to send its `ArchiverReport`."""
+    return replace(reply, accepted=_ACCEPTS_REPORTS)
+
+
+def accepts_reports(reply: ArchiveIs) -> bool:
+    """Return True for a result of `with_reports_accepted`."""
+    return reply.accepted == _ACCEPTS_REPORTS
+
+
+def full_disk_report(request: RequestId, epoch: Epoch, start: Offset) -> Refused:
+    """Return a unit's report to its predecessor of a full disk. It answers no request."""
+    return Refused(request, epoch, start, Reason.NO_SPACE)
+
+
+def is_full_disk_report(message: Refused) -> bool:
+    """Return True if a successor's message reports a full disk, whether or not it is a reply."""
+    return message.reason is Reason.NO_SPACE
