@@ -11,7 +11,7 @@ from corfu.keys import Role
 from corfu.messages import Fill, Filled, LookUp
 from corfu.ports import UnansweredError
 from corfu.tools.cli.clients.admin_client import AdminClient
-from corfu.tools.cli.reports.client_path import with_client_path
+from corfu.tools.cli.reports.client_path import path_problems
 from corfu.tools.lab.sim.address_faults import rotate_addresses
 from corfu.tools.lab.sim.recovery import newest_state, wait_for_redundancy
 from corfu.tools.lab.sim.seed import simulate
@@ -184,7 +184,7 @@ def test_errors_of_a_client_that_never_reached_a_unit_mention_udp(variant):
     ClusterScenario(units_per_chain=2, **variant).play(steps)
 
 
-async def path_problems(world, *, blocked=(), address_map="", stopping=()):
+async def problems_of(world, *, blocked=(), address_map="", stopping=()):
     driver = world.open_driver(None, world.client_key(Role.READER))
     driver.addresses.address_map = AddressMap(address_map)
     world.network.block([driver.address], [host.address for host in blocked])
@@ -192,7 +192,7 @@ async def path_problems(world, *, blocked=(), address_map="", stopping=()):
     health = await client.health(",".join(map(str, world.sequencers)), 1)
     for host in stopping:
         host.kill()
-    return (await with_client_path(client, health, 1)).problems[len(health.problems) :]
+    return await path_problems(client, health, 1)
 
 
 @pytest.mark.parametrize("keys", ["off", "on"])
@@ -201,16 +201,16 @@ def test_status_tells_a_blocked_path_from_a_stopped_server(keys):
         await (await world.log()).append(b"x")
         await asyncio.sleep(2)
         first, second, _spare = world.units
-        assert await path_problems(world) == ()
+        assert await problems_of(world) == ()
         for host in (second, world.follower):
-            (problem,) = await path_problems(world, blocked=[host])
+            (problem,) = await problems_of(world, blocked=[host])
             assert (
                 f"{host.address} answers the replicas, but not this machine: allow UDP" in problem
             )
-        (problem,) = await path_problems(world, address_map=f"{first.address}={second.address}")
+        (problem,) = await problems_of(world, address_map=f"{first.address}={second.address}")
         assert "unit 2 answers there" in problem
         world.follower.kill()
-        (problem,) = await path_problems(world, stopping=[second])
+        (problem,) = await problems_of(world, stopping=[second])
         assert "has just stopped answering" in problem
 
     ClusterScenario(units_per_chain=2, spares=1, keys=keys).play(steps)

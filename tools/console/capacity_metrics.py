@@ -12,7 +12,7 @@ from .metric_types import Metric, single
 def capacity_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
     """Return the gauges. An estimate that the leader lacks has no sample."""
     health = snapshot.health
-    capacity = capacity_of(health, {each.address: each.counts or {} for each in snapshot.servers})
+    capacity = capacity_of(health, snapshot.counts)
     left_s = None if capacity is None else capacity.full_in_s
     return [
         single(

@@ -115,7 +115,7 @@ def exposition(
         *kinesis_gauges(snapshot.kinesis),
         *pulsar_gauges(snapshot.pulsar),
         _certificate_expiry(snapshot, own_expiry_s),
-        jwks_gauge(_leader_counts(snapshot)),
+        jwks_gauge(snapshot.leader_counts),
     ]
     lines = _reachable(is_reachable=True) + [
         line for each in gauges for line in _family(*each, kind="gauge")
@@ -136,7 +136,7 @@ def exposition(
     help_text = "Received datagrams that were dropped, by reason."
     lines += _family("corfu_datagrams_dropped_total", help_text, drops, kind="counter")
     totals = [] if kafka is None else kafka_counters(kafka)
-    totals.append(login_counter(_leader_counts(snapshot)))
+    totals.append(login_counter(snapshot.leader_counts))
     for each in totals + kinesis_counters(snapshot.kinesis) + pulsar_counters(snapshot.pulsar):
         lines += _family(*each, kind="counter")
     lines += _commit_times(snapshot)
@@ -153,13 +153,8 @@ def _reachable(*, is_reachable: bool) -> list[str]:
     return _family("corfu_reachable", help_text, [({}, is_reachable)], kind="gauge")
 
 
-def _leader_counts(snapshot: ClusterSnapshot) -> Mapping[str, int]:
-    leader = snapshot.health.leader_address
-    return next((each.counts or {} for each in snapshot.servers if each.address == leader), {})
-
-
 def _limit_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
-    usage = usage_in(_leader_counts(snapshot)).items()
+    usage = usage_in(snapshot.leader_counts).items()
     used: list[Sample] = [({"limit": limit.label}, each.used) for limit, each in usage]
     maxima: list[Sample] = [({"limit": limit.label}, each.maximum) for limit, each in usage]
     return [
@@ -169,8 +164,7 @@ def _limit_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
 
 
 def _certificate_expiry(snapshot: ClusterSnapshot, own_expiry_s: int | None) -> Metric:
-    counts = {each.address: each.counts or {} for each in snapshot.servers}
-    found = certificate_expiries(snapshot.health, counts)
+    found = certificate_expiries(snapshot.health, snapshot.counts)
     if own_expiry_s is not None:
         found["console"] = own_expiry_s
     return (

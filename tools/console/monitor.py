@@ -90,6 +90,8 @@ class ClusterMonitor:
         self.closing = asyncio.Event()
         """Set at shutdown, to end the event streams of open pages."""
         self._poller = ClusterPoller(cluster)
+        self._failure: tuple[float, CommandError | CorfuError] | None = None
+        """The end time and the error of the last poll that failed."""
         self._lock = asyncio.Lock()
         self._open_lock = asyncio.Lock()
         self._log: tuple[tuple[ClusterId, AccessKey | None], LogClient] | None = None
@@ -126,10 +128,18 @@ class ClusterMonitor:
             CommandError: No replica responds.
             CorfuError: The cluster cannot be queried.
         """
+        asked_at = time.monotonic()
         async with self._lock:
+            # During an outage, the requests that waited for a poll share its timeout.
+            if self._failure is not None and asked_at < self._failure[0]:
+                raise self._failure[1]
             snapshots = self._poller.snapshots
             if not snapshots or time.monotonic() - snapshots[-1].at > _FRESH_S:
-                await self._poller.poll()
+                try:
+                    await self._poller.poll()
+                except (CommandError, CorfuError) as error:
+                    self._failure = time.monotonic(), error
+                    raise
             return tuple(snapshots)
 
     async def state(self) -> dict[str, Any]:

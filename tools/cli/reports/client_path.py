@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 from corfu.address_map import ADDRESS_MAP_VARIABLE
 from corfu.health import Health, is_up
-from corfu.messages import GetStatus, Inspected, StatusIs, UnitStatus
+from corfu.messages import GetServer, GetStatus, Inspected, StatusIs, UnitStatus
 from corfu.ports import DeniedError, UnansweredError
-from corfu.tools.cli.clients.admin_client import AdminClient
+from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient
 from corfu.types import Address, UnitId
 
 _REMEDY = f"allow UDP to that port, or set {ADDRESS_MAP_VARIABLE} if it is published elsewhere"
 
 
-async def with_client_path(client: AdminClient, health: Health, budget_s: float) -> Health:
-    """Add a problem for each server that the replicas reach, but the caller does not."""
+async def path_problems(client: AdminClient, health: Health, budget_s: float) -> tuple[str, ...]:
+    """Return a problem for each server that the replicas reach, but the caller does not."""
     units = [unit for unit in health.best.units if is_up(unit)]
     began = client.driver.now()
     repliers = await asyncio.gather(*(_replier(client, unit, budget_s) for unit in units))
@@ -49,7 +48,7 @@ async def with_client_path(client: AdminClient, health: Health, budget_s: float)
             and each.heard_ms is not None
             and each.heard_ms < 500 * budget_s
         ]
-    return replace(health, problems=(*health.problems, *found))
+    return tuple(found)
 
 
 async def _replier(client: AdminClient, unit: UnitStatus, budget_s: float) -> UnitId | None:
@@ -61,8 +60,8 @@ async def _replier(client: AdminClient, unit: UnitStatus, budget_s: float) -> Un
         return unit.unit
     except UnansweredError:
         # An overloaded unit postpones inspections, but not this request.
-        is_reached = await client.compiled([unit.address])
-        return unit.unit if is_reached else None
+        server = await client.ask(unit.address, GetServer(client.new_request()), SERVER_TIMEOUT_S)
+        return None if server is None else unit.unit
     return reply.unit if isinstance(reply, Inspected) else unit.unit
 
 

@@ -1,4 +1,4 @@
-"""The live gateways, their level, listeners and problems, in `corfu status`."""
+"""The live gateways, with their level, listeners, problems and holds on trims."""
 
 from __future__ import annotations
 
@@ -22,8 +22,12 @@ from corfu.messages import (
     GetGroup,
     GroupIs,
     MemberStatus,
+    Retention,
 )
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
+from corfu.trim_holds import TrimHolds
+
+_CELLS_TIMEOUT_S = 1.0
 
 
 async def read_gateways(
@@ -103,8 +107,20 @@ async def read_cells(
     """Return the gateways' directory cells, or None if no gateway has run or no leader replies."""
     if (leader := leader_with(health, counts, "has_gateways")) is None:
         return None
-    reply = await client.ask(leader, GetCells(client.new_request()), SERVER_TIMEOUT_S)
+    reply = await client.ask(leader, GetCells(client.new_request()), _CELLS_TIMEOUT_S)
     return reply.cells if isinstance(reply, CellsAre) else None
+
+
+def with_trim_holds(health: Health, counts: Counts, cells: Sequence[Cell] | None) -> Health:
+    """Return `health` with what holds back trims or retention, if the leader reports any."""
+    if (leader := leader_with(health, counts, "trim_held")) is None:
+        return health
+    found = ["trims or retention are held back for Kafka gateways: see corfu retention show"]
+    if cells is not None:
+        retention = Retention(0, counts[leader]["retention_s"], counts[leader]["retention_bytes"])
+        holds = TrimHolds.from_cells({each.name: each for each in cells}, health.best.trim_mark)
+        found = holds.descriptions(retention)
+    return replace(health, trim_holds=tuple(found), remarks=(*health.remarks, *found))
 
 
 def with_level(health: Health, level: int | None) -> Health:

@@ -1,4 +1,8 @@
-"""Periodic polling of a cluster: snapshots of its health and counters, and rates."""
+"""Snapshots of a cluster's health and counters, periodic polling, and rates.
+
+`corfu status`, `corfu top`, the console and its metrics all render what `take_snapshot` returns, so
+they report the same problems. A new check belongs in `_CHECKS`.
+"""
 
 from __future__ import annotations
 
@@ -6,33 +10,39 @@ import asyncio
 import contextlib
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import corfu
 from corfu.addresses import parse_addresses
 from corfu.capacity_health import with_chain_space
+from corfu.client.gateway_level import gateway_level
 from corfu.client.log_client import LogClient
 from corfu.disk_health import with_degraded_units
 from corfu.errors import CorfuError
 from corfu.health import (
     Health,
+    awaits_probe,
     is_up,
     with_disk_usage,
     with_overload,
     with_reduced_paths,
     with_refused,
+    with_slow,
     with_socket_buffers,
 )
 from corfu.keys import AccessKey
 from corfu.messages import (
+    ArchiverInfo,
+    Cell,
     CountsAre,
     GetCounts,
     GetHoles,
     GetTail,
     HolesAre,
     KinesisGatewayStatus,
+    MemberStatus,
     PulsarGatewayStatus,
     SlowClient,
     TailIs,
@@ -41,6 +51,7 @@ from corfu.tools.cli.clients.admin_client import (
     COMMIT_US,
     SERVER_TIMEOUT_S,
     AdminClient,
+    Counts,
     connect_admin,
 )
 from corfu.tools.cli.clients.hole_search import HoleRun, HoleSearch, age_of
@@ -55,16 +66,29 @@ from corfu.tools.cli.reports.status_archive import (
     LastBackup,
     last_backup,
     read_archive,
+    read_idle_archivers,
     read_loss,
     with_archive,
+    with_idle_archive,
 )
-from corfu.tools.cli.reports.status_consumers import with_consumer_holds
+from corfu.tools.cli.reports.status_consumers import read_consumer_holds
 from corfu.tools.cli.reports.status_reports import read_kinesis_gateways, read_pulsar_gateways
 from corfu.tools.cli.reports.unit_status import DepartedUnit, missing_units
 from corfu.types import Address, ClusterId, Offset, Range
 
 from .certificate_status import with_certificates
+from .client_path import path_problems
+from .gateway_status import read_cells, read_gateways, with_gateways, with_level, with_trim_holds
 from .limit_status import with_limits
+from .version_status import (
+    ServerVersion,
+    Versions,
+    find_unsupported,
+    find_versions,
+    server_versions,
+    with_unsupported_servers,
+    with_upgrade_note,
+)
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewayMonitor, GatewaySnapshot
@@ -118,14 +142,34 @@ _HOLE_SEARCH_OFFSETS = 4096
 """Number of offsets searched for holes. The first blocked ones show what blocks the rest."""
 
 
+_PROBES_FRESH_S = 10.0
+"""How long a poller reuses `Probes`, unless the layout or the set of running servers changes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Probes:
+    """The measurements that take too long for every poll: seconds, if a path is blocked.
+
+    Attributes:
+        at: Time at which they ended, on the driver's clock.
+        path_problems: Descriptions of the servers that the caller does not reach, but others do.
+        answer_s: The median response time of each unit that responded.
+        unsupported: The servers whose replies show that they are too old.
+    """
+
+    at: float = 0.0
+    path_problems: tuple[str, ...] = ()
+    answer_s: Mapping[Address, float] = field(default_factory=dict)
+    unsupported: frozenset[Address] = frozenset()
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterSnapshot:
     """The state of a cluster at one moment.
 
     Attributes:
         at: Time of the snapshot, on the monotonic clock.
-        health: Health derived from the replicas' replies, including the servers that cannot create
-            a journal file.
+        health: The replicas' replies, and the problems and remarks that all checks have found.
         tail: The leader's reply about the tail; None if there is no leader or no reply.
         servers: Counters of each server.
         holes: The first offsets that should be fully replicated by now but are not.
@@ -134,6 +178,13 @@ class ClusterSnapshot:
         kinesis: The live Kinesis gateways.
         pulsar: The live Pulsar gateways.
         slow_clients: The clients that have recently held offsets longest, the slowest first.
+        probes: The slow measurements, which may be those of an earlier snapshot.
+        refused: The servers that cannot create a journal file, each with the reason.
+        own_addresses: The numeric address of each unit within the cluster, if it is known.
+        gateways: The live Kafka gateways.
+        cells: The gateways' directory cells; None if no gateway has run or no leader replied.
+        idle_archivers: The live archivers of an idle archive; None unless the archive is idle.
+        consumer_holds: Descriptions of the queues and groups that hold back retention.
     """
 
     at: float
@@ -146,18 +197,63 @@ class ClusterSnapshot:
     kinesis: tuple[KinesisGatewayStatus, ...] = ()
     pulsar: tuple[PulsarGatewayStatus, ...] = ()
     slow_clients: tuple[SlowClient, ...] = ()
+    probes: Probes = field(default_factory=Probes)
+    refused: Mapping[Address, str] = field(default_factory=dict)
+    own_addresses: Mapping[Address, Address | None] = field(default_factory=dict)
+    gateways: tuple[MemberStatus, ...] = ()
+    cells: tuple[Cell, ...] | None = None
+    idle_archivers: tuple[ArchiverInfo, ...] | None = None
+    consumer_holds: tuple[str, ...] = ()
+
+    @property
+    def counts(self) -> Counts:
+        """The counters of each server that responded."""
+        return {each.address: each.counts for each in self.servers if each.counts is not None}
+
+    @property
+    def leader_counts(self) -> Mapping[str, int]:
+        """The leader's counters; empty if there is no leader, or it did not respond."""
+        leader = self.health.leader_address
+        return {} if leader is None else self.counts.get(leader, {})
+
+    @property
+    def commit_s(self) -> dict[Address, float]:
+        """The recent mean commit time of each server that has committed."""
+        return {each.address: each.commit_s for each in self.servers if each.commit_s}
+
+    @property
+    def archivers(self) -> tuple[ArchiverInfo, ...]:
+        """The live archivers, whether the archive is on or idle."""
+        return (self.idle_archivers if self.archive is None else self.archive.archivers) or ()
+
+    @property
+    def gateway_level(self) -> int | None:
+        """The level at which the gateways run; None if it is unknown."""
+        return None if self.cells is None else gateway_level(self.cells)
+
+    @property
+    def versions(self) -> Versions:
+        """The package versions of the replicas, units and Kafka gateways."""
+        return find_versions(self.counts, self.gateways, self.cells or ())
+
+    @property
+    def running(self) -> list[ServerVersion]:
+        """Every running server, of any role."""
+        return [
+            *server_versions(self.health, self.versions, self.archivers),
+            *(ServerVersion("Kinesis gateway", e.url, e.version) for e in self.kinesis),
+            *(ServerVersion("Pulsar gateway", e.url, e.version) for e in self.pulsar),
+        ]
 
     @property
     def backup(self) -> LastBackup | None:
         """The newest backup that was reported to the cluster, if any."""
-        return last_backup({each.address: each.counts or {} for each in self.servers})
+        return last_backup(self.counts)
 
     @property
     def write_p50_s(self) -> float | None:
         """Median write latency that clients reported to the leader; None if none is recent."""
-        leader = self.health.leader_address
-        counts = next((each.counts for each in self.servers if each.address == leader), None)
-        return (counts or {}).get("write_p50_us", 0) / 1e6 or None
+        return self.leader_counts.get("write_p50_us", 0) / 1e6 or None
 
     @property
     def has_gateways(self) -> bool:
@@ -173,6 +269,31 @@ class ClusterSnapshot:
     def cluster_id(self) -> ClusterId:
         """Id of the cluster that was polled."""
         return self.health.best.layout.cluster
+
+
+_CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
+    lambda health, of: replace(health, problems=(*health.problems, *of.probes.path_problems)),
+    lambda health, of: with_unsupported_servers(health, of.running, of.probes.unsupported),
+    lambda health, of: with_degraded_units(health, of.counts),
+    lambda health, of: with_disk_usage(health, of.counts),
+    lambda health, of: with_overload(health, of.counts),
+    lambda health, of: with_chain_space(health, of.counts),
+    lambda health, of: with_reduced_paths(health, of.counts),
+    lambda health, of: with_limits(health, of.counts),
+    lambda health, of: with_placement(health, of.counts, of.own_addresses.get),
+    lambda health, of: with_socket_buffers(health, of.counts),
+    lambda health, of: with_refused(health, of.refused),
+    lambda health, of: with_slow(health, of.probes.answer_s, of.commit_s),
+    lambda health, of: with_gateways(health, of.gateways),
+    lambda health, of: with_certificates(health, of.counts, time.time()),
+    lambda health, of: with_level(health, of.gateway_level),
+    lambda health, of: with_trim_holds(health, of.counts, of.cells),
+    lambda health, of: with_archive(health, of.archive),
+    lambda health, of: with_idle_archive(health, of.idle_archivers),
+    lambda health, of: replace(health, remarks=(*health.remarks, *of.consumer_holds)),
+    lambda health, of: with_upgrade_note(health, of.counts),
+)
+"""Each check adds its problems and remarks, in the order in which they are shown. None does I/O."""
 
 
 _SNAPSHOTS_MAX = 120
@@ -209,7 +330,7 @@ class ClusterPoller:
         """
         before = self.snapshots[-1] if self.snapshots else None
         try:
-            newest = await _take_snapshot(
+            newest = await take_snapshot(
                 await self.client(), self.cluster, STATUS_TIMEOUT_S, before
             )
         except (CommandError, CorfuError):
@@ -294,18 +415,60 @@ class GatewayPoller:
             await log.close()
 
 
-async def _take_snapshot(
-    client: AdminClient, cluster: str, budget_s: float, before: ClusterSnapshot | None
+async def take_snapshot(
+    client: AdminClient, cluster: str, budget_s: float, before: ClusterSnapshot | None = None
 ) -> ClusterSnapshot:
-    """Query every server once. Unchanged results of the previous snapshot `before` are reused.
+    """Query the servers, and run all checks. Results of `before` are reused while they are valid.
 
     Raises:
         CommandError: No replica responds.
     """
-    health = await client.health(cluster, budget_s)
-    best = health.best
+    # A problem that has outlasted the wait for the leader's probe is not waited for at each poll.
+    is_confirmed = before is not None and awaits_probe(before.health)
+    health = await (client.health if is_confirmed else client.confirmed_health)(cluster, budget_s)
+    snapshot = await _ask_servers(client, health, await _probes(client, health, budget_s, before))
+    snapshot, holes, left, archive = await asyncio.gather(
+        _ask_leader(client, snapshot),
+        _holes(client, health, snapshot.tail),
+        _departed_units(client, health, before, budget_s),
+        _archive(client, snapshot, before),
+    )
+    snapshot = replace(snapshot, holes=holes, left=left, archive=archive)
+    for check in _CHECKS:
+        health = check(health, snapshot)
+    return replace(snapshot, at=time.monotonic(), health=health)
+
+
+def _running(health: Health) -> list[Address]:
+    """Return the replicas that responded, and the units that are up."""
+    replicas = [each.address for each in health.replicas if each.answer is not None]
+    return replicas + [each.address for each in health.best.units if is_up(each)]
+
+
+async def _probes(
+    client: AdminClient, health: Health, budget_s: float, before: ClusterSnapshot | None
+) -> Probes:
+    """Probe the running servers, unless the results of `before` are still valid."""
+    if (
+        before is not None
+        and client.driver.now() < before.probes.at + _PROBES_FRESH_S
+        and before.health.best.layout == health.best.layout
+        and _running(before.health) == _running(health)
+    ):
+        return before.probes
+    problems, answer_s, unsupported = await asyncio.gather(
+        path_problems(client, health, budget_s),
+        client.response_times([each.address for each in health.best.units if is_up(each)]),
+        find_unsupported(client, health),
+    )
+    return Probes(client.driver.now(), problems, answer_s, unsupported)
+
+
+async def _ask_servers(client: AdminClient, health: Health, probes: Probes) -> ClusterSnapshot:
+    """Return a snapshot with the tail, and with what each replica and unit reports of itself."""
+    units = health.best.units
     servers = [(f"replica {each.id}", each.address) for each in health.replicas]
-    servers += [(f"unit {each.unit}", each.address) for each in best.units]
+    servers += [(f"unit {each.unit}", each.address) for each in units]
 
     async def sample(name: str, address: Address) -> ServerSample:
         began = time.monotonic()
@@ -324,34 +487,58 @@ async def _take_snapshot(
         answer = await client.ask(leader, GetTail(client.new_request(), False), SERVER_TIMEOUT_S)
         return answer if isinstance(answer, TailIs) else None
 
-    up = [each.address for each in health.replicas if each.answer is not None]
-    up += [each.address for each in best.units if is_up(each)]
     tail_reply, found, refused = await asyncio.gather(
-        tail(), asyncio.gather(*(sample(*each) for each in servers)), client.refused(up)
+        tail(),
+        asyncio.gather(*(sample(*each) for each in servers)),
+        client.refused(_running(health)),
     )
-    holes = await _holes(client, health, tail_reply)
-    left = await _departed_units(client, health, before, budget_s)
-    health = with_refused(health, refused)
-    counts = {each.address: each.counts or {} for each in found}
-    health = with_degraded_units(health, counts)
-    health = with_overload(with_disk_usage(health, counts), counts)
-    health = with_chain_space(health, counts)
-    health = with_limits(with_reduced_paths(health, counts), counts)
-    health = with_socket_buffers(with_placement(health, counts, client.own_address), counts)
-    health = await client.with_trim_holds(health, counts)
-    health = await with_consumer_holds(client, health, counts)
-    archive = await read_archive(client, health, counts)
-    archive = await read_loss(client, archive, None if before is None else before.archive)
-    health = with_certificates(with_archive(health, archive), counts, time.time())
-    kinesis = await read_kinesis_gateways(client, health, counts)
-    pulsar = await read_pulsar_gateways(client, health, counts)
-    slow = None
-    if (leader := health.leader_address) is not None:
-        slow = await read_slow_clients(client, leader, counts.get(leader, {}), SERVER_TIMEOUT_S)
     return ClusterSnapshot(
-        time.monotonic(), health, tail_reply, tuple(found), holes, left, archive, kinesis, pulsar,
-        slow or (),
-    )  # fmt: skip
+        time.monotonic(),
+        health,
+        tail_reply,
+        tuple(found),
+        probes=probes,
+        refused=refused,
+        own_addresses={each.address: client.own_address(each.address) for each in units},
+    )
+
+
+async def _ask_leader(client: AdminClient, snapshot: ClusterSnapshot) -> ClusterSnapshot:
+    """Add the leader's reports. Each is requested only if the leader's counters announce it.
+
+    The requests are concurrent, so a leader that has just failed costs only one timeout.
+    """
+    health, counts = snapshot.health, snapshot.counts
+    if (leader := health.leader_address) is None:
+        return snapshot
+    (gateways, cells, kinesis, pulsar), idle_archivers, holds, slow = await asyncio.gather(
+        asyncio.gather(
+            read_gateways(client, health, counts),
+            read_cells(client, health, counts),
+            read_kinesis_gateways(client, health, counts),
+            read_pulsar_gateways(client, health, counts),
+        ),
+        read_idle_archivers(client, health, counts),
+        read_consumer_holds(client, health, counts),
+        read_slow_clients(client, leader, snapshot.leader_counts, SERVER_TIMEOUT_S),
+    )
+    return replace(
+        snapshot,
+        gateways=gateways,
+        cells=cells,
+        kinesis=kinesis,
+        pulsar=pulsar,
+        idle_archivers=idle_archivers,
+        consumer_holds=holds,
+        slow_clients=slow or (),
+    )
+
+
+async def _archive(
+    client: AdminClient, snapshot: ClusterSnapshot, before: ClusterSnapshot | None
+) -> ArchiveReport | None:
+    archive = await read_archive(client, snapshot.health, snapshot.counts)
+    return await read_loss(client, archive, None if before is None else before.archive)
 
 
 async def _holes(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from corfu.display import duration_text
 from corfu.health import Health
 from corfu.messages import (
@@ -17,17 +15,19 @@ from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, 
 from corfu.tools.cli.common.tables import counted
 
 
-async def with_consumer_holds(client: AdminClient, health: Health, counts: Counts) -> Health:
-    """Add a remark for each of the oldest holds. A delayed job is no fault of the cluster."""
+async def read_consumer_holds(
+    client: AdminClient, health: Health, counts: Counts
+) -> tuple[str, ...]:
+    """Return a remark for each of the oldest holds. A delayed job is no fault of the cluster."""
     if (leader := leader_with(health, counts, CONSUMER_HOLDS_COUNTER)) is None:
-        return health
+        return ()
     reply = await client.ask(leader, GetConsumerHolds(client.new_request()), SERVER_TIMEOUT_S)
     remarks = ["the consumers that hold back retention could not be read"]
     if isinstance(reply, ConsumerHoldsAre):
         remarks = list(map(hold_text, reply.holds))
         if more := reply.total - len(remarks):
             remarks.append(f"retention also waits for {counted(more, 'other consumer')}")
-    return replace(health, remarks=(*health.remarks, *remarks))
+    return tuple(remarks)
 
 
 def hold_text(hold: ConsumerHold) -> str:

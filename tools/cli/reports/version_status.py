@@ -1,18 +1,42 @@
-"""The version of each server and gateway, in `corfu status`."""
+"""The version of each server and gateway, and the servers that are too old for this release."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import asyncio
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import compress
+from typing import NamedTuple
 
+from corfu.cluster_features import ClusterFeature
 from corfu.escaping import escape_name
 from corfu.gateway.kafka.state.levels import parse_label
 from corfu.gateway.kafka.state.versions import gateway_version, stored_versions
 from corfu.health import Health, is_up
-from corfu.messages import ArchiverInfo, Cell, MemberStatus
-from corfu.tools.cli.clients.admin_client import Counts
-from corfu.types import Address
+from corfu.messages import (
+    ArchiverInfo,
+    Cell,
+    DirectoryIs,
+    GetDirectory,
+    GetServer,
+    GetStatus,
+    MemberStatus,
+    Message,
+)
+from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
+from corfu.types import Address, RequestId
 from corfu.version import UNKNOWN_VERSION, VERSION_COUNTER_PREFIX
+
+_UNSUPPORTED_BUILD_MAX = 20261229230208
+"""The development number of release 0.4, the newest release that is more than one behind."""
+
+_PROBE_TIMEOUT_S = 1.0
+
+_UPGRADE_NOTE = (
+    "features such as failover while a chain is down are off: once all replicas run this version, "
+    "run `corfu sequencer upgrade`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,20 +64,37 @@ def find_versions(
     return Versions(servers, {parse_label(e)[0]: gateway_version(e, stored) for e in labels})
 
 
+class ServerVersion(NamedTuple):
+    """A running process, and its package version if it reports one."""
+
+    role: str
+    name: str
+    version: str | None
+    address: Address | None = None
+
+
+def server_versions(
+    health: Health, versions: Versions, archivers: Sequence[ArchiverInfo]
+) -> list[ServerVersion]:
+    """Return the running replicas, units, Kafka gateways and archivers."""
+    units = sorted(filter(is_up, health.best.units), key=lambda each: each.unit)
+    servers = [("replica", e.id, e.address) for e in health.replicas if e.answer is not None]
+    return [
+        *(
+            ServerVersion(role, str(id_), versions.servers.get(address), address)
+            for role, id_, address in (*servers, *(("unit", e.unit, e.address) for e in units))
+        ),
+        *(ServerVersion("gateway", name, version) for name, version in versions.gateways.items()),
+        *(ServerVersion("archiver", str(e.address), escape_name(e.version)) for e in archivers),
+    ]
+
+
 def version_lines(
     health: Health, versions: Versions, archivers: Sequence[ArchiverInfo] = ()
 ) -> list[str]:
     """Return one line per version, which lists the processes that run it."""
-    replicas = [each for each in health.replicas if each.answer is not None]
-    units = sorted(filter(is_up, health.best.units), key=lambda each: each.unit)
-    processes = [
-        *((versions.servers.get(each.address), "replica", str(each.id)) for each in replicas),
-        *((versions.servers.get(each.address), "unit", str(each.unit)) for each in units),
-        *((version, "gateway", name) for name, version in versions.gateways.items()),
-        *((escape_name(each.version), "archiver", str(each.address)) for each in archivers),
-    ]
     grouped: dict[str, dict[str, list[str]]] = {}
-    for version, role, name in processes:
+    for role, name, version, _ in server_versions(health, versions, archivers):
         grouped.setdefault(version or UNKNOWN_VERSION, {}).setdefault(role, []).append(name)
     return [
         f"version {version}: {'; '.join(_listed(role, names) for role, names in roles.items())}"
@@ -63,3 +104,70 @@ def version_lines(
 
 def _listed(role: str, names: list[str]) -> str:
     return f"{role}{'s' if len(names) > 1 else ''} {', '.join(names)}"
+
+
+def is_unsupported(version: str | None) -> bool:
+    """Return True for the package version of release 0.4 or an earlier one.
+
+    A build without git metadata has the development number 0, which identifies no release.
+    """
+    public = (version or "").partition("+")[0]
+    if build := re.fullmatch(r"0\.1\.1\.dev([0-9]{14})", public):
+        return int(build[1]) <= _UNSUPPORTED_BUILD_MAX
+    return public == "0.1.0"
+
+
+async def find_unsupported(client: AdminClient, health: Health) -> frozenset[Address]:
+    """Return the replicas and units whose replies show that they are too old.
+
+    This finds those whose package version is missing, as in release 0.1, or identifies no release.
+    """
+    replicas = [each.address for each in health.replicas if each.answer is not None]
+    units = [each.address for each in health.best.units if is_up(each)]
+    found = await asyncio.gather(
+        *(
+            _is_old(client, each, GetDirectory, GetStatus(client.new_request()))
+            for each in replicas
+        ),
+        *(_is_old(client, each, GetServer, client.identity_request()) for each in units),
+    )
+    return frozenset(compress((*replicas, *units), found))
+
+
+async def _is_old(
+    client: AdminClient, server: Address, probe: Callable[[RequestId], Message], known: Message
+) -> bool:
+    """Return True if a server reports an old directory version, or ignores the probe.
+
+    A server ignores it if it is silent both before and after it answers `known`, a request of every
+    release. One that has stopped or stalled does not do that.
+    """
+    reply = await client.ask(server, probe(client.new_request()), _PROBE_TIMEOUT_S)
+    if reply is None:
+        if await client.ask(server, known, SERVER_TIMEOUT_S) is None:
+            return False
+        reply = await client.ask(server, probe(client.new_request()), _PROBE_TIMEOUT_S)
+    if isinstance(reply, DirectoryIs):
+        return reply.version < ClusterFeature.CHAINS.version
+    return reply is None
+
+
+def with_unsupported_servers(
+    health: Health, servers: Iterable[ServerVersion], known: Collection[Address]
+) -> Health:
+    """Add a problem for each server that is too old by its version, or is `known` to be."""
+    found = [
+        f"{each.role} {each.name} runs a release before 0.5 (version "
+        f"{each.version or UNKNOWN_VERSION}), and servers may be at most one release behind: "
+        "upgrade it. A cluster of that release upgrades through 0.5, or with all servers stopped"
+        for each in servers
+        if each.address in known or is_unsupported(each.version)
+    ]
+    return replace(health, problems=(*health.problems, *found))
+
+
+def with_upgrade_note(health: Health, counts: Counts) -> Health:
+    """Add a remark if the leader has features that an operator has yet to enable."""
+    if leader_with(health, counts, "can_upgrade") is None:
+        return health
+    return replace(health, remarks=(*health.remarks, _UPGRADE_NOTE))

@@ -1,0 +1,51 @@
+"""Servers that are more than one release behind, by their package versions."""
+
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from corfu.messages import KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
+from corfu.tools.cli.reports.polling import ServerSample
+from corfu.tools.cli.reports.version_status import is_unsupported, with_unsupported_servers
+from tests.unit.tools.cli.reports.archive_reports import archive_snapshot
+
+RELEASE_0_4 = "0.1.1.dev20261229230208+g8c6af61"
+
+
+@pytest.mark.parametrize("version", ["0.1.0", "0.1.1.dev20261227213157+g3368f5f", RELEASE_0_4])
+def test_release_before_0_5_is_unsupported(version):
+    assert is_unsupported(version)
+
+
+@pytest.mark.parametrize(
+    "version",
+    ["0.1.1.dev20261231142953+g52516c6", "0.6.0", "0.1.1.dev0+s5e0c1a9", "unknown", "", None],
+)
+def test_later_or_unidentified_version_is_supported(version):
+    assert not is_unsupported(version)
+
+
+def test_old_server_of_each_role_is_a_problem_with_a_remedy():
+    snapshot = archive_snapshot()
+    health, archive = snapshot.health, snapshot.archive
+    old = health.replicas[0].address, health.best.units[1].address
+    archiver = structs.replace(archive.archivers[0], version=RELEASE_0_4)
+    snapshot = replace(
+        snapshot,
+        servers=tuple(ServerSample("", each, {f"version_{RELEASE_0_4}": 1}) for each in old),
+        archive=replace(archive, archivers=(archiver,)),
+        gateways=(MemberStatus(1, "kafka:9092", None, 0, ()),),
+        kinesis=(KinesisGatewayStatus("http://kinesis", RELEASE_0_4, 0, None),),
+        pulsar=(PulsarGatewayStatus("pulsar://pulsar", RELEASE_0_4, 0, 0, 0, 0, None),),
+    )
+    problems = with_unsupported_servers(health, snapshot.running, ()).problems
+    assert [each.partition(" runs a release before 0.5")[0] for each in problems] == [
+        "replica 1",
+        "unit 2",
+        "gateway kafka:9092",
+        f"archiver {archiver.address}",
+        "Kinesis gateway http://kinesis",
+        "Pulsar gateway pulsar://pulsar",
+    ]
+    assert all("upgrades through 0.5, or with all servers stopped" in each for each in problems)
