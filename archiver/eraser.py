@@ -18,7 +18,6 @@ from corfu.types import Offset, StreamId
 from .catalog import Catalog
 from .data_file import Contents
 from .erased_records import ErasedRecords
-from .eviction import request_eviction
 from .follower import StateFollower, request_deadline
 from .manifest import CompactionProgress, DataFile
 from .publisher import ManifestEdit, Publisher
@@ -90,7 +89,7 @@ class Eraser:
             tail = await self._log.tail(timeout=REQUEST_TIMEOUT_S) if status.has_gateways else 0
             self._ends |= {each: Offset(max(each.tail, tail)) for each in new}
         if (end := max(map(self._ends.__getitem__, begun), default=Offset(0))) > status.trim_mark:
-            await request_eviction(self._log, end)
+            await self._log.archive.request_eviction(end, request_deadline(self._log))
         return [each for each in begun if self._ends[each] <= status.trim_mark]
 
     async def _erase(self, view: ArchiveView, stream: StreamId, erasures: list[Erasure]) -> None:

@@ -5,13 +5,10 @@ Eviction affects the readers of all streams, so it goes only as far as records a
 
 from __future__ import annotations
 
-from corfu.client.log_client import LogClient
-from corfu.errors import UsageError
 from corfu.messages import AgesAre, PolicyOwner
 from corfu.types import Offset
 
 from .ages import older_than
-from .follower import request_deadline
 from .inventory import Cutoffs, Inventory
 
 
@@ -32,12 +29,3 @@ async def eviction_target(inventory: Inventory, cutoffs: Cutoffs, ages: AgesAre)
             # At the full lag, each new record would be overdue at once, and start a compaction.
             target = max(target, min(older_than(ages, lag_s // 2), view.status.archived))
     return target
-
-
-async def request_eviction(log: LogClient, until: Offset) -> bool:
-    """Ask the leader to evict the offsets below `until`. Return False if it is too old for that."""
-    try:
-        await log.archive.request_eviction(until, request_deadline(log))
-    except UsageError:
-        return False
-    return True

@@ -26,7 +26,7 @@ from .compaction import due_streams
 from .consumers import read_consumer_cursors
 from .data_file import Contents
 from .eraser import Eraser
-from .eviction import eviction_target, request_eviction
+from .eviction import eviction_target
 from .follower import StateFollower, request_deadline
 from .inventory import Cutoffs, Inventory
 from .kafka_offsets import CheckpointReader
@@ -154,8 +154,7 @@ class Maintenance:
         if (target := await eviction_target(inventory, due, ages)) <= status.trim_mark:
             streams = {stream: min(at, status.trim_mark) for stream, at in due.streams.items()}
             return Cutoffs(streams, due.partitions)
-        if not await request_eviction(self._log, target):
-            self._warn("policies act up to --hot late until the sequencer's replicas are upgraded")
+        await self._log.archive.request_eviction(target, request_deadline(self._log))
         return await inventory.cutoffs(ages, status.trim_mark, self._checkpoints, consumers)
 
     async def _raise_starts(self, inventory: Inventory, ages: AgesAre) -> None:

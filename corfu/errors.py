@@ -231,15 +231,13 @@ class ArchiveFileError(UnavailableError):
 
 
 class OldReplicaError(UnavailableError):
-    """The request needs a newer version of the sequencer replicas listed in `replicas`."""
+    """The servers listed in `replicas` are more than one release behind this client."""
 
-    def __init__(
-        self, replicas: tuple[str, ...], lacking: str = "streams, groups and retention"
-    ) -> None:
-        runs, them = ("runs", "it") if len(replicas) == 1 else ("run", "them")
+    def __init__(self, replicas: tuple[str, ...], lacking: str = "this client") -> None:
+        runs = "runs" if len(replicas) == 1 else "run"
         super().__init__(
-            f"{' and '.join(replicas)} {runs} a version without {lacking}: "
-            f"upgrade {them} to use these"
+            f"{' and '.join(replicas)} {runs} a release before 0.5, which does not support "
+            f"{lacking}: upgrade the servers to 0.5 first, or stop all of them and start 0.6"
         )
         self.replicas = replicas
 

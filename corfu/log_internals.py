@@ -12,7 +12,7 @@ from typing import NamedTuple
 from corfu.backend import Backend
 from corfu.backlog.counter import RecordCounter
 from corfu.client.appends.large_limits import check_large, check_record_size
-from corfu.client.appends.packing import AnyRecord, EntrySize, chunks
+from corfu.client.appends.packing import AnyRecord, chunks
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import AppendError, UsageError
 from corfu.formats.labels import NewRecord
@@ -118,9 +118,6 @@ class LogInternals(LogContext):
             # The record may come from the `Stream.record` of a log that allows large appends.
             if isinstance(first, NewRecord):
                 check_record_size(first, large=large)
-        if any(len(part) == 1 and EntrySize(part).is_large for part in parts[1:]):
-            # A refusal must precede the first entry.
-            await self.backend.require_large(deadline)
         appended: list[Position] = []
         for part in parts:
             try:

@@ -852,7 +852,7 @@ class Worker:
         log, group = self._member._log, self._member._options.group
 
         async def append(letter: NewRecord) -> None:
-            await log.backend.append((letter,), log.deadline(None), large=True)
+            await log.backend.append((letter,), log.deadline(None))
 
         await self._in_loop(append_dead_letter(append, dead, group, record, error))
         return True

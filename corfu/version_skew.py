@@ -15,11 +15,11 @@ from corfu.messages import (
     GetDirectory,
     GetFeatures,
     GetLayout,
+    Inspect,
     Message,
-    Ping,
 )
 from corfu.ports import Network, UnansweredError
-from corfu.types import Address, Epoch, RequestId, UnitId
+from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId
 
 VERSION_REPLY_S = 0.25
 """Timeout of each request. A silent server costs two of them."""
@@ -39,8 +39,8 @@ def skew_text(servers: Sequence[str]) -> str:
     )
 
 
-async def is_old_replica(network: Network, address: Address) -> bool:
-    """Return True if a replica of release 0.4 or earlier answers at an address."""
+async def is_old_replica(network: Network, address: Address) -> bool | None:
+    """Return whether a replica runs release 0.4 or earlier; None if it does not answer."""
     return await _is_old(
         network,
         address,
@@ -50,13 +50,13 @@ async def is_old_replica(network: Network, address: Address) -> bool:
     )
 
 
-async def is_old_unit(network: Network, address: Address, unit: UnitId) -> bool:
-    """Return True if a unit of release 0.4 or earlier answers at an address."""
+async def is_old_unit(network: Network, address: Address) -> bool | None:
+    """Return whether a unit runs release 0.4 or earlier; None if it does not answer."""
     return await _is_old(
         network,
         address,
         GetFeatures,
-        lambda request: Ping(request, unit),
+        lambda request: Inspect(request, Offset(OFFSET_MAX - 1), OFFSET_MAX),
         lambda reply: isinstance(reply, FeaturesAre) and not reply.features & FEATURE_PARTIAL,
     )
 
@@ -67,13 +67,13 @@ async def _is_old(
     version_request: _Request,
     liveness_request: _Request,
     is_old_reply: Callable[[Message], bool],
-) -> bool:
+) -> bool | None:
     """The first releases ignore `version_request`, but every release answers the other one."""
     for _ in range(_UNANSWERED_MAX):
         if (reply := await _ask(network, address, version_request)) is not None:
             return is_old_reply(reply)
         if await _ask(network, address, liveness_request) is None:
-            return False
+            return None
     return True
 
 

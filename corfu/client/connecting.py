@@ -322,9 +322,8 @@ def connect(
         ordered: Keep one entry in flight at a time, so that log order is call order even across
             failures. If an append fails, those queued behind it are not appended.
         large: Allow a record of a stream, or one call with records of several streams, to have up
-            to 16 MiB. By default that is allowed, unless `corfu status` asks you to run
-            `corfu sequencer upgrade`. With False, the limit is one entry of 1 MiB. Followers wait
-            while such an append is sent, which must take at most a few seconds.
+            to 16 MiB. That is the default. With False, the limit is one entry of 1 MiB. Followers
+            wait while such an append is sent, which must take at most a few seconds.
         timeout: Default timeout of each call in seconds, including opening. Defaults to 30.
         compression: "zstd" or "lz4" to compress each appended entry, or a `Compression` for more
             options. It helps when the network is the bottleneck. Any client with the `compression`

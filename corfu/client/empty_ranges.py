@@ -42,7 +42,7 @@ async def record_empty_range(
     now = asyncio.get_running_loop().time
     search_s = min(_SEARCH_S, (deadline - now()) / 4)
     if (start := await _empty_from(backend, state, end, search_s)) < end:
-        # An older leader does not reply. Without the range, a mirror stops to ask its operator.
+        # The deletion must not fail here. Without the range, a mirror stops to ask its operator.
         with suppress(UnavailableError):
             await _store(directory, state.stream, start, end, now() + search_s / 2)
 

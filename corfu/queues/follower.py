@@ -107,7 +107,7 @@ class QueueFollower:
         def append() -> Awaitable[tuple[Position, ...]]:
             if guarded.get(self._name) != self._stream:
                 raise TableDroppedError("the queue was dropped")
-            return log.backend.append_if(records, condition, deadline, large=large)
+            return log.backend.append_if(records, condition, deadline)
 
         try:
             positions = await append_with_locks(log.locks, append, condition, deadline)

@@ -1,7 +1,7 @@
 """The search for the last record of a stream or a key.
 
 The search examines ranges of offsets, from the highest range to the lowest. Usually an index
-supplies the entry at once. Holes, loss, the archive and old servers are left to a forward scan of
+supplies the entry at once. Holes, loss and the archive are left to a forward scan of
 the range. The least size of a range doubles each time, which bounds the cost of false positives.
 """
 

@@ -23,10 +23,10 @@ async def open_guarded(
     return checked_kind(found, kind)
 
 
-def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> bool:
-    """Return whether the records need a `large` append. Raise TooLargeError if they do not fit."""
+def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> None:
+    """Raise TooLargeError unless the records fit in one entry, or in an allowed `large` append."""
     if not EntrySize(records).is_large:
-        return False
+        return
     if not large:
         what = f"these {len(records):,} records must be appended atomically, but exceed"
         raise TooLargeError(
@@ -37,4 +37,3 @@ def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> bool:
         check_large(records)
     except UsageError as error:
         raise TooLargeError(str(error)) from None
-    return True

@@ -92,7 +92,6 @@ class Table:
 
         Raises:
             UsageError: A group reads the table, a mirror writes it, or a stream has its name.
-            OldReplicaError: A replica must be upgraded first.
             UnavailableError: The table may or may not have been dropped.
         """
         log, backend, name = self._log, self._log.backend, self._name
@@ -203,7 +202,6 @@ class Table:
 
         Raises:
             UsageError: The lag is invalid, the archive is off, or a stream has the table's name.
-            OldReplicaError: A replica must be upgraded first.
         """
         deadline = self._log.deadline(timeout)
         policy = checked_policy(

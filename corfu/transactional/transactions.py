@@ -332,8 +332,7 @@ class Transaction:
             return
         try:
             may_be_large = backend.allows_large if large is None else large or bool(backend.large)
-            if check_one_append(records, large=may_be_large) and not large:
-                await backend.require_large(self._deadline())
+            check_one_append(records, large=may_be_large)
         except TooLargeError:
             # The writes may be this large only because the function has read outdated rows.
             if self._reads.is_unconfirmed:
@@ -437,8 +436,7 @@ class Transaction:
         deadline: float,
         slots: list[int | None] | None,
     ) -> Awaitable[tuple[Position, ...]]:
-        # `_commit` has checked whether a large append is allowed.
-        return self._log.backend.append_if(records, condition, deadline, slots, large=True)
+        return self._log.backend.append_if(records, condition, deadline, slots)
 
     async def _open_streams(self, deadline: float) -> None:
         """Learn the ids of all streams that are written, and create those that do not exist."""

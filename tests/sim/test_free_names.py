@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from corfu.client import guarded_directory, id_expiry
-from corfu.client.appends.stream_naming import StreamNaming
+from corfu.client.appends import tokens
 from corfu.errors import NotAppendedError, UsageError
 from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
@@ -63,7 +63,7 @@ async def test_name_of_a_topic_that_was_created_again_is_not_free(site):
 @pytest.mark.parametrize("use", ["stream", "guarded"])
 @archive_test()
 async def test_token_without_streams_writes_no_row_and_loses_nothing(scenario, use, monkeypatch):
-    monkeypatch.setattr(StreamNaming, "is_supported", lambda *_: False)
+    monkeypatch.setattr(tokens, "union_of", lambda _: None)
     for module in (id_expiry, guarded_directory):
         monkeypatch.setattr(module, "ID_VALID_S", 30)
     admin, writer = await scenario.archive_on(), await scenario.log()

@@ -21,7 +21,6 @@ from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED, WriteBarrier
 from corfu.client.appends.deadlines import CallDeadlines
 from corfu.client.appends.fan_out import FAN_OUT_BYTES_MAX, FeatureCache
 from corfu.client.appends.fast_path import FastPathAppender, FastPathBinding, Handover, PendingLoad
-from corfu.client.appends.large_limits import NOT_UPGRADED
 from corfu.client.appends.large_writer import LargeEntry, LargeWriter
 from corfu.client.appends.packing import (
     EARLIER_APPEND_FAILED,
@@ -55,7 +54,6 @@ from corfu.errors import (
     AppendUnknownError,
     CorfuError,
     NotAppendedError,
-    TooLargeError,
     UsageError,
 )
 from corfu.formats.conditions import Condition
@@ -250,18 +248,16 @@ class Appender:
             return False
         return self.is_idle
 
-    async def append(
-        self, records: tuple[AnyRecord, ...], deadline: float, *, large: bool = False
-    ) -> tuple[Position, ...]:
+    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """Append records atomically, as one entry or a large append, and return their positions.
 
-        See `withdraw` for the effect of cancelling, and `Backend.append` for `large`.
+        See `withdraw` for the effect of cancelling.
 
         Raises:
             NotAppendedError: The records are not in the log and never will be.
             AppendUnknownError: The deadline passed before the outcome was known.
         """
-        future = self.begin_append(records, deadline, large=large)
+        future = self.begin_append(records, deadline)
         return positions_from(await self.wait(future), len(records))
 
     async def wait(self, future: asyncio.Future[Position]) -> Position:
@@ -273,7 +269,7 @@ class Appender:
             raise
 
     def begin_append(
-        self, records: Sequence[AnyRecord], deadline: float, *, large: bool = False
+        self, records: Sequence[AnyRecord], deadline: float
     ) -> asyncio.Future[Position]:
         """Queue records like `append`, and return a future of the first one's position."""
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
@@ -281,10 +277,10 @@ class Appender:
         if self.uses_fan_out and EntrySize(records).packed <= FAN_OUT_BYTES_MAX:
             fast_path = None
         if fast_path is None:
-            self._enqueue(Call(records, deadline, future, self._endpoint.now(), large=large))
+            self._enqueue(Call(records, deadline, future, self._endpoint.now()))
             self._schedule_flush()
         elif not fast_path.client.append(records, deadline, future):
-            fast_path.defer(Call(records, deadline, future, self._endpoint.now(), large=large))
+            fast_path.defer(Call(records, deadline, future, self._endpoint.now()))
         return future
 
     def new_buffer(self, first: AnyRecord) -> AnyBuffer:
@@ -374,15 +370,13 @@ class Appender:
         condition: Condition,
         deadline: float,
         slots: Sequence[int | None] | None,
-        *,
-        large: bool = False,
     ) -> tuple[Position, ...]:
         """Like `append`, but bypass the queue, and get each token only if `condition` holds.
 
         The ids of the records' streams must be known.
         """
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
-        call = Call(records, deadline, future, self._endpoint.now(), large=large)
+        call = Call(records, deadline, future, self._endpoint.now())
         call.slots = slots
         if call.is_large:
             self._begin_single(self._large_entry(call), condition)
@@ -448,11 +442,6 @@ class Appender:
         call = Call((), deadline, future, self._endpoint.now())
         self._begin_single(LargeEntry(call, self._ids, contents, ordered=False))
         return future
-
-    async def require_large(self, deadline: float) -> None:
-        """Raise TooLargeError if large appends need `large=True`. May raise UnavailableError."""
-        if not (self._settings.large or await self._names.is_upgraded(deadline)):
-            raise TooLargeError(NOT_UPGRADED)
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """Queue a record for appending and return an awaitable for its position.
@@ -718,12 +707,7 @@ class Appender:
             call.records, names.known, names.shapes, slot, now_us, call.slots
         )
         contents = LargeAppend(data_of([call]), headers, now_us)
-
-        async def check(deadline: float) -> None:
-            if not call.may_be_large:
-                await self.require_large(deadline)
-            await check_large_allowed(names, deadline)
-
+        check = partial(check_large_allowed, names)
         return LargeEntry(call, self._ids, contents, ordered=self._settings.ordered, check=check)
 
     def _put_in_flight(self, entry: OutgoingEntry, *, is_delayed: bool = False) -> None:

@@ -11,12 +11,6 @@ from corfu.formats.entry import RECORD_LENGTH_BYTES
 from corfu.formats.labels import HEADERS_BYTES_MAX, RUNS_MAX, NewRecord, frame_bytes
 from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
 
-NOT_UPGRADED = (
-    "the append exceeds one entry (1 MiB, and 64 KB of keys and headers), and this cluster has "
-    "not enabled large records. Once all readers support them, run `corfu sequencer upgrade`, or "
-    "use --large or large=True"
-)
-
 _NEEDS_LARGE = "this record needs large=True"
 
 _HEADER_NAME_BYTES_MAX = 2**16 - 1

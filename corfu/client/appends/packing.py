@@ -146,7 +146,7 @@ class Call(EntrySize):
 
     __slots__ = (
         *("began", "collecting", "deadline", "entry", "future", "records", "room", "unresolved"),
-        *("may_be_large", "slots"),
+        "slots",
     )
 
     def __init__(
@@ -157,7 +157,6 @@ class Call(EntrySize):
         began: float,
         *,
         collecting: bool = False,
-        large: bool = False,
     ) -> None:
         EntrySize.__init__(self, records)
         self.records = list(records)
@@ -166,8 +165,6 @@ class Call(EntrySize):
         self.began = began
         self.unresolved = 0
         self.collecting = collecting
-        self.may_be_large = large
-        """Whether a large append is allowed whatever the log's setting is."""
         self.room = 0
         """Bytes that surely still fit, for records of the same stream and columns."""
         self.entry: OutgoingEntry | None = None

@@ -118,11 +118,13 @@ class Reader:
 
         Raises:
             UnavailableError: `deadline` has passed.
+            OldReplicaError: A unit is too old for this client.
         """
         if deadline is not None and self._endpoint.now() >= deadline:
             raise UnavailableError(f"read: no answer in time: {retry}{self._cluster.path_hint()}")
         self._cluster.retried()
         if not await self._cluster.refresh():
+            self._cluster.check_unit_versions()
             await self._endpoint.sleep(backoff.next_s())
 
     async def windows(

@@ -281,7 +281,7 @@ class Broker:
         Raises:
             UsageError: Another gateway has this node id, or this process lacks the version, codec
                 or key that it needs.
-            UnavailableError: The cluster did not respond at startup, or its version is too old.
+            UnavailableError: The cluster did not respond at startup.
         """
         await run_until_first(self._run_tasks(), self._stop_timeout())
 

@@ -495,7 +495,7 @@ class ReadCache:
                 is_valid = False
             pending_read, *_ = map(self._pending_reads.pop, misses)
             if omitted:
-                # Old units, large appends, losses, trims and new layouts need the usual reads.
+                # Large appends, losses, trims and new layouts need the usual reads.
                 job = _LoadJob(_LOAD_BYTES_MAX)
                 for group in _group_by_distance(omitted):
                     self._queue_read(self._read_whole, group, job)

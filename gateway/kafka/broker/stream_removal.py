@@ -71,7 +71,7 @@ async def remove_streams(broker: StreamRemover, count: int) -> None:
     """Remove one batch of streams: those being removed, or else up to `count` of the oldest.
 
     Raises:
-        UnavailableError: The cluster did not respond, or a replica is too old.
+        UnavailableError: The cluster did not respond.
         RefusedError: The gateway's key lacks the gateway mark.
     """
     directory = broker.log.directory

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from corfu.client.cluster import Cluster
 from corfu.errors import CorfuError, UnavailableError
 from corfu.health import all_chains, is_up, rebuild_problems, released_problems
-from corfu.maintenance import COPIED_COUNTER, detached_units
+from corfu.maintenance import detached_units
 from corfu.messages import (
     CountsAre,
     GetCounts,
@@ -23,7 +23,7 @@ from corfu.messages import (
     StatusIs,
 )
 from corfu.ports import UnansweredError
-from corfu.types import Address, RequestId, UnitId
+from corfu.types import RequestId, UnitId
 
 _POLL_S = 0.1
 
@@ -32,15 +32,10 @@ class MaintenanceRefusedError(CorfuError):
     """The leader refused a request about maintenance, and changed nothing."""
 
 
-class MaintenanceUnsupportedError(MaintenanceRefusedError):
-    """The leader runs a version without maintenance."""
-
-
 async def get_maintenance(cluster: Cluster, timeout_s: float) -> MaintenanceIs:
     """Return the units in maintenance.
 
     Raises:
-        MaintenanceUnsupportedError: The leader is too old.
         UnavailableError: No leader replied in time.
     """
     return await _ask(cluster, GetMaintenance, cluster.endpoint.now() + timeout_s)
@@ -94,7 +89,7 @@ async def end_maintenance(
     With `force`, units that do not respond are replaced instead of waited for.
 
     Raises:
-        MaintenanceRefusedError: A unit is unknown, or the leader is too old.
+        MaintenanceRefusedError: A unit is unknown.
         UnavailableError: The time ran out. The message says what is missing.
     """
     endpoint = cluster.endpoint
@@ -168,17 +163,10 @@ async def _ask(
     """Send a request to the leader. `changes` is whether a timeout leaves the outcome unknown."""
     endpoint = cluster.endpoint
 
-    async def ask_replica(to: Address, request: Message, budget_s: float) -> Message:
-        try:
-            return await endpoint.ask(to, request, budget_s)
-        except UnansweredError:
-            await _check_version(cluster, to, budget_s)
-            raise
-
     while True:
         try:
             request = message(endpoint.new_request())
-            reply = await cluster.ask_leader(request, deadline, "maintenance", ask=ask_replica)
+            reply = await cluster.ask_leader(request, deadline, "maintenance")
         except UnavailableError as error:
             raise UnavailableError(str(error), "unknown" if changes else "not_applied") from error
         if isinstance(reply, MaintenanceIs):
@@ -186,16 +174,3 @@ async def _ask(
         if isinstance(reply, Rejected) and reply.reason is not Rejection.BUSY:
             raise MaintenanceRefusedError(f"refused: {reply.detail}")
         await endpoint.sleep(_POLL_S)
-
-
-async def _check_version(cluster: Cluster, replica: Address, budget_s: float) -> None:
-    """Raise MaintenanceUnsupportedError if a replica that ignored a request is an old leader."""
-    endpoint = cluster.endpoint
-    status = await endpoint.ask(replica, GetStatus(endpoint.new_request()), budget_s)
-    if isinstance(status, StatusIs) and status.granting:
-        reply = await endpoint.ask(replica, GetCounts(endpoint.new_request()), budget_s)
-        if isinstance(reply, CountsAre) and all(c.name != COPIED_COUNTER for c in reply.counts):
-            raise MaintenanceUnsupportedError(
-                f"the leader, replica {status.replica}, runs a version without maintenance: "
-                "upgrade all replicas first"
-            )

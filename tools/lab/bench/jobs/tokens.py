@@ -18,21 +18,15 @@ from typing import TYPE_CHECKING
 from corfu.effects import Effect
 from corfu.errors import UnavailableError
 from corfu.fastpath import native
-from corfu.formats.token_streams import TokenStreams
 from corfu.link import Link
 from corfu.messages import (
-    FEATURE_TOKEN_STREAMS,
-    FeaturesAre,
-    GetFeatures,
     GetStreamToken,
-    GetToken,
     Grant,
     Message,
     NotLeader,
     Rejected,
     Rejection,
 )
-from corfu.ports import UnansweredError
 from corfu.runtime.committer import CommitLog
 from corfu.runtime.endpoint import ClientEndpoint, open_client_endpoint
 from corfu.tools.cli.clients.admin_client import ask_health
@@ -66,8 +60,6 @@ class LeaderInfo:
     cluster: ClusterId
     leader: Address
     epoch: Epoch
-    streams: TokenStreams = None
-    """What each request names, as a client's would. None if the leader does not support that."""
 
 
 class TokenSession:
@@ -151,8 +143,7 @@ class TokenSession:
         request = self._link.new_request()
         oldest = next(iter(self._pending), request.sequence)
         fields = request, self.leader_info.epoch, 1, oldest, 0, 0, 0
-        streams = self.leader_info.streams
-        message = GetToken(*fields) if streams is None else GetStreamToken(*fields, streams)
+        message = GetStreamToken(*fields, _STREAMS)
         if not self._link.ask(self.leader_info.leader, message, now, BUDGET_S):
             self._fail("too many requests are pending")
             return False
@@ -216,7 +207,7 @@ class FastPathSession(TokenSession):
         for _ in range(self.requester.expire(int(BUDGET_S * 1e9))):
             self._fail_unanswered()
         info = self.leader_info
-        self.requester.set_leader(info.leader, info.epoch, info.streams)
+        self.requester.set_leader(info.leader, info.epoch, _STREAMS)
         self.release(self._fast_handler)
         self._deadline = now + POLL_S
 
@@ -307,20 +298,7 @@ class TokenJob:
             raise CommandError("the cluster has no leader to grant tokens", Status.UNAVAILABLE)
         layout = health.leader.layout
         leader = layout.replica(health.leader.replica)
-        streams = _STREAMS if await _names_streams(leader.address, layout.cluster) else None
-        return LeaderInfo(layout.cluster, leader.address, layout.epoch, streams)
-
-
-async def _names_streams(leader: Address, cluster: ClusterId) -> bool:
-    endpoint = await open_client_endpoint((leader,), cluster, key=own_key())
-    try:
-        request = GetFeatures(endpoint.driver.new_request())
-        reply = await endpoint.driver.ask(leader, request, ANSWER_S)
-    except UnansweredError:
-        raise CommandError(f"the leader at {leader} does not answer", Status.UNAVAILABLE) from None
-    finally:
-        await endpoint.close()
-    return isinstance(reply, FeaturesAre) and bool(reply.features & FEATURE_TOKEN_STREAMS)
+        return LeaderInfo(layout.cluster, leader.address, layout.epoch)
 
 
 async def _connect(leader_info: LeaderInfo, inflight: int) -> _Client:
