@@ -16,11 +16,14 @@ from corfu.tools.cli.common.failure import CommandError, Status
 SERVERS = ("sequencer", "storage", "archiver")
 _CLIENTS = ("mirror", "backup", "console")
 ROLES = (*SERVERS, "gateway", "kinesis", "pulsar", *_CLIENTS)
-"""In the order of their restarts. Maintenance needs a new leader, but works for older units."""
+"""In the order of their restarts."""
 
 _STABLE_S = SILENT_MS / 1000 + 1
 """How long the cluster must stay healthy. The status shows a failed unit only after a delay."""
 _POLL_S = 1.5
+
+_PREVIOUS_RELEASE_BUILD = 20261231142953
+"""The development number of release 0.5, whose package is `0.1.1.dev` with this number."""
 
 T = TypeVar("T")
 
@@ -86,6 +89,18 @@ class _Member(msgspec.Struct, frozen=True):
     up: bool = False
     votes: bool = False
     applied: int | None = None
+    version: str | msgspec.UnsetType | None = msgspec.UNSET
+
+
+class _Process(msgspec.Struct, frozen=True):
+    """A gateway or an archiver."""
+
+    address: str
+    version: str | None
+
+
+class _Archive(msgspec.Struct, frozen=True):
+    archivers: list[_Process]
 
 
 class _Replicas(msgspec.Struct, frozen=True):
@@ -95,13 +110,15 @@ class _Replicas(msgspec.Struct, frozen=True):
 
 
 class _Status(_Replicas, frozen=True):
-    """The fields of `corfu status -o json` that are used here. Every release prints them."""
+    """The fields of `corfu status -o json` that are used here. Old releases lack some."""
 
     problems: list[str]
     leader: int | None
     epoch: int
     units: list[_Member]
     drained: list[int]
+    gateways: Sequence[_Process] = ()
+    archive: _Archive | None = None
 
     @property
     def servers(self) -> dict[str, _Member]:
@@ -109,6 +126,27 @@ class _Status(_Replicas, frozen=True):
         units = [each for each in self.units if each.up or each.id not in self.drained]
         replicas = {f"sequencer-{each.id}": each for each in self.replicas}
         return replicas | {f"storage-{each.id}": each for each in units}
+
+    @property
+    def old_servers(self) -> list[str]:
+        """The running servers that are more than one release behind this program."""
+        versions = {name: each.version for name, each in self.servers.items() if each.up}
+        versions |= {f"gateway {each.address}": each.version for each in self.gateways}
+        if self.archive is not None:
+            versions |= {f"archiver {e.address}": e.version for e in self.archive.archivers}
+        return [name for name, version in versions.items() if _is_too_old(version)]
+
+
+def _is_too_old(version: str | msgspec.UnsetType | None) -> bool:
+    """Return True if a package version is known to precede release 0.5.
+
+    The status of releases 0.1 and 0.2 has no versions. A later one has None for a server that has
+    not reported its version in time. A build without git metadata has the development number 0.
+    """
+    if version is msgspec.UNSET or version == "0.1.0":
+        return True
+    build = re.match(r"0\.1\.1\.dev([0-9]+)", version or "")
+    return build is not None and 0 < int(build[1]) < _PREVIOUS_RELEASE_BUILD
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,10 +169,19 @@ class RollingRestart:
         """Return the services in the order of their restarts.
 
         Raises:
-            CommandError: A replica or unit has no service, or the cluster does not respond.
+            CommandError: A server is too old, a replica or unit has no service, or the cluster
+                does not respond.
         """
         services = self.platform.services()
         status = self.query(_Status, "status")
+        if old := status.old_servers:
+            raise CommandError(
+                f"these servers are older than release 0.5: {', '.join(old)}. Servers may be at "
+                "most one release apart, so first upgrade to 0.5 with that release's corfu, or "
+                "upgrade with all servers stopped (see docs/operate/upgrades.md). Nothing was "
+                "restarted",
+                Status.NO,
+            )
         names, servers = {each.name for each in services}, status.servers
         if unknown := sorted({*skipped} - names - {*servers}):
             text = f"cannot skip {unknown[0]}: the services are {', '.join(sorted(names))}"

@@ -138,6 +138,7 @@ class FakeCluster:
         def members(role, addresses):
             return [
                 {"id": id_, "address": at, "up": f"{role}-{id_}" in self.running}
+                | {"version": "0.6.0"}
                 for id_, at in addresses.items()
             ]
 

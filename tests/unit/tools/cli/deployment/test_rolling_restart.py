@@ -12,6 +12,7 @@ from corfu.tools.cli.deployment.rolling_restart import Output, RollingRestart, S
 
 REPLICAS = "sequencer-2", "sequencer-3", "sequencer-1"
 FOREVER = float("inf")
+RELEASE_4, RELEASE_5 = "0.1.1.dev20261229230208+g8c6af61", "0.1.1.dev20261231142953+g52516c6"
 
 
 class FakePlatform:
@@ -22,7 +23,8 @@ class FakePlatform:
         self.now, self.leader, self.release = 0, 1, None
         self.events, self.lines, self.problems, self.outages = [], [], [], {}
         self.on_maintenance = lambda: Output(0, "", "")
-        self.replica_2 = {}
+        self.replica_2, self.more_status = {}, {}
+        self.version = {"version": "0.6.0"}
 
     def sleep(self, seconds):
         self.now += seconds
@@ -52,11 +54,12 @@ class FakePlatform:
             if words[0] == "maintenance":
                 return self.on_maintenance()
             self.leader = int(words[2])
-        members = [{"id": id_, "up": True, "votes": True, "applied": 9} for id_ in (1, 2, 3)]
+        member = {"up": True, "votes": True, "applied": 9} | self.version
+        members = [member | {"id": id_} for id_ in (1, 2, 3)]
         members[1] |= self.replica_2
         status = {"leader": self.leader, "epoch": 1, "replicas": members, "drained": [7]}
         status |= {"units": [*members[:2], {"id": 7}], "problems": [*self.problems, *self.down(2)]}
-        return Output(0, json.dumps(status), "")
+        return Output(0, json.dumps(status | self.more_status), "")
 
     def roll(self, release=None, skipped=(), ignored=()):
         clock = {"now": lambda: self.now, "sleep": self.sleep}
@@ -104,6 +107,28 @@ def test_replica_that_responds_but_is_catching_up_prevents_a_restart(platform, s
     with pytest.raises(CommandError, match="replica 2 is catching up"):
         platform.roll()
     assert platform.events == []
+
+
+@pytest.mark.parametrize("version", [{}, {"version": "0.1.0"}, {"version": RELEASE_4}])
+def test_cluster_that_is_two_releases_behind_is_refused_before_any_change(platform, version):
+    platform.version = version
+    with pytest.raises(CommandError, match=r"0\.5: sequencer-1, .* storage-2\. .* servers stopped"):
+        platform.roll("new")
+    assert (platform.events, platform.release) == ([], None)
+
+
+def test_old_gateway_and_archiver_are_named_in_the_refusal(platform):
+    processes = [{"address": "a:1", "version": RELEASE_4}, {"address": "b:1", "version": RELEASE_5}]
+    platform.more_status = {"gateways": processes, "archive": {"archivers": processes}}
+    with pytest.raises(CommandError, match=r"0\.5: gateway a:1, archiver a:1\. "):
+        platform.roll("new")
+
+
+@pytest.mark.parametrize("version", [RELEASE_5, "0.1.1.dev0+s5e0c1a9", None])
+def test_previous_release_and_unknown_versions_are_upgraded(platform, version):
+    platform.version = {"version": version}
+    platform.roll("new")
+    assert set(platform.events) > set(platform.names)
 
 
 def test_server_without_a_service_is_an_error_unless_it_is_skipped(platform):
