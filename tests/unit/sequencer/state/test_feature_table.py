@@ -8,12 +8,13 @@ from corfu.sequencer.state.directory import Directory, OpenDirectory, required_v
 from corfu.sequencer.state.idle_archive import OpenIdleArchive
 from corfu.sequencer.state.model import KINDS, enabling_command
 
-RELEASED_VERSION = 9
+RELEASED_VERSION = 10
 RELEASED_COMMANDS = {
     *(*range(17), *range(20, 29), *range(32, 37), *range(40, 51)),
-    *(*range(56, 59), *range(60, 66), 90),
+    *(*range(56, 59), *range(60, 68), 70, *range(74, 77), 78, *range(80, 83), 86),
+    *(89, 90, *range(92, 96), 100, 101, 120),
 }
-"""The version and the command kinds of the last release, 8c6af613. Only a release changes them."""
+"""The version and the command kinds of the last release, 52516c63. Only a release changes them."""
 
 
 def test_at_most_one_version_is_added_after_the_last_release():
